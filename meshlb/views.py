@@ -725,6 +725,34 @@ class MovedView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PoolBalanceView:
+    """The plan to spread a pool's sessions over its backends by weight."""
+
+    pool: str
+    sessions: dict[str, int]
+    """The sessions that may move, at each backend that takes part."""
+    changes: dict[str, int]
+    """How many sessions each backend has to gain; negative if it loses some."""
+    issued: int
+    """The further pins that stay, because a server may have issued their ids."""
+    hashes: bool
+    """Whether a key may only move to the backend of its hash."""
+    rate: int
+    """The configured number of sessions to move in a second."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PoolStepView:
+    """The result of one step of that plan."""
+
+    moved: int
+    changes: dict[str, int]
+    """The rest of the plan, for the next step."""
+    after: str
+    """Where the next step continues; empty after the last one."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ClientsView:
     """What has become of the clients of all nodes in the last five to ten minutes."""
 

@@ -18,6 +18,7 @@ configuration configuration-tables configuration-tried connections findings fitn
 override-refused overrides-in-use probe program publications reach-answer reach-question
 rebalance-kind-progress rebalance-kinds-report rebalance-progress rebalance-report rebalance-stop
 rebalance-survey results-report results-survey retiring room sessions subscriptions time traffic
+sessions-leaving sessions-watching
 tunnels unreached waiting wall-clock webhook zone
 """
 
@@ -32,6 +33,7 @@ GET:/v1/heals GET:/ GET:/healthz GET:/readyz GET:/metrics GET:/v1/status GET:/v1
 GET:/v1/traffic PUT:/v1/state POST:/v1/upgrade POST:/v1/leave POST:/v1/retire GET:/v1/pins
 DELETE:/v1/pins GET:/v1/explain GET:/v1/pools GET:/v1/pools/{pool}/results
 GET:/v1/pools/{pool}/rollout PUT:/v1/pools/{pool}/rollout GET:/v1/rebalance POST:/v1/rebalance
+GET:/v1/pools/{pool}/rebalance POST:/v1/pools/{pool}/rebalance
 DELETE:/v1/rebalance GET:/v1/splits PUT:/v1/splits/{split} DELETE:/v1/splits/{split}
 """
 

@@ -10,6 +10,7 @@ from meshlb.admin.commands.keys import KeyCommands
 from meshlb.admin.commands.muting import MuteCommands
 from meshlb.admin.commands.overriding import override_setting
 from meshlb.admin.commands.pins import PinCommands
+from meshlb.admin.commands.pool_rebalance import PoolRebalance
 from meshlb.admin.commands.rebalance import RebalanceCommands
 from meshlb.admin.commands.rollouts import RolloutCommands
 from meshlb.admin.commands.route_lookup import routes_at
@@ -59,6 +60,7 @@ class AdminParts:
         self.mutes = MuteCommands(mesh.overrides, monitor.verdict, partial(override_setting, mesh))
         self.orders = OrderLog(mesh)
         self.pins = PinCommands(mesh, store, serving)
+        self.pool_rebalance = PoolRebalance(mesh, store, monitor.pools.usage)
         self.rebalance = RebalanceCommands(rebalancer)
         self.rollouts = RolloutCommands(mesh, serving.counters)
         self.splits = SplitCommands(mesh, store, serving)

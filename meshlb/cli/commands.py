@@ -83,7 +83,7 @@ SUMMARIES: Final = {
     "weight": "Set the WEIGHT of BACKEND, on all nodes.",
     "split": "Show or change how routes split new sessions between pools.",
     "rollout": "Deploy a release step by step, and stop if it is bad.",
-    "rebalance": "Spread WebSockets or other connections evenly over the nodes.",
+    "rebalance": "Spread connections over the nodes, or sessions over backends.",
     "unpin": "Remove the pin of the session KEY on all nodes.",
     "upgrade": "Switch the node to the installed version of meshlb.",
     "leave": "Make the node drain, leave its cluster and exit.",

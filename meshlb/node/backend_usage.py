@@ -12,6 +12,7 @@ from meshlb.cluster.backends.loads import CONNECTIONS, TUNNELS, WAITING, Backend
 from meshlb.cluster.backends.survey import WRITING_MAX, BackendSurvey, BackendUse
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import BackendId, BackendState
+from meshlb.node.moved_sessions import MovedSessions
 from meshlb.node.serving import Serving
 from meshlb.store import LmdbPins
 from meshlb.views import ClusterLoadView, CountedNodesView
@@ -23,6 +24,7 @@ class BackendUsage:
 
     Attributes:
         survey: asks all nodes for fresh numbers.
+        moved_sessions: has all nodes follow the moves of a rebalance.
     """
 
     def __init__(
@@ -48,12 +50,14 @@ class BackendUsage:
             mesh, WAITING, here=serving.waiting, on_change=serving.set_waiting_elsewhere
         )
         self.survey = BackendSurvey(mesh, here=self._here, close=serving.close_tunnels)
+        self.moved_sessions = MovedSessions(mesh, serving)
 
     async def run(self) -> None:
         """Broadcast this node's numbers until cancelled."""
         async with trio.open_nursery() as nursery:
             for loads in (self._connections, self._tunnels, self._waiting):
                 nursery.start_soon(loads.run)
+            nursery.start_soon(self.moved_sessions.run)
 
     def everywhere(self) -> dict[BackendId, ClusterLoadView]:
         """Return the load of the nodes in `counted` on each backend, without asking them."""

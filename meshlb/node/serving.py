@@ -23,7 +23,7 @@ from meshlb.core.affinity.table import StickTable
 from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.counters import ListenerCounters, WorkerCounters, total
-from meshlb.model import BackendId, BackendName, BackendState, PoolName, StickyBy
+from meshlb.model import BackendId, BackendName, BackendState, PoolName, SessionKey, StickyBy
 from meshlb.net.containment import call_each, keep_running, run_once
 from meshlb.net.fd_passing import ParcelService
 from meshlb.net.loop_lag import LoopLag, own_lag
@@ -420,6 +420,16 @@ class Serving:
         if backend and backend.admin_state is not BackendState.UP and not self.is_paused:
             self._order(CloseTunnels(name, upto))
             self.earlier.close_tunnels(BackendPlace(*name, str(backend.address)), upto)
+
+    def close_sessions(self, name: BackendId, keys: tuple[SessionKey, ...]) -> None:
+        """Close the tunnels of sessions that have left a backend, in all pools that share them."""
+        pool = self.plane.pools.get(name[0])
+        if pool is None or name[1] not in pool.backends:
+            return
+        for each in pool.sharing(name[1]):
+            place = BackendPlace(each.name, name[1], str(each.backends[name[1]].address))
+            self._order(CloseTunnels((each.name, name[1]), 0, keys))
+            self.earlier.close_tunnels(place, 0, keys)
 
     # Request limits ----------------------------------------------------------------------
 

@@ -3,13 +3,15 @@
 This happens when an operator drains a backend, or when the pin of a room moves (`room_register`). A
 drain goes in steps: each session key has a *position* from 0 to 65,535, and `close(web1, 16_384)`
 closes about a quarter of web1's tunnels. Such a call, an *order*, lapses unless it is repeated.
+The rebalance of a pool names single sessions instead. These have moved, so its orders stay.
 
 A WebSocket gets a Close frame when its backend pauses, or else after one of its next messages. It
 is cut if neither comes in time. Other tunnels are reset, and `end_streams` ends event streams.
 """
 
+import math
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -39,6 +41,10 @@ ROOM_CUT_S: Final = 0.5
 """Replaces `CUT_S` when a room has moved: until they reconnect, its clients miss messages."""
 
 
+IsLeaving = Callable[[SessionKey | None, object], bool]
+"""Returns whether an order applies to a connection; it gets the session key and the connection."""
+
+
 class _ClosingTimes(NamedTuple):
     quiet_s: float
     """How long the backend has to be silent."""
@@ -54,7 +60,7 @@ class BackendClosing:
         self,
         reactor: Reactor,
         tunnels: Tunnels,
-        end_streams: Callable[[Backend, int], None] = lambda backend, upto: None,
+        end_streams: Callable[[Backend, IsLeaving], None] = lambda backend, is_leaving: None,
     ) -> None:
         """Close nothing until `close`; the caller runs `run`."""
         self._reactor, self._tunnels, self._end_streams = reactor, tunnels, end_streams
@@ -62,15 +68,20 @@ class BackendClosing:
         self._due: dict[Tunnel, _ClosingTimes] = {}
         self._has_order = trio.Event()
 
-    def close(self, backend: Backend, upto: int) -> None:
-        """Close the tunnels to `backend` whose sessions have a position below `upto`."""
+    def close(self, backend: Backend, upto: int, keys: Collection[SessionKey] = ()) -> None:
+        """Close the tunnels to `backend` with a position below `upto`, or with one of `keys`."""
+
+        def is_leaving(key: SessionKey | None, connection: object) -> bool:
+            return key in keys or position(key, connection) < upto
+
         quiet_s = QUIET_S if upto < POSITIONS else QUIET_LATE_S
         now = trio.current_time()
-        times = _ClosingTimes(quiet_s, now + INTERRUPT_S, now + CUT_S, now + ORDER_S)
+        lapses_at = math.inf if keys else now + ORDER_S
+        times = _ClosingTimes(quiet_s, now + INTERRUPT_S, now + CUT_S, lapses_at)
         self._reactor.catch_up()
-        self._end_streams(backend, upto)
+        self._end_streams(backend, is_leaving)
         for tunnel in self._tunnels.to(backend):
-            if position(tunnel.key, tunnel) < upto:
+            if is_leaving(tunnel.key, tunnel):
                 self._order(tunnel, times)
 
     def close_quickly(self, tunnel: Tunnel) -> None:

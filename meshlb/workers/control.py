@@ -83,9 +83,9 @@ def apply(plane: DataPlane, notice: Notice) -> None:
             plane.close_rooms(places)
         case CloseSurplus(tunnels, kind):
             plane.surplus.close(tunnels, ConnectionKind(kind))
-        case CloseTunnels((pool, name), upto):
+        case CloseTunnels((pool, name), upto, keys):
             if pool in plane.pools and (backend := plane.pools[pool].backends.get(name)):
-                plane.backend_closing.close(backend, upto)
+                plane.backend_closing.close(backend, upto, frozenset(keys))
         case EarlierConnections(listeners):
             for listener in plane.stream_listeners:
                 listener.context.gate.connections_earlier = listeners.get(listener.name, 0)

@@ -166,10 +166,11 @@ class CloseSurplus(NamedTuple):
 
 
 class CloseTunnels(NamedTuple):
-    """A command to close some of a drained backend's tunnels; see `tunnel.backend_closing`."""
+    """A command to close some of a backend's tunnels; see `tunnel.backend_closing`."""
 
     backend: BackendId
     upto: int
+    keys: tuple[SessionKey, ...] = ()
 
 
 class EarlierConnections(NamedTuple):

@@ -1,13 +1,19 @@
-"""The routes that spread connections over the nodes."""
+"""The routes that spread connections over the nodes, and sessions over a pool's backends."""
 
+import re
 from typing import Annotated
 
 from meshlb.admin.call import Call
 from meshlb.admin.confirming import Change
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import READ, STEER, Parameter, route
+from meshlb.config.schema.cluster import RebalanceSettings
 from meshlb.core.load.rebalancing import RATE_MAX, ConnectionKind
+from meshlb.model import SessionKey
+from meshlb.node.moved_sessions import KEYS_MAX
 from meshlb.views import (
+    PoolBalanceView,
+    PoolStepView,
     RebalanceView,
 )
 
@@ -68,3 +74,49 @@ async def _begin(call: Call) -> Annotated[RebalanceView, 200, 202]:
 async def _stop(call: Call) -> RebalanceView:
     """Stop the rebalance."""
     return await call.parts.rebalance.stop()
+
+
+@route(
+    "GET",
+    "/v1/pools/{pool}/rebalance",
+    role=READ,
+    errors={409: "no_rule old_proxy no_backend"},
+    in_lockdown=True,
+)
+async def _plan(call: Call) -> PoolBalanceView:
+    """Show how many sessions have to move to spread a pool's sessions by weight."""
+    cluster = call.parts.config.reloader.settings.cluster
+    settings = RebalanceSettings() if cluster is None else cluster.rebalance
+    return await call.parts.pool_rebalance.plan(call.pool(), settings.rate)
+
+
+@route(
+    "POST",
+    "/v1/pools/{pool}/rebalance",
+    role=STEER,
+    confirm=Change(exempt="all nodes confirm a step before it moves a pin"),
+    is_step=True,
+    body=[
+        Parameter("changes", dict[str, int], "From the plan or the last step.", is_required=True),
+        Parameter("after", str, "From the last step; empty at first."),
+        Parameter("limit", range(1, KEYS_MAX + 1), "The most sessions to move.", is_required=True),
+    ],
+    errors={409: "no_rule old_proxy no_backend no_majority unconfirmed"},
+    in_lockdown=True,
+)
+async def _step(call: Call) -> PoolStepView:
+    """Move some sessions of that plan, with their connections and flows."""
+    body = await call.body()
+    changes = body.pop("changes", None)
+    after = body.pop("after", "")
+    limit = body.pop("limit", None)
+    if body:
+        raise bad_request("the body may only have `changes`, `after` and `limit`")
+    if not isinstance(changes, dict) or not all(type(each) is int for each in changes.values()):
+        raise bad_request("`changes` must map backends to whole numbers, as in the plan")
+    if not (isinstance(after, str) and re.fullmatch("|[0-9a-f]{32}", after)):
+        raise bad_request("`after` must be empty, or the value that the last step has returned")
+    if not (type(limit) is int and 1 <= limit <= KEYS_MAX):
+        raise bad_request(f"`limit` must be a number from 1 to {KEYS_MAX}")
+    key = SessionKey(bytes.fromhex(after)) or None
+    return await call.parts.pool_rebalance.step(call.pool(), changes, key, limit)

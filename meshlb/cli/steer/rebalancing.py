@@ -10,6 +10,7 @@ from meshlb.cli import console, plain_text
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.options import admin_options
+from meshlb.cli.steer.pool_rebalancing import rebalance_pool
 from meshlb.core.load.rebalancing import (
     NOUNS,
     RATE_MAX,
@@ -42,12 +43,13 @@ EVEN: Final = f"within {100 * TOLERANCE:.0f} % of even"
     help="The connections to spread; by default websockets. The others are closed without notice:"
     " TCP and TLS passthrough, CONNECT tunnels of forward proxies, or clients of the Redis port.",
 )
-@click.option("--dry-run", is_flag=True, help="Show the surplus of each node, and close nothing.")
+@click.option("--pool", metavar="NAME", help="Spread the sessions of this pool over its backends.")
+@click.option("--dry-run", is_flag=True, help="Show the plan, and close or move nothing.")
 @click.option(
     "--rate",
     metavar="N",
     type=click.IntRange(1, RATE_MAX),
-    help="The most connections that all nodes together close in a second; by default"
+    help="The most connections to close, or sessions to move, in a second; by default"
     " cluster.rebalance.rate.",
 )
 @click.option(
@@ -61,13 +63,14 @@ def rebalance(
     client: AdminClient,
     as_json: bool,
     kind: str | None,
+    pool: str | None,
     dry_run: bool,
     rate: int | None,
     force: bool,
     status: bool,
     stop: bool,
 ) -> None:
-    """Spread WebSockets or other connections evenly over the nodes.
+    """Spread connections over the nodes, or sessions over backends.
 
     The fuller nodes close their surplus: WebSockets with code 1012, which asks clients to
     reconnect. Each session keeps its backend. This repeats until all nodes are within 10 % of even,
@@ -76,7 +79,16 @@ def rebalance(
     Connections stay if their backend is down, in maintenance or removed, or never pauses. So do
     Redis subscribers and transactions. The exit code is 1 if the rebalance gives up, which it also
     does when a node drains, joins, leaves or is upgraded.
+
+    With --pool, just enough sessions move from the fuller backends to the emptier ones, by weight
+    and with their connections and UDP flows. They lose what their server keeps in memory, such as
+    NetFlow's templates. Ids that a server has issued stay. Ctrl-C stops it.
     """
+    if pool is not None:
+        if kind or force or status or stop:
+            raise CommandUsageError("--pool can only be combined with --dry-run and --rate")
+        rebalance_pool(client, pool, rate=rate, is_dry_run=dry_run, as_json=as_json)
+        return
     if status + stop + bool(kind or dry_run or rate or force) > 1:
         raise CommandUsageError("--status and --stop cannot be combined with other options")
     if status or stop:

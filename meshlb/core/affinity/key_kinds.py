@@ -105,6 +105,8 @@ class KeyKind:
     """Whether each user has a key of their own, which therefore names no room."""
     names_page: bool = False
     """Whether a key says what is requested, and not who asks. Every request then has one."""
+    is_issued: bool = False
+    """Whether the key is usually a session id that only the server which issued it knows."""
     is_echoed: bool = False
     """Whether many servers repeat the key in every response."""
     yields_to_ids: bool = False
@@ -176,6 +178,7 @@ KINDS: Final[Mapping[str, KeyKind]] = {
         given=lambda rule, cookies, _: [c.value for c in cookies if c.name == rule.token],
         decode=unquote_to_bytes,
         is_personal=True,
+        is_issued=True,
         yields_to_ids=True,
     ),
     StickyBy.SOURCE_IP: KeyKind(
@@ -236,6 +239,7 @@ KINDS: Final[Mapping[str, KeyKind]] = {
         parameter=rb"[^?]*?;%b=([^;/?]+)",
         given=_in_links,
         decode=unquote_to_bytes,
+        is_issued=True,
     ),
     StickyBy.SOAP: KeyKind(
         carrier=KeyCarrier.BODY,
@@ -243,6 +247,7 @@ KINDS: Final[Mapping[str, KeyKind]] = {
         names=_ELEMENT,
         find=lambda rule, request: request.soap_elements.get(rule.name),
         given=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
+        is_issued=True,
         is_echoed=True,
     ),
 }

@@ -37,8 +37,8 @@ ANY_BACKEND = BackendName("@any")
 """The `by_hash` of a proposal for which any backend of its pool would do."""
 
 ANY_IF_UNPINNED = BackendName("@unpinned")
-"""The `by_hash` of a proposal that follows another proxy. The member makes a choice of its own only
-if the key has a tombstone, so that a client cannot undo `meshlb unpin`."""
+"""The `by_hash` of a proposal that follows another proxy or a rebalance. The member makes a choice
+of its own only if the key has a tombstone, so that a client cannot undo `meshlb unpin`."""
 
 INQUIRED = BackendName("@inquired")
 """The backend of the short-lived record of an `inquiry_key`. Lists and counts leave it out."""

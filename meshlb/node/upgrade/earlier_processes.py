@@ -358,11 +358,13 @@ class EarlierProcesses:
         if process.line.is_flushed:
             process.line.put("surplus", websockets=count, kind=kind.value, backends=serving)
 
-    def close_tunnels(self, backend: BackendPlace, upto: int) -> None:
-        """Make earlier processes close tunnels to a drained backend; see `BackendClosing`."""
+    def close_tunnels(
+        self, backend: BackendPlace, upto: int, keys: tuple[SessionKey, ...] = ()
+    ) -> None:
+        """Make earlier processes close tunnels to a backend; see `BackendClosing`."""
         for process in self.all:
             if process.line.is_flushed:
-                process.line.put("close", backend=backend, upto=upto)
+                process.line.put("close", backend=backend, upto=upto, keys=keys)
 
     def _cut_off(self, server: CutOffServer, *, is_repeated: bool = False) -> None:
         """Make earlier processes reset their connections to `server`."""

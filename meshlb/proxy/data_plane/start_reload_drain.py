@@ -66,7 +66,7 @@ from meshlb.proxy.rewriting.certificate_fields import identity_fields_of
 from meshlb.proxy.routing.route_matching import RouteTable
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
-from meshlb.tunnel.backend_closing import BackendClosing
+from meshlb.tunnel.backend_closing import BackendClosing, IsLeaving
 from meshlb.tunnel.registry import Tunnels, tunnel_of
 from meshlb.tunnel.room_census import RoomCensus
 from meshlb.tunnel.room_register import RoomPlace
@@ -553,12 +553,12 @@ class DataPlane:
         self._reactor.catch_up()
         self._reactor.in_turns(found, close)
 
-    def _end_streams(self, backend: Backend, upto: int) -> None:
+    def _end_streams(self, backend: Backend, is_leaving: IsLeaving) -> None:
         if backend.connections or backend.in_use:  # An earlier worker knows only the first.
-            end_event_streams(self.clients.without_idle_in_c(), backend, upto)
+            end_event_streams(self.clients.without_idle_in_c(), backend, is_leaving)
             for listener in self.listeners:
                 if not isinstance(listener, StreamListener):
-                    listener.leave_drained(backend, upto)
+                    listener.leave_drained(backend, is_leaving)
 
     def _set_up_listener(
         self, change: PreparedChange, settings: ListenerSettings, listener: Listener | None

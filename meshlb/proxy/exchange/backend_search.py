@@ -67,16 +67,14 @@ class BackendSearch:
         choice: tuple[Pool, Proposal | None] | None,
     ) -> None:
         """Agree with the cluster on the pool; if `choice` is None, first look up the session."""
-        if self._exchange.closed:
-            return
         dispatch = self._state.ensure_dispatch()
         choice = choice or await self._choose_after_inquiry(split, dispatch)
         pool = (
             None if choice is None else await confirm_pool(self._context, split, choice, dispatch)
         )
         if self._exchange.closed:
-            return
-        if pool is None:
+            self._state.dispatch = None  # It may have closed before this task began.
+        elif pool is None:
             self._exchange.leave_pool(dispatch, self._request)
         else:
             self._use_version(pool)

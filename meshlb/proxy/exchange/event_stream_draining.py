@@ -7,26 +7,28 @@ from collections.abc import Iterable
 
 from meshlb.net.containment import Abortable, end_failed
 from meshlb.proxy.exchange.exchange import Exchange
-from meshlb.tunnel.backend_closing import position
+from meshlb.tunnel.backend_closing import IsLeaving
 from meshlb.upstream.backend import Backend
 
 
-def end_event_streams(clients: Iterable[Abortable], backend: Backend, upto: int) -> None:
-    """End the streams from `backend` whose `position` in the closing order is below `upto`."""
+def end_event_streams(
+    clients: Iterable[Abortable], backend: Backend, is_leaving: IsLeaving
+) -> None:
+    """End the streams from `backend` that `BackendClosing.close` has selected."""
     for client in clients:
         try:
             for exchange in getattr(client, "exchanges", ()):  # Only clients of HTTP have any.
-                _end(exchange, backend, upto)
+                _end(exchange, backend, is_leaving)
         except Exception:
             end_failed(client)
 
 
-def _end(exchange: Exchange, backend: Backend, upto: int) -> None:
+def _end(exchange: Exchange, backend: Backend, is_leaving: IsLeaving) -> None:
     upstream, decision = exchange.upstream, exchange.state.decision
     if upstream is None or exchange.method != b"GET":
         return
     own = upstream.backend.whole
     is_replaced = own.is_retired and (own.name, own.address) == (backend.name, backend.address)
     key = None if decision is None else decision.key
-    if (own is backend or is_replaced) and position(key, exchange) < upto:
+    if (own is backend or is_replaced) and is_leaving(key, exchange):
         upstream.end_events()

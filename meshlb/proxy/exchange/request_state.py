@@ -9,7 +9,6 @@ import math
 import re
 import time
 from collections.abc import Collection, Mapping
-from functools import partial
 from types import MappingProxyType
 from typing import Final
 

@@ -44,6 +44,7 @@ from meshlb.proxy.listeners.udp_ports import FlowPorts
 from meshlb.proxy.listeners.udp_transparency import TransparentSender
 from meshlb.proxy.logs.request_counts import forget_outcomes
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
+from meshlb.tunnel.backend_closing import IsLeaving
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.health.closed_port import opens_again
@@ -347,9 +348,9 @@ class UdpListener:
         flows = self.closed_ports.pop(backend, {})
         self.reactor.in_turns(flows, lambda flow: flow.end_wait(backend, is_back=is_back))
 
-    def leave_drained(self, backend: Backend, upto: int) -> None:
-        """End the flows to a draining `backend` that `BackendClosing.close` has selected."""
-        self.reactor.in_turns(self.flows, lambda flow: flow.leave_drained(backend, upto))
+    def leave_drained(self, backend: Backend, is_leaving: IsLeaving) -> None:
+        """End the flows to `backend` that `BackendClosing.close` has selected."""
+        self.reactor.in_turns(self.flows, lambda flow: flow.leave_drained(backend, is_leaving))
 
     def reply(self, source: Source, answering: Ancillary, size: int) -> None:
         """Send the first `size` bytes of the buffer to a client."""

@@ -66,7 +66,7 @@ from meshlb.proxy.listeners.udp_ports import FlowPorts
 from meshlb.proxy.listeners.udp_transparency import TransparentSender
 from meshlb.proxy.logs.request_counts import place_of
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
-from meshlb.tunnel.backend_closing import position
+from meshlb.tunnel.backend_closing import IsLeaving
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.discovery.endpoint_affinity import best_endpoints
@@ -794,10 +794,10 @@ class UdpFlow:
         if backend and backend in backends and (backend.takes_pinned or not self._is_held):
             self.close()
 
-    def leave_drained(self, backend: Backend, upto: int) -> None:
+    def leave_drained(self, backend: Backend, is_leaving: IsLeaving) -> None:
         """End the flow if it goes to `backend` and `BackendClosing.close` has selected it."""
         is_there = self._backend is not None and self._backend.whole is backend
-        if is_there and not self._is_held and position(self._decision.key, self.key) < upto:
+        if is_there and not self._is_held and is_leaving(self._decision.key, self.key):
             self.close()
 
     @property

@@ -39,6 +39,7 @@ From the current process:
     surplus    websockets, backends   close so many WebSockets to these backends, for a rebalance
                kind                   or tunnels of this kind, if `holding` has named it
     close      backend, upto          close tunnels to a drained backend, see `backend_closing`
+               keys                   and those of these sessions; ignored up to 0.7.1
     cut_off    backend, ips           reset all connections to it; ignored up to 0.3.2
     close_rooms  places               end the connections at these places of `rooms`
     stop       within_s               end all connections in good order, and exit

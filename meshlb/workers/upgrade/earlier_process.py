@@ -307,7 +307,8 @@ class EarlierProcess:
                 )
             case "close":
                 if (backend := BackendPlace(*facts["backend"]).find(self._plane)) is not None:
-                    self._plane.backend_closing.close(backend, facts["upto"])
+                    keys = frozenset(facts.get("keys", ()))
+                    self._plane.backend_closing.close(backend, facts["upto"], keys)
             case "close_rooms":
                 self._plane.close_rooms(map(RoomPlace._make, facts["places"]))
             case "cut_off":

@@ -43,6 +43,7 @@ ORDERS = (
     ("put", "/v1/pools/{pool}/rollout", {"owner": "me", "progress": "", "revision": ""}),
     ("put", "/v1/splits/{split}", {"weights": {"app": 1, "canary": 1}, "move": False}),
     ("put", "/v1/mutes/{target}", {"for_s": 600}),
+    ("post", "/v1/pools/{pool}/rebalance", {"changes": {"s1": 0}, "after": "", "limit": 1}),
     ("post", "/v1/rebalance", {"kind": "tcp", "rate": 5, "dry_run": True, "force": True}),
     ("post", "/v1/webhook/test", None),
     ("post", "/v1/reload", None),

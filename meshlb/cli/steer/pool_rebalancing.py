@@ -1,0 +1,90 @@
+"""`meshlb rebalance --pool`: moves sessions to a pool's emptier backends, one step at a time."""
+
+import math
+import time
+from collections.abc import Iterator
+from dataclasses import asdict
+from typing import Final
+
+from meshlb.cli import console, plain_text
+from meshlb.cli.client import AdminClient, in_path, show_json
+from meshlb.cli.exit_codes import NodeRefusedError
+from meshlb.monitoring.decoded_views import decode
+from meshlb.views import PoolBalanceView, PoolStepView
+
+ANSWER_S_MAX: Final = 300.0
+"""The time-out of a request, for which the node may have to read millions of pins."""
+
+STEPS_PER_S: Final = 4
+PRINT_EVERY_S: Final = 2.0
+
+LOSS: Final = (
+    "a moved session loses what its server keeps in memory, such as a login or NetFlow's"
+    " templates, and its connections are closed"
+)
+
+
+def rebalance_pool(
+    client: AdminClient, pool: str, *, rate: int | None, is_dry_run: bool, as_json: bool
+) -> None:
+    """Plan the moves, make them unless `is_dry_run`, and print the result."""
+    path = f"/v1/pools/{in_path(pool)}/rebalance"
+    plan = _ask_for_plan(client, path)
+    rate = rate or plan.rate
+    planned = sum(change for change in plan.changes.values() if change > 0)
+    say = (lambda _: None) if as_json else plain_text.line
+    if not as_json:
+        _show_plan(plan)
+    moved = 0
+    if not planned:
+        limit = "their keys' hashes allow" if plan.hashes else "possible"
+        say(f"the sessions that may move are as even as {limit}; nothing was moved")
+    elif is_dry_run:
+        least = plain_text.duration(math.ceil(planned / rate))
+        say(f"would move {planned:,} of the sessions in {least} or more; nothing was moved")
+    else:
+        printed_at = time.monotonic()
+        try:
+            for count in _take_steps(client, path, plan, rate):
+                moved += count
+                if time.monotonic() >= printed_at + PRINT_EVERY_S:
+                    say(f"moving: {moved:,} of {planned:,}")
+                    printed_at = time.monotonic()
+        finally:
+            say(f"moved {moved:,} of {planned:,} sessions")
+    if as_json:
+        show_json({**asdict(plan), "rate": rate, "moved": moved})
+
+
+def _ask_for_plan(client: AdminClient, path: str) -> PoolBalanceView:
+    try:
+        return decode(PoolBalanceView, client.send("GET", path, timeout_s=ANSWER_S_MAX))
+    except NodeRefusedError as refusal:
+        if refusal.code != "not_found":
+            raise
+        raise NodeRefusedError("this node's release cannot rebalance a pool; upgrade it") from None
+
+
+def _show_plan(plan: PoolBalanceView) -> None:
+    table = console.TextTable("backend", "#sessions", "#planned")
+    for name, count in plan.sessions.items():
+        table.add_row(name, f"{count:,}", f"{count + plan.changes[name]:,}")
+    console.show(table)
+    if plan.issued:
+        plain_text.line(f"pins that stay, as a server may have issued their ids: {plan.issued:,}")
+    if any(plan.changes.values()):
+        plain_text.line(LOSS)
+
+
+def _take_steps(client: AdminClient, path: str, plan: PoolBalanceView, rate: int) -> Iterator[int]:
+    """Yield how many sessions each step has moved."""
+    limit = math.ceil(rate / STEPS_PER_S)
+    step = PoolStepView(moved=0, changes=plan.changes, after="")
+    while True:
+        next_at = time.monotonic() + limit / rate
+        body = {"changes": step.changes, "after": step.after, "limit": limit}
+        step = decode(PoolStepView, client.send("POST", path, body=body, timeout_s=ANSWER_S_MAX))
+        yield step.moved
+        if not step.after:
+            return
+        time.sleep(max(0.0, next_at - time.monotonic()))

@@ -1,0 +1,112 @@
+"""Ends the connections and flows of single sessions that an operator moves to other backends.
+
+The node that rebalances a pool first *announces* the keys that it is about to move. Each node then
+watches their pins for a while, and closes a session's connections once its pin has left the
+backend. So a move that fails cuts nobody, and one whose command is interrupted still ends properly.
+
+Spec: protocol/spec/broadcast.md, B141.
+"""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import trio
+
+from meshlb.bounded import keep_newest
+from meshlb.cluster.asking import Survey, Waiter
+from meshlb.cluster.mesh import Mesh
+from meshlb.model import BackendId, BackendName, NodeName, PoolName, SessionKey
+from meshlb.node.serving import Serving
+from meshlb.wire.topics import Topic
+
+KEYS_MAX: Final = 500
+"""The most keys in one announcement, so that it fits into a payload."""
+
+WATCH_S: Final = 20.0
+"""How long a key is watched. A room may wait for half of that until its writes are done."""
+
+WATCHED_MAX: Final = 50_000
+"""The most watched keys, which the highest rate does not reach; then the oldest is forgotten."""
+
+POLL_S: Final = 0.2
+
+AGAIN_S: Final = 4.0
+"""How often the closing is repeated, for a client that was still connecting to the old backend."""
+
+
+class Announcement(NamedTuple):
+    """The keys whose pins are about to leave a backend."""
+
+    number: int
+    pool: PoolName
+    backend: BackendName
+    keys: tuple[SessionKey, ...]
+
+
+LEAVING: Final = Topic("sessions-leaving", Announcement, in_lockdown=True)
+WATCHING: Final = Topic("sessions-watching", int, in_lockdown=True)
+
+
+class _Watch(NamedTuple):
+    due_at: float
+    until: float
+
+
+class MovedSessions:
+    """This node's part in such moves, during one membership."""
+
+    def __init__(self, mesh: Mesh, serving: Serving) -> None:
+        """Answer the other members from now on; the caller runs `run`."""
+        self._mesh = mesh
+        self._serving = serving
+        self._survey = Survey[bool]()
+        self._watched: dict[tuple[BackendId, SessionKey], _Watch] = {}
+        self._waiter = Waiter()
+        mesh.broadcasts.handle(LEAVING, self._answer)
+        mesh.broadcasts.handle(WATCHING, self._receive_answer)
+
+    async def announce(self, backend: BackendId, keys: Sequence[SessionKey]) -> list[NodeName]:
+        """Have all nodes watch `keys`, and return the live ones that have not confirmed that."""
+        self._watch(backend, keys)
+        confirmed = await self._survey.ask(
+            self._mesh, LEAVING, lambda number: Announcement(number, *backend, tuple(keys))
+        )
+        live = (member.name for member in self._mesh.proxies() if member.is_live)
+        return [name for name in live if name != self._mesh.name and name not in confirmed]
+
+    def _answer(self, sender: NodeName, announced: Announcement) -> None:
+        if not self._serving.is_paused:  # The next process would not know these keys.
+            self._watch((announced.pool, announced.backend), announced.keys)
+            self._mesh.best_effort.post(WATCHING, announced.number, to=sender)
+
+    def _receive_answer(self, sender: NodeName, number: int) -> None:
+        self._survey.answers_to(number)[sender] = True
+
+    def _watch(self, backend: BackendId, keys: Sequence[SessionKey]) -> None:
+        watch = _Watch(due_at=0.0, until=trio.current_time() + WATCH_S)
+        for key in keys:
+            keep_newest(self._watched, (backend, key), watch, WATCHED_MAX)
+        self._waiter.wake()
+
+    async def run(self) -> None:
+        """Close the connections of watched sessions that have moved, until cancelled."""
+        while True:
+            await self._waiter.until(lambda: bool(self._watched))
+            await trio.sleep(POLL_S)
+            if not self._serving.is_paused:
+                self._close_moved(trio.current_time())
+
+    def _close_moved(self, now: float) -> None:
+        moved: dict[BackendId, list[SessionKey]] = {}
+        for (backend, key), watch in list(self._watched.items()):
+            if now >= watch.until:
+                del self._watched[backend, key]
+            elif now >= watch.due_at and self._has_left(key, backend[1]):
+                self._watched[backend, key] = watch._replace(due_at=now + AGAIN_S)
+                moved.setdefault(backend, []).append(key)
+        for backend, keys in moved.items():
+            self._serving.close_sessions(backend, tuple(keys))
+
+    def _has_left(self, key: SessionKey, backend: BackendName) -> bool:
+        pin = self._mesh.table.look_up(key, self._mesh.clock.now())
+        return pin is not None and pin.backend != backend

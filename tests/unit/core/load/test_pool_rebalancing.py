@@ -1,0 +1,50 @@
+"""How many sessions the rebalance of a pool moves, and which ones."""
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.load.pool_rebalancing import changes_for, movable_sources, take_move
+from meshlb.model import StickyBy
+from tests.unit.core.affinity.chooser import ADDRESS, APP_COOKIE, COOKIE, HEADER
+
+PATH = KeyRule(StickyBy.URL_PATH, "", 60)
+
+
+@given(st.lists(st.tuples(st.integers(0, 50), st.integers(1, 5)), min_size=1, max_size=6))
+def test_each_backend_ends_within_one_of_its_share_and_a_second_run_moves_nothing(backends):
+    sessions = {name: count for name, (count, _) in enumerate(backends)}
+    weights = {name: weight for name, (_, weight) in enumerate(backends)}
+    after = {name: sessions[name] + n for name, n in changes_for(sessions, weights).items()}
+    total = sum(sessions.values())
+    assert sum(after.values()) == total
+    assert all(abs(after[it] - total * weights[it] / sum(weights.values())) < 1 for it in after)
+    assert not any(changes_for(after, weights).values())
+
+
+def test_a_session_moves_only_from_a_fuller_backend_to_an_emptier_one_that_its_hash_allows():
+    changes = {"full": -2, "even": 0, "empty": 2}
+    assert take_move(changes, "even", None) is None
+    assert take_move(changes, "full", "even") is None
+    assert take_move(changes, "full", "empty") == "empty"
+    assert take_move(changes, "full", None) == "empty"
+    assert take_move(changes, "full", None) is None
+
+
+@pytest.mark.parametrize(
+    ("rules", "hashes", "movable"),
+    [
+        ([HEADER, ADDRESS], False, {"header", "source-ip"}),
+        ([HEADER, COOKIE], False, {"cookie"}),
+        ([APP_COOKIE, KeyRule(StickyBy.QUERY, "SID", 60)], False, set()),
+        ([replace(HEADER, learn="id", is_shared=True)], True, set()),
+        ([PATH], False, set()),
+        ([PATH], True, {"path"}),
+        ([replace(PATH, is_shared=True)], False, {"path"}),
+    ],
+)
+def test_ids_that_a_server_may_have_issued_stay(rules, hashes, movable):
+    assert movable_sources([rules], hashes=hashes) == movable
