@@ -1,13 +1,11 @@
 """Finds the tables in a node's source: the attributes and globals that begin as empty containers.
 
 For each, it also finds the functions of its module that take entries out, or replace it.
-`python -m tests.kept_tables` updates `ends.memory` in `upgrade-state.toml`, and writes "?" where
-it finds no such function.
+A table without such a function needs a line in `ends.memory` of `upgrade-state.toml`.
 """
 
 import ast
 import re
-import tomllib
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -15,7 +13,6 @@ from pathlib import Path
 import meshlb
 
 PACKAGE = Path(meshlb.__file__).parent
-LIST_PATH = Path(__file__).parent / "upgrade-state.toml"
 
 SHORT_LIVED = ("cli", "demo", "foreign_config", "migration", "testbed")
 """Packages whose state ends with a command, or with the reading of a file."""
@@ -101,32 +98,8 @@ def tables() -> dict[str, dict[str, list[str]]]:
     return found
 
 
-def is_end(end: str, table: str, removers: list[str]) -> bool:
+def is_end(end: str, table: str) -> bool:
     """Return whether `end` is a valid entry for a table; the list explains the forms."""
     if end.endswith(".py"):
         return (PACKAGE / end).is_file() and table in (PACKAGE / end).read_text()
-    return end in removers or end in ("OWNER", "FIXED") or (end == "PROCESS" and not removers)
-
-
-def _rank(function: str) -> int:
-    """Prefer a function that is named for an end to one that only starts or stops its owner."""
-    if re.search(r"forget|sweep|expire|closed|lost|gone|drop|trim|remove", function):
-        return 0
-    return 1 + (function.strip("_") in ("begin", "clear", "close", "restore", "run", "stop"))
-
-
-def update_list() -> None:
-    text, heading = LIST_PATH.read_text(), "[ends.memory]\n"
-    listed, lines = tomllib.loads(text)["ends"]["memory"], []
-    for owner, own in tables().items():
-        ends = []
-        for table, removers in own.items():
-            if not is_end(end := listed.get(owner, {}).get(table, "?"), table, removers):
-                end = min(removers, key=_rank, default="?")
-            ends.append(f'{table} = "{end}"')
-        lines.append(f'"{owner}" = {{ {", ".join(ends)} }}\n')
-    LIST_PATH.write_text(text.partition(heading)[0] + heading + "".join(lines))
-
-
-if __name__ == "__main__":
-    update_list()
+    return end in ("OWNER", "FIXED", "PROCESS")

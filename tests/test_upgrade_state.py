@@ -61,9 +61,10 @@ def test_each_table_in_memory_has_something_that_removes_its_entries() -> None:
         f"{owner} {name}"
         for owner, own in tables().items()
         for name, removers in own.items()
-        if not is_end(listed.pop((owner, name), "?"), name, removers)
+        if not removers and not is_end(listed.pop((owner, name), "?"), name)
     ]
-    assert (endless, [*listed]) == ([], []), "run `python -m tests.kept_tables`, and read its diff"
+    assert endless == [], "remove their entries, or list them in ends.memory of upgrade-state.toml"
+    assert [*listed] == [], "these are gone or have a remover; delete them from ends.memory"
 
 
 def test_each_file_in_the_data_dir_has_an_end() -> None:
