@@ -24,6 +24,9 @@ QUEUE_BYTES_MAX = 4 << 20
 """The size of a listening socket's receive queue: it holds a burst of 5,000 log lines while the
 process is busy. Without CAP_NET_ADMIN the kernel caps this at net.core.rmem_max."""
 
+DROPS_MODULUS = 1 << 32
+"""The result of `dropped_by_kernel` wraps around at this number."""
+
 _IP_PKTINFO = 8
 _SO_RCVBUFFORCE = 33
 _SO_MEMINFO = 55

@@ -26,6 +26,7 @@ from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import address_of, is_silent
 from meshlb.net.sockets.udp import (
     DATAGRAM_BYTES_MAX,
+    DROPS_MODULUS,
     Ancillary,
     Source,
     dropped_by_kernel,
@@ -38,6 +39,7 @@ from meshlb.outcomes import Reason
 from meshlb.proxy.admission.client_guards import Guards
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
 from meshlb.proxy.listeners.reopening import reopen
+from meshlb.proxy.listeners.udp_backlog import BacklogBuffer, BacklogPacer
 from meshlb.proxy.listeners.udp_flow import MovingFlow, UdpFlow
 from meshlb.proxy.listeners.udp_plan import FlowPlan, FlowTable, UdpPlan
 from meshlb.proxy.listeners.udp_ports import FlowPorts
@@ -55,9 +57,6 @@ DATAGRAMS_PER_EVENT_MAX = 64
 
 READS_MAX = 1_024
 """The most batches read to empty a socket's queue; no queue holds that many datagrams."""
-
-WAITING_BYTES_MAX = 4 << 20
-"""The most bytes of all datagrams of a listener that wait for a backend."""
 
 REFUSED_S = 1.0
 """A refused source counts as one client for this long, however many datagrams it sends."""
@@ -106,7 +105,8 @@ class UdpListener:
         self.arriving: list[MovingFlow] = []
         self._refused: set[object] = set()
         self._refused_until = -math.inf
-        self._waiting_bytes = 0
+        self.backlogs = BacklogBuffer(lambda: self.count_dropped("waiting"))
+        self.pacer = BacklogPacer(context)
         self._reading = self._is_reopening = False
         self._is_wildcard = False
         self._is_compiled = self.reactor.fast_path is not None
@@ -250,23 +250,24 @@ class UdpListener:
                 self._pass_on(size, source, answering)
             except Exception:
                 report_bug("connections")
+                self.count_dropped("unsent")
         self.count_unread()
 
     def _read_out(self) -> None:
         """Process the datagrams in the socket's queue."""
         self.reactor.catch_up()
-        take_from_c(self.clients.owned)
         for _ in range(READS_MAX):
             if self._sock is None or not self._reading or is_silent(self._sock.fileno()):
                 break
+            take_from_c(self.clients.owned)
             self.on_datagrams(READ)
 
     def count_unread(self) -> None:
         """Count datagrams that the kernel dropped, as they arrived faster than they were read."""
         if self._sock is not None:
             before, self._unread = self._unread, dropped_by_kernel(self._sock)
-            self.count_dropped("unread", self._unread - before)
-            if self._unread > before:  # The kernel does not say how many flows they belong to.
+            self.count_dropped("unread", (self._unread - before) % DROPS_MODULUS)
+            if self._unread != before:  # The kernel does not say how many flows they belong to.
                 self.listener_counters.count(Reason.OVERLOADED)
 
     def _key_of(self, source: Source, answering: Ancillary) -> object:
@@ -288,6 +289,7 @@ class UdpListener:
             flow.forward(self.buffer[:size])
         except Exception:
             end_failed(flow)
+            self.count_dropped("unsent")
 
     def admit(self, key: object, client: str) -> bool:
         """Return whether a new flow may begin; if so, make room for it."""
@@ -329,6 +331,8 @@ class UdpListener:
     def sum_up(self) -> None:
         """Bring the counters up to date with the flows of the C code."""
         self._plan.sum_up()
+        if self._reading:
+            self.count_unread()
         forget_outcomes(self.listener_counters, self.pools.every)
 
     def watch_port(self, pool: Pool, backend: Backend) -> None:
@@ -355,6 +359,7 @@ class UdpListener:
     def reply(self, source: Source, answering: Ancillary, size: int) -> None:
         """Send the first `size` bytes of the buffer to a client."""
         if self._sock is None:
+            self.count_dropped("unsent")
             return
         try:
             if answering:
@@ -365,17 +370,6 @@ class UdpListener:
             self.count_dropped("unsent")
         else:
             self.counters.relayed_down_bytes += size
-
-    def may_wait(self, size_bytes: int) -> bool:
-        """Return whether a datagram may be buffered. If so, count it until `waits_no_longer`."""
-        if self._waiting_bytes + size_bytes > WAITING_BYTES_MAX:
-            return False
-        self._waiting_bytes += size_bytes
-        return True
-
-    def waits_no_longer(self, size_bytes: int) -> None:
-        """Subtract bytes that have been sent or dropped."""
-        self._waiting_bytes -= size_bytes
 
     def count_dropped(self, reason: str, datagrams: int = 1) -> None:
         """Count dropped datagrams, or a dropped flow."""
@@ -395,7 +389,12 @@ class UdpListener:
             self.context.nursery.start_soon(keep_running, "listeners", reopen, self._watch)
 
     def stop_accepting(self) -> None:
-        """Close the socket."""
+        """Forward what can still be sent, and close the socket."""
+        with Contained("listeners"):
+            self._read_out()
+            for flow in self._flows.values():
+                if isinstance(flow, UdpFlow):
+                    flow.flush()
         self._stop_reading()
         if self._sock is not None:
             self._sock.close()

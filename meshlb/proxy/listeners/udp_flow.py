@@ -5,7 +5,7 @@ A flow has its own socket to the backend, and is in one of these states:
     deciding  a pool and a backend are chosen by the client's address, and claimed if the cluster
               has to agree; `_sock` is None, and datagrams are buffered
               → open (a backend is known), closed (no backend is available)
-    open      datagrams are forwarded immediately
+    open      datagrams are forwarded immediately, once the backlog has been sent
               → held (the backend's port is closed), deciding (it has failed otherwise, or accepts
               the flow no longer), closed
     held      the backend may be restarting; the socket stays, and datagrams are buffered
@@ -16,8 +16,8 @@ A flow that has to wait, or whose backend fails, carries out the steps of a `Dis
 In a compiled node, an open flow goes to the C code after its claim or its next datagram; see
 `udp_plan`.
 
-Flows without a sticky rule are held only if nothing but backups is left. A held flow keeps up to
-256 datagrams, and tries the port with empty ones. If a backend on another machine does not answer
+Flows without a sticky rule are held only if nothing but backups is left. A held flow keeps a
+`Backlog`, and tries the port with empty ones. If a backend on another machine does not answer
 those, the wait lasts 1.2 seconds longer than the restart. The node sends a flow's latest datagram
 again if it was refused and has at most 4 KiB. Datagrams that the backend had not read yet, or that
 were on their way with the refused one, are lost.
@@ -52,9 +52,11 @@ from meshlb.net.reactor import READ, Reactor
 from meshlb.net.sockets.tcp import is_ip
 from meshlb.net.sockets.transparent import Envelope, send_in_envelope
 from meshlb.net.sockets.udp import (
+    DROPS_MODULUS,
     Ancillary,
     Source,
     answering_host,
+    dropped_by_kernel,
     first_address,
 )
 from meshlb.outcomes import SILENT_S, WAITED_S, Reason
@@ -62,6 +64,7 @@ from meshlb.proxy.admission.client_guards import Guards
 from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
 from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once, route_to
+from meshlb.proxy.listeners.udp_backlog import Backlog, BacklogBuffer, BacklogPacer
 from meshlb.proxy.listeners.udp_ports import FlowPorts
 from meshlb.proxy.listeners.udp_transparency import TransparentSender
 from meshlb.proxy.logs.request_counts import place_of
@@ -75,12 +78,6 @@ from meshlb.upstream.health.closed_port import may_be_restarting
 from meshlb.upstream.health.prober import ProbeTarget
 from meshlb.upstream.outcome import UNREACHED, UNUSED, BackendVerdict, VisitOutcome
 from meshlb.upstream.pool import Pool
-
-WAITING_MAX = 256
-"""The most datagrams of a flow that wait for a backend; later ones are dropped.
-
-A client that wakes up to send logs sends many of them in the milliseconds that its claim takes.
-"""
 
 KEPT_BYTES_MAX = 4_096
 """A flow keeps its latest datagram up to this size, to send it again if the backend refuses it.
@@ -119,6 +116,8 @@ class FlowState(NamedTuple):
     received_bytes: int
     sent: int
     sent_bytes: int
+    unread: int
+    """The replies that the kernel has dropped at `fd`, as far as they have been counted."""
 
 
 def log_flow(
@@ -168,12 +167,14 @@ def may_leave_stand_in(pool: Pool, backend: Backend, client: bytes, now: float) 
 class FlowHost(Protocol):
     """The part of a `UdpListener` that its flows use."""
 
+    backlogs: BacklogBuffer
     buffer: bytearray
     clients: ListenerClients
     closed_ports: "dict[Backend, dict[UdpFlow, None]]"
     context: ListenerContext
     counters: ProxyCounters
     listener_counters: ListenerCounters
+    pacer: BacklogPacer
     pools: ListenerPools
     ports: FlowPorts
     reactor: Reactor
@@ -184,8 +185,6 @@ class FlowHost(Protocol):
     def reply(self, source: Source, answering: Ancillary, size: int) -> None: ...
     def watch_port(self, pool: Pool, backend: Backend) -> None: ...
     def plan_for(self, pool: Pool, backend: Backend) -> object: ...
-    def may_wait(self, size_bytes: int) -> bool: ...
-    def waits_no_longer(self, size_bytes: int) -> None: ...
     def count_dropped(self, reason: str, datagrams: int = 1) -> None: ...
     def forget(self, flow: "UdpFlow") -> None: ...
 
@@ -224,6 +223,7 @@ class UdpFlow:
         "_sock",
         "_target",
         "_tick",
+        "_unread",
         "_waiting",
         "closed",
         "key",
@@ -256,7 +256,8 @@ class UdpFlow:
         self._failed_endpoints: list[Backend] = []
         self._scope: trio.CancelScope | None = None
         self._sock: socket.socket | None = None
-        self._waiting: list[bytearray] = []
+        self._waiting = Backlog(listener.backlogs)
+        self._unread = 0
         self._latest: bytearray | None = None
         self._envelope: Envelope | None = None
         self._is_held = False
@@ -309,19 +310,28 @@ class UdpFlow:
 
     def _forward(self, datagram: bytearray) -> None:
         """Send a datagram, or buffer it until it can be sent."""
-        listener = self._listener
         if self._sock is None or self._is_held:
             self._enqueue(datagram)
-            return
-        if listener.closed_ports and self._backend in listener.closed_ports:
+        elif self._waiting.size_bytes:
+            oldest = self._waiting.take_oldest()
             self._enqueue(datagram)
+            self._send_next(oldest)
+        else:
+            self._send_next(datagram)
+
+    def _send_next(self, datagram: bytearray) -> None:
+        """Send the next datagram of an open flow, or put it back if the port is closed."""
+        assert self._sock is not None
+        listener = self._listener
+        if listener.closed_ports and self._backend in listener.closed_ports:
+            self._enqueue(datagram, is_first=True)
             self._wait_or_move(UNUSED)
             return
         try:
             self._send(self._sock, datagram)
         except ConnectionRefusedError as error:
             # The error belongs to an earlier datagram; this one has not been sent.
-            self._enqueue(datagram)
+            self._enqueue(datagram, is_first=True)
             self.on_error(error)
         except OSError:
             # The queue is full, the datagram too long, or there is no route; networks lose
@@ -345,19 +355,43 @@ class UdpFlow:
     def _enqueue(self, datagram: bytearray, *, is_first: bool = False) -> None:
         if self.closed:
             self._listener.count_dropped("no-backend")
-        elif len(self._waiting) < WAITING_MAX and self._listener.may_wait(len(datagram)):
-            self._waiting.insert(0 if is_first else WAITING_MAX, datagram)
         else:
-            self._listener.count_dropped("waiting")
-
-    def _take_waiting(self) -> list[bytearray]:
-        waiting, self._waiting = self._waiting, []
-        self._listener.waits_no_longer(sum(map(len, waiting)))
-        return waiting
+            self._waiting.add(datagram, is_first=is_first)
 
     def _send_waiting(self) -> None:
-        for datagram in self._take_waiting():
-            self._forward(datagram)
+        """Send the oldest waiting datagram now, and the others at the listener's pace."""
+        if self._waiting and not self._is_held:
+            self._send_next(self._waiting.take_oldest())
+        if self._waiting and self._backend is not None:
+            self._listener.pacer.add(self, self._backend)
+
+    def has_backlog_for(self, backend: Backend) -> bool:
+        """Return whether datagrams wait only for their turn to be sent to `backend`."""
+        return self._backend is backend and not self._is_held and bool(self._waiting)
+
+    def send_oldest(self) -> int:
+        """Take a turn of the `BacklogPacer`; return the number of bytes."""
+        assert self._backend is not None
+        self.progress_at = self._listener.reactor.now
+        if not self._backend.takes_pinned:
+            self._leave_backend()
+            self._decide()
+            return 0
+        datagram = self._waiting.take_oldest()
+        self._send_next(datagram)
+        return len(datagram)
+
+    def flush(self) -> None:
+        """Send the backlog of an open flow at once, because the flow is about to end."""
+        if self._sock is None or self._is_held:
+            return
+        for datagram in self._waiting.take_all():
+            try:
+                self._send(self._sock, datagram)
+            except OSError:
+                self._listener.count_dropped("unsent")
+            else:
+                self._listener.counters.relayed_up_bytes += len(datagram)
 
     # Choosing a backend
 
@@ -464,7 +498,7 @@ class UdpFlow:
 
     def _give_up(self, reason: Reason) -> None:
         """Drop the buffered datagrams, because no backend is available."""
-        self._listener.count_dropped("no-backend", len(self._take_waiting()))
+        self._listener.count_dropped("no-backend", len(self._waiting.take_all()))
         if self._failed:  # `_redispatch` has counted it.
             self.close(EndedBy.BACKEND, Reason.PORT_UNREACHABLE)
         else:
@@ -533,6 +567,8 @@ class UdpFlow:
         latest, self._latest = self._latest, None
         if latest is not None:
             self._enqueue(latest, is_first=True)
+        else:
+            self._listener.count_dropped("unsent")
         if error.errno == errno.EMSGSIZE:
             # A router needs smaller packets, and from now on the kernel makes them.
             self._send_waiting()
@@ -565,7 +601,7 @@ class UdpFlow:
                 self._leave_backend()
                 self._decide()
             elif is_back:
-                self._send_waiting()
+                self._listener.pacer.add(self, backend)
             else:
                 self._redispatch(UNREACHED)
 
@@ -607,11 +643,13 @@ class UdpFlow:
                 self._listener.closed_ports.get(backend, {}).pop(self, None)
         self._is_held, self._latest = False, None
         self._envelope = None
+        self._unread = 0
 
     # Datagrams from the backend
 
     def _on_replies(self, event: int) -> None:
         listener = self._listener
+        sent_before = self._sent
         for _ in range(REPLIES_PER_EVENT_MAX):
             if self._sock is None:
                 return
@@ -633,6 +671,9 @@ class UdpFlow:
             if self._backend is not None and self._backend.failures:
                 self._backend.record(BackendVerdict.GOOD)
             listener.reply(self.source, self._answering, size)
+        if self._sock is not None and self._sent > sent_before + 1:  # One reply fills no queue.
+            before, self._unread = self._unread, dropped_by_kernel(self._sock)
+            listener.count_dropped("unread", (self._unread - before) % DROPS_MODULUS)
         self.leave_to_c()
 
     # Time-outs
@@ -646,7 +687,7 @@ class UdpFlow:
         if self._asked_at and now - self._asked_at >= WAITED_S:
             self._count(Reason.UNANSWERED)
         quiet_s = DRAIN_QUIET_S if listener.clients.draining else listener.timeouts.idle_s
-        if self._is_held:
+        if self._is_held or (self._waiting and self._sock is not None):
             self.progress_at = now
         elif now >= self.progress_at + quiet_s:
             self.close(EndedBy.NODE if listener.clients.draining else EndedBy.TIMEOUT)
@@ -689,6 +730,7 @@ class UdpFlow:
             self._received_bytes,
             self._sent,
             self._sent_bytes,
+            self._unread,
         )
 
     def leave_to_c(self) -> None:
@@ -698,7 +740,8 @@ class UdpFlow:
         if fast_path is None or sock is None or backend is None or self._is_held:
             return
         if (
-            self._failed
+            self._waiting
+            or self._failed
             or self._failed_endpoints
             or (self._dispatch and self._dispatch.failed_pools)
         ):
@@ -727,6 +770,7 @@ class UdpFlow:
         self._asked_at, self._served_at = state.asked_at, state.served_at
         self._received, self._received_bytes = state.received, state.received_bytes
         self._sent, self._sent_bytes = state.sent, state.sent_bytes
+        self._unread = state.unread
         self._counted_bytes = state.received_bytes, state.sent_bytes
         if state.fd < 0:
             self._leave_backend()
@@ -746,7 +790,7 @@ class UdpFlow:
             "age_s": reactor.now - self._began_at,
             "silent_s": reactor.now - self.progress_at,
             "counts": (self._received, self._received_bytes, self._sent, self._sent_bytes),
-            "waiting": self._take_waiting(),
+            "waiting": self._waiting.take_all(),
         }
         if sock is not None:
             reactor.unregister(sock.fileno())
@@ -760,9 +804,9 @@ class UdpFlow:
         self.progress_at -= state["silent_s"]
         self._received, self._received_bytes, self._sent, self._sent_bytes = state["counts"]
         self._counted_bytes = self._received_bytes, self._sent_bytes
-        self.review(self._listener.context.gate.guards)
-        for datagram in () if self.closed else state["waiting"]:
+        for datagram in state["waiting"]:
             self._enqueue(bytearray(datagram))
+        self.review(self._listener.context.gate.guards)
         if sock is not None:
             self._reopen(ProbeTarget(*state["backend"]), sock)
         if self._waiting and self._sock is None and not self._deciding:
@@ -777,6 +821,7 @@ class UdpFlow:
                     now = self._listener.context.table_now
                     if session := pool.chooser.sessions.find(None, self._client, now):
                         self._decision = Decision(whole, session.rule, session.key, session.pin)
+                    self._unread = dropped_by_kernel(sock)
                     self._open(backend, sock)
                     return
         sock.close()
@@ -786,12 +831,18 @@ class UdpFlow:
     def review(self, guards: Guards) -> None:
         """End the flow if the access rules in `guards` refuse its client."""
         if not guards.has_place_for(self._client):
+            self._listener.count_dropped("refused", len(self._waiting.take_all()))
             self.close()
 
     def cut_off(self, backends: Container[Backend]) -> None:
-        """End the flow if it is at one of `backends`, unless `end_wait` is about to move it."""
+        """End the flow if it is at one of `backends`; its waiting datagrams go elsewhere."""
         backend = self._backend
-        if backend and backend in backends and (backend.takes_pinned or not self._is_held):
+        if backend is None or backend not in backends:
+            return
+        if self.has_backlog_for(backend):
+            self._leave_backend()
+            self._decide()
+        elif backend.takes_pinned or not self._is_held:  # Otherwise `end_wait` moves it.
             self.close()
 
     def leave_drained(self, backend: Backend, is_leaving: IsLeaving) -> None:
@@ -828,6 +879,8 @@ class UdpFlow:
         if self.closed:
             return
         backend, context = self._backend, self._listener.context
+        with Contained("connections"):
+            self.flush()
         self._end()
         if context.recorder.connections.is_on:
             log_flow(context, self.source, self._state, self._pool, backend, ended_by, failure)
@@ -838,7 +891,7 @@ class UdpFlow:
         self._listener.reactor.deadlines.forget(self, self._tick)
         self._leave_backend()
         if self._waiting:
-            self._listener.count_dropped("waiting", len(self._take_waiting()))
+            self._listener.count_dropped("waiting", len(self._waiting.take_all()))
         self._listener.forget(self)
         if self._scope is not None:
             self._scope.cancel()

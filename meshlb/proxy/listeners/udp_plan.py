@@ -271,6 +271,7 @@ class UdpPlan:
         """Count a datagram that was lost to an internal error, and keep the listener reading."""
         self._listener.abort()
         self.context.listener_counters.count(Reason.INTERNAL_ERROR)
+        self._listener.count_dropped("unsent")
 
     # Calls from the C code
 
@@ -303,6 +304,7 @@ class UdpPlan:
             flow.forward(self.buffer[:size], choice)
         except Exception:
             end_failed(flow)
+            listener.count_dropped("unsent")
         return None
 
     def _choose(self, pool: Pool, client: bytes) -> tuple[Decision[Backend], Backend | None]:
@@ -340,6 +342,7 @@ class UdpPlan:
             flow.leave_to_c()
         except Exception:
             end_failed(flow)
+            self._listener.count_dropped("unsent")
 
     def adopt(
         self, plan: FlowPlan, ends: bytes, fields: tuple[Any, ...], error: int, unsent: bytes | None
@@ -390,6 +393,10 @@ class UdpPlan:
         source, _ = unpack_ends(ends)
         ended_by = EndedBy.TIMEOUT if has_timed_out else EndedBy.NODE
         log_flow(self.context, source, FlowState(*fields), plan.pool, plan.backend, ended_by)
+
+    def count_unread_replies(self, replies: int) -> None:
+        """Count replies that the kernel has dropped at the socket of a flow."""
+        self._listener.count_dropped("unread", replies)
 
     def count_unread(self) -> None:
         """Count the datagrams that the kernel has dropped."""

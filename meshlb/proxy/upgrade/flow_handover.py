@@ -38,6 +38,8 @@ def adopt_flows(plane: DataPlane, parcels: Iterable[Parcel]) -> None:
     for parcel in parcels:
         if (listener := by_address.get(parcel.facts["address"])) is None:
             parcel.close()
+            if lost := sum(len(state["waiting"]) for state in parcel.facts["flows"]):
+                plane.counters.datagrams_dropped["waiting"] += lost
             continue
         sockets = iter(parcel.sockets)
         for state in parcel.facts["flows"]:

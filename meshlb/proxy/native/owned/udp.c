@@ -6,7 +6,6 @@
 #include "accepting.h"
 #include "udp_sockets.h"
 
-#include <linux/sock_diag.h>
 #include <netinet/udp.h>
 
 /* The result of `UdpPlan.envelope_for`. */
@@ -26,15 +25,15 @@ typedef struct {
     PyObject *latest;
     int fd;
     double progress_at, asked_at, served_at, recheck_s;
-    long long received, received_bytes, sent, sent_bytes;
+    long long received, received_bytes, sent, sent_bytes, unread;
 } Flow;
 
 /* The fields of `FlowState`, for `Py_BuildValue` and, with `&`, for `PyArg_ParseTuple`. */
-#define FLOW_STATE "(OOiddddddLLLL)"
+#define FLOW_STATE "(OOiddddddLLLLL)"
 #define FLOW_STATE_OF(flow) \
     flow decision, flow latest, flow fd, flow owned.began_at, flow owned.due_at, flow progress_at, \
         flow asked_at, flow served_at, flow recheck_s, flow received, flow received_bytes, \
-        flow sent, flow sent_bytes
+        flow sent, flow sent_bytes, flow unread
 
 typedef union {
     struct cmsghdr head;
@@ -70,8 +69,9 @@ end_flow_by(FastPath *self, Flow *flow, int has_timed_out)
     disown(&flow->owned);
     flow->plan->flows--;
     int port = flow->received == 1 && flow->sent == 1 ? 0 : local_port(flow->fd);
-    int result =
-        has_timed_out ? keep_socket(self, udp->spares, flow->fd) : drop_socket(self, flow->fd);
+    /* A spare socket must not bring drops into the count of its next flow. */
+    int result = has_timed_out && !flow->unread ? keep_socket(self, udp->spares, flow->fd)
+                                                : drop_socket(self, flow->fd);
     if (result < 0 || PyObject_DelItem(udp->flows, flow->ends) < 0)
         return leave_backend_after_error(self, flow->plan->backend);
     if (leave_backend(self, flow->plan->backend, 0) < 0 ||
@@ -196,6 +196,17 @@ send_between(int fd, PyObject *ends, struct iovec *parts, size_t count)
     return sendmsg(fd, &message, 0);
 }
 
+static int
+count_unread_replies(UdpPlan *udp, Flow *flow)
+{
+    uint32_t drops = dropped_by_kernel(flow->fd);
+    uint32_t new_drops = drops - (uint32_t)flow->unread;
+    flow->unread = drops;
+    return new_drops
+               ? succeeded(call_method((PyObject *)udp, "count_unread_replies", "I", new_drops))
+               : 0;
+}
+
 /* Does as `UdpFlow._on_replies`. */
 static int
 receive_replies(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
@@ -204,10 +215,13 @@ receive_replies(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
     FlowPlan *plan = flow->plan;
     UdpPlan *udp = listener_of(plan);
     char *buffer = PyByteArray_AS_STRING(udp->buffer);
+    long long sent_before = flow->sent;
     for (long left = REPLIES_PER_EVENT_MAX; left > 0; left--) {
         ssize_t size = recv(fd, buffer, PyByteArray_GET_SIZE(udp->buffer), 0);
+        if (size < 0 && errno == EAGAIN)
+            break;
         if (size < 0)
-            return errno == EAGAIN ? 0 : give_up_flow(self, flow, errno, (Span){0});
+            return give_up_flow(self, flow, errno, (Span){0});
         flow->progress_at = self->now_s;
         flow->asked_at = 0;
         Py_SETREF(flow->latest, Py_NewRef(Py_None));
@@ -228,7 +242,7 @@ receive_replies(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
         if (flow->sent == flow->received) /* Each has its reply, so another one is unlikely. */
             break;
     }
-    return 0;
+    return flow->sent > sent_before + 1 ? count_unread_replies(udp, flow) : 0;
 }
 
 /* Returns whether the flow sends from its client's address; -1 with an exception. */
@@ -517,8 +531,10 @@ take_datagram(FastPath *self, UdpPlan *udp, PyObject *ends, Span datagram)
     Py_INCREF(flow);
     int result = found != NULL ? succeeded(PyObject_CallOneArg(udp->move_to_end, flow->ends))
                                : connect_flow(self, udp, flow);
-    if (result < 0 || forward_datagram(self, flow, datagram) < 0)
+    if (result < 0 || forward_datagram(self, flow, datagram) < 0) {
+        udp->unsent++;
         result = report_failure((PyObject *)flow);
+    }
     Py_DECREF(flow);
     return result;
 }
@@ -550,11 +566,10 @@ ends_of_datagram(const struct msghdr *message)
 static int
 look_for_drops(FastPath *self, UdpPlan *udp)
 {
-    uint32_t counts[SK_MEMINFO_VARS] = {0};
-    if (getsockopt((int)udp->fd, SOL_SOCKET, SO_MEMINFO, counts, &(socklen_t){sizeof(counts)}) ||
-        counts[SK_MEMINFO_DROPS] == udp->unread)
+    uint32_t drops = dropped_by_kernel((int)udp->fd);
+    if (drops == udp->unread)
         return 0;
-    udp->unread = counts[SK_MEMINFO_DROPS];
+    udp->unread = drops;
     return call(self, (PyObject *)udp, "count_unread", NULL);
 }
 

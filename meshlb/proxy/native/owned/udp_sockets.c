@@ -2,6 +2,7 @@
 
 #include "accepting.h"
 
+#include <linux/sock_diag.h>
 #include <sys/socket.h>
 
 typedef struct {
@@ -15,6 +16,15 @@ local_port(int fd)
     PeerAddress local = {.six.sin6_port = 0};
     return getsockname(fd, &local.any, &(socklen_t){sizeof(local)}) ? 0
                                                                     : ntohs(local.six.sin6_port);
+}
+
+uint32_t
+dropped_by_kernel(int fd)
+{
+    uint32_t counts[SK_MEMINFO_VARS] = {0};
+    if (getsockopt(fd, SOL_SOCKET, SO_MEMINFO, counts, &(socklen_t){sizeof(counts)}) < 0)
+        return 0;
+    return counts[SK_MEMINFO_DROPS];
 }
 
 int

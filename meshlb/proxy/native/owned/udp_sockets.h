@@ -15,6 +15,9 @@ int keep_socket(FastPath *self, PyObject *spares, int fd);
 /* Returns the port of the socket `fd`, or 0. */
 int local_port(int fd);
 
+/* Does as `dropped_by_kernel` in `net/sockets/udp.py`. */
+uint32_t dropped_by_kernel(int fd);
+
 /* Closes the socket `fd`, which may be watched, or -1. */
 int drop_socket(FastPath *self, int fd);
 

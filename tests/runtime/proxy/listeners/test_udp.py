@@ -10,8 +10,9 @@ from structlog.testing import capture_logs
 
 from meshlb.model import Address, BackendState
 from meshlb.net.descriptors import left_to_flows
-from meshlb.proxy.listeners.udp import DATAGRAMS_PER_EVENT_MAX, WAITING_BYTES_MAX, UdpListener
-from meshlb.proxy.listeners.udp_flow import REPLIES_PER_EVENT_MAX, WAITING_MAX
+from meshlb.proxy.listeners.udp import DATAGRAMS_PER_EVENT_MAX, UdpListener
+from meshlb.proxy.listeners.udp_backlog import WAITING_BYTES_MAX
+from meshlb.proxy.listeners.udp_flow import REPLIES_PER_EVENT_MAX
 from tests.descriptors import descriptors_left, open_descriptors
 from tests.runtime.proxy.listeners.udp_rig import BY_ADDRESS, Port, UdpRig, running
 from tests.runtime.proxy.patience import NEVER_S
@@ -84,19 +85,6 @@ async def test_datagrams_that_the_kernel_could_not_keep_are_counted():
         assert any(each.outcomes["overloaded///"] for each in counters.listeners.values())
 
 
-async def test_datagrams_wait_for_a_claim_in_order_and_up_to_a_limit():
-    async with running(pool=BY_ADDRESS) as rig:
-        rig.table.answers = trio.Event()
-        client = rig.client()
-        for number in range(WAITING_MAX + 5):
-            await rig.send(client, b"%d" % number)
-        await eventually(lambda: rig.dropped.get("waiting") == 5)
-        assert len(rig.table.claims) == 1
-        rig.table.answers.set()
-        for number in range(WAITING_MAX):
-            assert await rig.backends["s1"].hear() == b"%d" % number
-
-
 async def test_waiting_datagrams_are_limited_over_all_flows():
     async with running(pool=BY_ADDRESS) as rig:
         rig.table.answers = trio.Event()
@@ -108,15 +96,15 @@ async def test_waiting_datagrams_are_limited_over_all_flows():
                 await rig.send(client, bytes(60_000))
                 sent = (number * each + count + 1) * 60_000
                 await eventually(lambda sent=sent: taken(listener) == sent)
-        assert WAITING_BYTES_MAX - 60_000 < listener._waiting_bytes <= WAITING_BYTES_MAX
+        assert WAITING_BYTES_MAX - 60_000 < listener.backlogs.size_bytes <= WAITING_BYTES_MAX
         rig.plane.listeners.current[0].clients.cut()
-        assert listener._waiting_bytes == 0
+        assert listener.backlogs.size_bytes == 0
 
 
 def taken(listener: UdpListener) -> int:
     """Bytes that wait, and those of datagrams of 60,000 that were dropped."""
     dropped = listener.counters.datagrams_dropped.get("waiting", 0)
-    return listener._waiting_bytes + dropped * 60_000
+    return (listener.backlogs.size_bytes // 60_000 + dropped) * 60_000
 
 
 async def test_a_new_source_beyond_the_limit_takes_the_place_of_the_one_silent_for_longest():

@@ -54,6 +54,7 @@ async def test_a_refused_datagram_beyond_the_limit_is_not_sent_again():
     async with running(is_probed=False) as rig:
         await send_while_stopped(rig, rig.client(), bytes(KEPT_BYTES_MAX + 1), b"small")
         assert await start_again(rig).hear() == b"small"
+        assert rig.dropped == {"unsent": 1}
 
 
 @pytest.mark.parametrize("pool", ["", BY_ADDRESS])
