@@ -131,7 +131,7 @@ async def _logged(route: AdminRoute, call: Call) -> object:
     answer = await route.handler(call)
     if not route.is_step:
         call.parts.orders.note(call.request, call.parsed_body, by)
-    elif route.role is EVERYTHING:  # A page of sessions, which needs no earlier order.
+    elif route.role is EVERYTHING or route.stands_alone:  # These need no earlier order.
         call.parts.orders.note_page(call.request, token.name if token else "", by)
     return answer
 

@@ -56,7 +56,7 @@ class OrderLog:
         self._mesh.best_effort.post(ORDERS, given)
 
     def note_page(self, request: Request, token_name: str | None, by: str) -> None:
-        """Log a page of a backup or restore, at most once a minute per token and path."""
+        """Log a step of a backup, restore or rebalance, once a minute per token and path."""
         key, now = (request.scope["path"], token_name), time.monotonic()
         self._quiet_until = {each: end for each, end in self._quiet_until.items() if end > now}
         if key not in self._quiet_until:

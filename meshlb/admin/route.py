@@ -40,6 +40,7 @@ class AdminRoute(NamedTuple):
     role: AdminRole | None
     confirm: Change | None
     is_step: bool
+    stands_alone: bool
     query: Sequence[Parameter]
     body: Sequence[Parameter] | str
     errors: Mapping[int, str]
@@ -63,6 +64,7 @@ def route(
     role: AdminRole | None,
     confirm: Change | None = None,
     is_step: bool = False,
+    stands_alone: bool = False,
     query: Sequence[Parameter] = (),
     body: Sequence[Parameter] | str = (),
     errors: Mapping[int, str] | None = None,
@@ -79,6 +81,7 @@ def route(
         confirm: how its change is confirmed; required for every method but GET.
         is_step: whether a waiting command repeats it, so that the audit log omits it. With
             the role `EVERYTHING` it is logged now and then.
+        stands_alone: whether no logged order precedes such a step, so that it is logged likewise.
         body: the fields of a JSON body, or the media type of another one.
         errors: its error codes by status, separated by spaces. Leave out those that any route may
             give, and those for an unknown name in its path.
@@ -86,5 +89,15 @@ def route(
     """
     assert (confirm is None) == (method == "GET"), f"{method} {path}: changes need `confirm`"
     return lambda handler: AdminRoute(
-        method, path, handler, role, confirm, is_step, query, body, errors or {}, in_lockdown
+        method,
+        path,
+        handler,
+        role,
+        confirm,
+        is_step,
+        stands_alone,
+        query,
+        body,
+        errors or {},
+        in_lockdown,
     )

@@ -122,10 +122,12 @@ class BackendClosing:
 
     def _cut(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
         """Let the bytes that are on their way arrive first, because a reset discards them."""
-        if tunnel.owes_bytes and trio.current_time() < min(times.cut_at, times.lapses_at):
-            self._due[tunnel] = times
-        else:
+        if trio.current_time() >= min(times.cut_at, times.lapses_at):
             tunnel.cut()
+        elif not tunnel.owes_bytes:
+            tunnel.cut_client_first()
+        if not tunnel.closed:
+            self._due[tunnel] = times
 
     def _close_websocket(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
         closing, now = self._closing, trio.current_time()

@@ -7,12 +7,11 @@ command.
 """
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import replace
 from typing import Final
 
-import structlog
 import trio
 
 from meshlb.admin.commands.pin_moves import (
@@ -22,12 +21,12 @@ from meshlb.admin.commands.pin_moves import (
     heirs_in,
     move_pins,
 )
+from meshlb.cluster.asking import unreachable_nodes
 from meshlb.cluster.mesh import Mesh
-from meshlb.core.load.pool_rebalancing import changes_for, movable_sources, take_move
-from meshlb.core.pins.pin import ANY_IF_UNPINNED, Pin, Proposal, proposal_from_pin
-from meshlb.core.upstream.balancing import shares_of
+from meshlb.core.load.pool_rebalancing import IssuedIds, changes_for, take_move
+from meshlb.core.pins.pin import ANY_IF_UNPINNED, Pin, Proposal
 from meshlb.errors import AdminError
-from meshlb.model import BackendName, KeySource, SessionKey, position_of
+from meshlb.model import BackendName, SessionKey, position_of
 from meshlb.node.backend_usage import BackendUsage
 from meshlb.store import LmdbPins
 from meshlb.upstream.pool import Pool
@@ -35,8 +34,6 @@ from meshlb.views import PoolBalanceView, PoolStepView
 
 PAGE_PINS: Final = PINS_PER_TURN_MAX // 8
 """The records in one turn. Each may have to be hashed, which costs more than a drain's search."""
-
-log = structlog.get_logger()
 
 
 class PoolRebalance:
@@ -50,15 +47,16 @@ class PoolRebalance:
     async def plan(self, pool: Pool, rate: int) -> PoolBalanceView:
         """Count the sessions of each backend, and work out how many have to move."""
         weights = _weights_in(pool)
-        sources = _movable_in(pool)
+        ids = _issued_in(pool)
+        hash_of = _hash_of(pool)
         sessions = Counter[BackendName]()
         hashed = Counter[tuple[BackendName, BackendName | None]]()
         issued = 0
         async with aclosing(self._pins(pool, None)) as pins:
             async for key, pin in pins:
-                if pin.by in sources:
+                if not ids.may_include(pin, self._mesh.clock.now()):
                     sessions[pin.backend] += 1
-                    hashed[pin.backend, _by_hash(pool, key, pin)] += 1
+                    hashed[pin.backend, hash_of(key)] += 1
                 else:
                     issued += 1
         wanted = changes_for(sessions, weights)
@@ -88,18 +86,17 @@ class PoolRebalance:
             if (change and name not in weights) or (change > 0 and not weights[name]):
                 message = f"{name} no longer takes new sessions; repeat the rebalance"
                 raise AdminError(409, "no_backend", message)
-        if after is None:
-            log.info("rebalancing the sessions of a pool", pool=pool.name)
-        sources = _movable_in(pool)
+        ids = _issued_in(pool)
+        hash_of = _hash_of(pool)
         leaving: dict[BackendName, dict[SessionKey, Pin]] = {}
         targets: dict[SessionKey, BackendName] = {}
         async with aclosing(self._pins(pool, after)) as pins:
             async for key, pin in pins:
                 if len(targets) == limit or not any(left.values()):
                     break
-                if pin.by not in sources:
+                if ids.may_include(pin, self._mesh.clock.now()):
                     continue
-                if target := take_move(left, pin.backend, _by_hash(pool, key, pin)):
+                if target := take_move(left, pin.backend, hash_of(key)):
                     leaving.setdefault(pin.backend, {})[key] = pin
                     targets[key] = target
         deadline = trio.current_time() + min(WRITES_S_MAX, pool.finish_time_s)
@@ -117,10 +114,11 @@ class PoolRebalance:
     async def _announce(self, pool: Pool, source: BackendName, keys: list[SessionKey]) -> None:
         if not self._mesh.is_quorate:
             raise AdminError(409, "no_majority", "a minority of the cluster cannot move sessions")
-        if silent := await self._usage.moved_sessions.announce((pool.name, source), keys):
+        silent = list(unreachable_nodes(self._mesh))  # These may have clients behind a partition.
+        if silent := silent or await self._usage.moved_sessions.announce((pool.name, source), keys):
             message = (
                 f"expected all nodes to move their clients, but {', '.join(silent)} did not"
-                " answer; repeat this when all nodes are running and upgraded"
+                " answer; start or upgrade it, or run `meshlb forget` if it is gone for good"
             )
             raise AdminError(409, "unconfirmed", message)
 
@@ -179,18 +177,22 @@ def _weights_in(pool: Pool) -> dict[BackendName, int]:
         raise AdminError(409, "old_proxy", message)
     if not (heirs := heirs_in(pool)):
         raise AdminError(409, "no_backend", f"no backend of pool {pool.name} takes new sessions")
+    if cold := [each.name for each in heirs if each.warmth < 1]:
+        message = f"the `slow_start` of {', '.join(cold)} is not over; repeat this afterwards"
+        raise AdminError(409, "slow_start", message)
     level = heirs[0].precedence[0]
     backups = {b.name: 0 for b in pool.backends.values() if b.takes_new and b.precedence[0] > level}
-    return {each.name: share for each, share in zip(heirs, shares_of(heirs), strict=True)} | backups
+    return {each.name: each.weight for each in heirs} | backups
 
 
-def _movable_in(pool: Pool) -> set[KeySource]:
-    """Return the sources of pins that may move in `pool`, and in all that share its sessions."""
-    pools = (pool, *pool.partners)
-    return movable_sources([each.rules for each in pools], hashes=pool.chooser.hashes)
+def _issued_in(pool: Pool) -> IssuedIds:
+    return IssuedIds([each.rules for each in (pool, *pool.partners)], hashes=pool.chooser.hashes)
 
 
-def _by_hash(pool: Pool, key: SessionKey, pin: Pin) -> BackendName | None:
+def _hash_of(pool: Pool) -> Callable[[SessionKey], BackendName | None]:
+    """Return a function for the backend of a key's hash, whatever this node's zone and load are."""
     if not pool.chooser.hashes:
-        return None
-    return pool.chooser.choose_by_hash(proposal_from_pin(key, pin, now=0.0))
+        return lambda key: None
+    policy = pool.chooser.copy_of_policy()
+    heirs = heirs_in(pool)
+    return lambda key: (policy.choose(heirs, key) or heirs[0]).name

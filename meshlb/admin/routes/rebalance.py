@@ -80,7 +80,7 @@ async def _stop(call: Call) -> RebalanceView:
     "GET",
     "/v1/pools/{pool}/rebalance",
     role=READ,
-    errors={409: "no_rule old_proxy no_backend"},
+    errors={409: "no_rule old_proxy slow_start no_backend"},
     in_lockdown=True,
 )
 async def _plan(call: Call) -> PoolBalanceView:
@@ -96,12 +96,13 @@ async def _plan(call: Call) -> PoolBalanceView:
     role=STEER,
     confirm=Change(exempt="all nodes confirm a step before it moves a pin"),
     is_step=True,
+    stands_alone=True,
     body=[
         Parameter("changes", dict[str, int], "From the plan or the last step.", is_required=True),
         Parameter("after", str, "From the last step; empty at first."),
         Parameter("limit", range(1, KEYS_MAX + 1), "The most sessions to move.", is_required=True),
     ],
-    errors={409: "no_rule old_proxy no_backend no_majority unconfirmed"},
+    errors={409: "no_rule old_proxy slow_start no_backend no_majority unconfirmed"},
     in_lockdown=True,
 )
 async def _step(call: Call) -> PoolStepView:

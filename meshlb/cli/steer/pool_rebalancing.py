@@ -54,6 +54,8 @@ def rebalance_pool(
             say(f"moved {moved:,} of {planned:,} sessions")
     if as_json:
         show_json({**asdict(plan), "rate": rate, "moved": moved})
+    if moved < planned and not is_dry_run and any(_ask_for_plan(client, path).changes.values()):
+        raise NodeRefusedError(f"pool {pool} is not even yet; repeat the command")
 
 
 def _ask_for_plan(client: AdminClient, path: str) -> PoolBalanceView:

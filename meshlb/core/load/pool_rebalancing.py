@@ -4,11 +4,13 @@ Suppose three equal backends have 6, 3 and 0 sessions. Their *changes* are then 
 sessions of the first move to the last, and no other session moves.
 """
 
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Iterator, Mapping, Sequence
 
 from meshlb.core.affinity.rule_order import rules_handed_out
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.model import BackendName, KeySource
+from meshlb.core.pins.pin import Pin
+from meshlb.model import BackendName, StickyBy
 
 
 def changes_for(
@@ -42,18 +44,35 @@ def take_move(
     return target
 
 
-def movable_sources(of_pools: Sequence[Sequence[KeyRule]], *, hashes: bool) -> set[KeySource]:
-    """Return the sources of the pins that cannot stand for an id which a server has issued.
+class IssuedIds:
+    """Tells which pins may stand for an id that a server has issued, and therefore stay.
 
-    A pin records no more than its source. So a `header` rule next to a `cookie` rule, which also
-    follows `Mcp-Session-Id`, keeps all its pins.
+    A pin records only its source, not its rule. So the key of a `header` rule looks like an
+    `Mcp-Session-Id`, which a `cookie` rule follows too, unless it outlives the ttl of that rule.
     """
-    rules = [rule for each in of_pools for rule in each]
-    issued = [rule for each in of_pools for rule in rules_handed_out(each)]
+
+    def __init__(self, of_pools: Sequence[Sequence[KeyRule]], *, hashes: bool) -> None:
+        """Take the rules of all pools that share sessions."""
+        issued = [rule for rules in of_pools for rule in _issuing(rules, hashes=hashes)]
+        others = [rule for rules in of_pools for rule in rules if rule not in issued]
+        self._ttls_s = {rule.kind.recorded_as: 0.0 for rule in others}
+        """For each source that has other keys too: the longest lifetime of an issued id."""
+        for rule in issued:
+            if (source := rule.kind.recorded_as) in self._ttls_s:
+                self._ttls_s[source] = max(self._ttls_s[source], rule.ttl_s)
+
+    def may_include(self, pin: Pin, now: float) -> bool:
+        return pin.expires_at - now <= self._ttls_s.get(pin.by, math.inf)
+
+
+def _issuing(rules: Sequence[KeyRule], *, hashes: bool) -> Iterator[KeyRule]:
+    """Yield the rules of a pool whose keys, or whose clients, may depend on one server."""
+    yield from rules_handed_out(rules)
     issued_names = {rule.name.lower() for rule in rules if rule.kind.is_issued}
-    for rule in rules:
+    for place, rule in enumerate(rules):
         is_from_location = rule.kind.names_page and not hashes
         is_session_id = rule.name.lower() in issued_names or is_from_location
         if rule.learn or (is_session_id and not rule.is_shared):
-            issued.append(rule)
-    return {r.kind.recorded_as for r in rules} - {r.kind.recorded_as for r in issued}
+            yield rule
+            # The load-balancer cookie of an earlier rule routes the clients of these ids.
+            yield from (each for each in rules[:place] if each.by is StickyBy.COOKIE)

@@ -110,18 +110,23 @@ class BackendSearch:
         else:
             self._exchange.wait_in_task(AWAITING_PIN, partial(self._route_in_upgrade, pool))
 
-    async def _inquire(self, chooser: Split[Pool] | BackendChooser[Backend], pool: Pool) -> None:
-        """Ask the cluster about each session id in the request that this node does not know."""
+    async def _inquire(self, chooser: Split[Pool] | BackendChooser[Backend], pool: Pool) -> bool:
+        """Ask the cluster about each unknown id in the request; return whether it may go on."""
         asked: list[SessionKey] = []
         next_inquiry = partial(chooser.inquiry, self._request, self._context.table_now, asked)
         while (inquiry := await self._context.table.decide(next_inquiry)) is not None:
             asked.append(inquiry.key)
-            await pool.connector.inquire(inquiry)
+            error = await pool.connector.inquire(inquiry)
+            if error is not None and not self._exchange.closed:
+                self._context.reactor.catch_up()
+                self._state.log_failure(error)
+                self._exchange.refuse(error.status)
+                return False
         self._context.reactor.catch_up()
+        return not self._exchange.closed
 
     async def _route_after_inquiry(self, pool: Pool) -> None:
-        await self._inquire(pool.chooser, pool)
-        if not self._exchange.closed:
+        if await self._inquire(pool.chooser, pool):
             self._exchange.await_pin(self._request, has_inquired=True)
 
     def _route(self, pool: Pool) -> Decision[Backend]:
@@ -132,7 +137,8 @@ class BackendSearch:
 
     async def _route_in_upgrade(self, pool: Pool) -> None:
         """Choose a backend, asking the node's new process for pins; see `PinsDuringUpgrade`."""
-        await self._inquire(pool.chooser, pool)
+        if not await self._inquire(pool.chooser, pool):
+            return
         decision = await self._context.table.decide(partial(self._route, pool))
         self._context.reactor.catch_up()
         if not self._exchange.closed:

@@ -5,6 +5,7 @@ Only a stream that answers a GET is ended: no client repeats a POST, and its str
 
 from collections.abc import Iterable
 
+from meshlb.model import BackendState
 from meshlb.net.containment import Abortable, end_failed
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.tunnel.backend_closing import IsLeaving
@@ -30,5 +31,8 @@ def _end(exchange: Exchange, backend: Backend, is_leaving: IsLeaving) -> None:
     own = upstream.backend.whole
     is_replaced = own.is_retired and (own.name, own.address) == (backend.name, backend.address)
     key = None if decision is None else decision.key
+    if decision is not None and backend.admin_state is BackendState.UP:
+        # In a rebalance, an issued id stays although the cookie next to it moves.
+        key = next((it for rule, it in decision.other_keys if not rule.kind.yields_to_ids), key)
     if (own is backend or is_replaced) and is_leaving(key, exchange):
         upstream.end_events()

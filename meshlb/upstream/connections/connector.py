@@ -356,14 +356,20 @@ class Connector:
                 times=times,
             )
 
-    async def inquire(self, inquiry: Proposal) -> None:
-        """Fetch the pin of a session id, if the cluster has one; see `BackendChooser.inquiry`."""
+    async def inquire(self, inquiry: Proposal) -> UpstreamError | None:
+        """Fetch the pin of a session id, if the cluster has one; see `BackendChooser.inquiry`.
+
+        Return an error if the strict mode forbids to guess where a learned id belongs.
+        """
+        is_learned = inquiry.backend == INQUIRED
         try:
-            may_be_issued = (await self._table.claim(inquiry)).backend != INQUIRED
-        except NoQuorumError:
-            may_be_issued = self._table.is_strict  # The request's own claim is then refused too.
-        if may_be_issued and inquiry.backend == INQUIRED:
+            pin = await self._table.claim(inquiry)
+        except NoQuorumError as error:
+            is_refused = is_learned and self._table.is_strict
+            return UpstreamError(503, str(error), outcome=Reason.NO_QUORUM) if is_refused else None
+        if is_learned and pin.backend != INQUIRED:  # A worker may be unable to look this pin up.
             self._chooser.sessions.presume_issued(inquiry_key(inquiry.key), self._table_now())
+        return None
 
     def has_issued_id(self, request: RequestHead) -> bool:
         """Return whether `request` may have a session id that a backend has issued."""

@@ -52,7 +52,8 @@ async def test_a_crowd_of_tunnels_is_closed_over_several_sweeps(nursery, autojum
     class Stream:
         key, terms, owes_bytes = None, Mock(is_websocket=False), False
 
-        def cut(self) -> None:
+        def cut_client_first(self) -> None:
+            self.closed = True
             closed.append(self)
 
     closing = BackendClosing(Mock(), Mock(to=lambda _: [Stream() for _ in range(3 * LOOKS_MAX)]))

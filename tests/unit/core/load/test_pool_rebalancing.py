@@ -7,8 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.core.load.pool_rebalancing import changes_for, movable_sources, take_move
+from meshlb.core.load.pool_rebalancing import IssuedIds, changes_for, take_move
 from meshlb.model import StickyBy
+from tests.fakes.pins import a_pin
 from tests.unit.core.affinity.chooser import ADDRESS, APP_COOKIE, COOKIE, HEADER
 
 PATH = KeyRule(StickyBy.URL_PATH, "", 60)
@@ -41,10 +42,14 @@ def test_a_session_moves_only_from_a_fuller_backend_to_an_emptier_one_that_its_h
         ([HEADER, COOKIE], False, {"cookie"}),
         ([APP_COOKIE, KeyRule(StickyBy.QUERY, "SID", 60)], False, set()),
         ([replace(HEADER, learn="id", is_shared=True)], True, set()),
+        ([replace(HEADER, ttl_s=86_400), COOKIE], False, {"header", "cookie"}),
+        ([COOKIE, APP_COOKIE], False, set()),
         ([PATH], False, set()),
         ([PATH], True, {"path"}),
         ([replace(PATH, is_shared=True)], False, {"path"}),
     ],
 )
 def test_ids_that_a_server_may_have_issued_stay(rules, hashes, movable):
-    assert movable_sources([rules], hashes=hashes) == movable
+    ids = IssuedIds([rules], hashes=hashes)
+    pins = [a_pin("s1", by=rule.kind.recorded_as, expires_at=rule.ttl_s) for rule in rules]
+    assert {pin.by for pin in pins if not ids.may_include(pin, 0.0)} == movable
