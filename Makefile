@@ -56,7 +56,7 @@ CHECK := $(BIN)/ruff check --quiet . && $(BIN)/ruff format --quiet --check . \
 PYTEST_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended test-alone costs gate check fmt demo bench sim beside twins outages sick protocols runbooks guest bugs soak model fuzz lock deb image chart archive dist clean
+.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended test-alone costs coverage gate check fmt demo bench sim beside twins outages sick protocols runbooks guest bugs soak model fuzz lock deb image chart archive dist clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -128,6 +128,11 @@ ifdef TESTS
 	@$(BIN)/python -m pytest --numprocesses $(or $(JOBS),1) --journal=build/ci/costs.jsonl $(TESTS)
 endif
 	@$(BIN)/python -m tests.ci costs $(JOURNAL) $(if $(TESTS),build/ci/costs.jsonl)
+
+coverage: $(STAMP) ## run the tests of `make test`, and list the modules of which they miss the most
+	@$(BIN)/coverage erase
+	@-$(BIN)/coverage run -m pytest --tier=quick --tier=standard --numprocesses auto $(PYTEST_ARGS)
+	@$(BIN)/coverage combine --quiet && $(BIN)/coverage html --quiet && $(BIN)/coverage report
 
 gate: $(STAMP) ## count a node's instructions and wake-ups, and fail if they exceed the last release's
 	$(BIN)/python -m tests.gate $(GATE_ARGS)
