@@ -19,8 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # A change runs the turn that `.ci/run` chooses. The other events run all three.
-        turn: ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '[""]' || '["1", "2", "3"]') }}
+        turn: [1, 2, 3]
     container:
       image: buildpack-deps:bookworm
       # Tests make network namespaces and mounts, and leave orphans to be reaped.

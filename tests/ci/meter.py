@@ -79,3 +79,5 @@ class Meter:
         is_skipped = report.skipped and not hasattr(report, "wasxfail")
         if report.failed or (is_skipped and self._line["outcome"] == "passed"):
             self._line["outcome"] = report.outcome
+        if is_skipped:
+            self._line["reason"] = report.longrepr[2].removeprefix("Skipped: ")

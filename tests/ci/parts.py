@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -36,18 +36,41 @@ class CannotRunError(Exception):
     """Says what this machine lacks."""
 
 
+def _skips(lines: list[journal.Line]) -> Iterator[str]:
+    """Yield a line for each reason for which tests have skipped, with their files."""
+    files: dict[str, list[str]] = {}
+    for test, line in {line["test"]: line for line in lines if "test" in line}.items():
+        if line["outcome"] == "skipped":
+            reason = line.get("reason", "no reason").partition("\n")[0]
+            files.setdefault(reason, []).append(test.partition("::")[0])
+    for reason, names in sorted(files.items()):
+        yield f"skipped {len(names)} in {', '.join(sorted(set(names)))}: {reason}"
+
+
 class Runner:
     """Runs parts until a deadline, writes their results to a journal, and keeps a summary."""
 
     def __init__(self, journal_file: Path, deadline: float = math.inf) -> None:
         self.journal_file, self.deadline = journal_file, deadline
-        self.summary: list[str] = []
+        self._notes: list[str] = []
+        self._gaps: list[str] = []
         self.has_failed = False
 
     def note(self, text: str) -> None:
         """Print a line now, and again in the summary."""
         show(f"ci: {text}")
-        self.summary.append(f"ci: {text}")
+        self._notes.append(text)
+
+    def note_gap(self, text: str) -> None:
+        """Do as `note`, for something that this run has not shown; the summary ends with these."""
+        show(f"ci: {text}")
+        self._gaps.append(text)
+
+    @property
+    def summary(self) -> list[str]:
+        gaps = [*_skips(journal.read(self.journal_file)), *self._gaps]
+        heading = "NOT SHOWN by this run:" if gaps else "nothing was left out, skipped or repeated"
+        return [f"ci: {text}" for text in (*self._notes, heading, *gaps)]
 
     def part(self, name: str, work: Callable[[], None]) -> bool:
         """Run one part, and return whether it has passed."""
@@ -63,7 +86,8 @@ class Runner:
             outcome = "left out"
             reason = ": interrupted" if commands.interrupted.is_set() else ": the time is up"
         journal.append(self.journal_file, part=name, outcome=outcome, at=time.time())
-        self.note(f"{name}: {outcome}{reason} ({(time.monotonic() - began) / 60:.1f} min)")
+        note = self.note_gap if outcome == "left out" else self.note
+        note(f"{name}: {outcome}{reason} ({(time.monotonic() - began) / 60:.1f} min)")
         return outcome == "passed"
 
     def status_of(
@@ -166,7 +190,7 @@ class Runner:
         failed = [test for test, outcome in outcomes.items() if outcome in ("failed", "crashed")]
         if status is None and target != "test" and not commands.interrupted.is_set():
             for test in sorted(missing) if lines else [f"all of `make {target}`"]:
-                self.note(f"left out, as the time is up: {test}")
+                self.note_gap(f"left out, as the time is up: {test}")
         is_aborted = "crashed" in outcomes.values() or bool(status and (missing or not failed))
         if failed and target != "test" and not is_aborted:
             failed = self._second_try(failed, options)
@@ -188,7 +212,7 @@ class Runner:
         outcomes = journal.outcomes(journal.read(self.journal_file), "test")
         for test in tests:
             if outcomes[test] == "passed":
-                self.note(f"passed only in the second run: {test}")
+                self.note_gap(f"passed only in the second run: {test}")
         return [test for test in tests if outcomes[test] != "passed"]
 
     def cases(self, folder: str, *, without: set[str]) -> None:

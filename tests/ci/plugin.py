@@ -78,6 +78,9 @@ class Reporter:
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.failed:
             self.pytest_handlecrashitem(report.nodeid)
+        elif report.skipped and self._journal:  # A whole file has skipped itself.
+            reason = report.longrepr[2].removeprefix("Skipped: ")
+            journal.append(self._journal, test=report.nodeid, outcome="skipped", reason=reason)
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_handlecrashitem(self, crashitem: str) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.ci import changes, commands, costs, journal, turns
 from tests.ci.commands import show
-from tests.ci.parts import CannotRunError, PartFailedError, Runner
+from tests.ci.parts import PartFailedError, Runner
 
 SECONDS_MAX = 78 * 60
 """CI is killed after 90 minutes, with no result. Second tries and clean-up need the rest."""
@@ -73,16 +73,13 @@ def run_the_rest(runner: Runner, turn: int, concerned: tuple[str, ...]) -> None:
     if is_due("other Debian"):
         runner.part("other Debian", runner.other_debian)
     if is_due("fuzzers"):  # Last, since the inputs that they find become tests.
-        runner.part("fuzzers", lambda: fuzz(runner))
+        runner.part("fuzzers", runner.fuzz)
     runner.part("budget", lambda: check_budget(runner, table))
-
-
-def fuzz(runner: Runner) -> None:
-    """Show what the fuzzers find, but do not fail: a new seed also finds old faults."""
-    try:
-        runner.fuzz()
-    except PartFailedError as error:
-        raise CannotRunError("they have FOUND A FAULT, which blocks only a release") from error
+    done = journal.outcomes(journal.read(runner.journal_file), "part")
+    parts = [name for name, part in turns.PARTS.items() if "turn" in part and name not in done]
+    tests = [test for test in waiting if not test.endswith(costs.FIXTURES)]
+    runner.note_gap(f"left to other turns: {', '.join([f'{len(tests)} tests', *parts])}")
+    runner.note_gap("left to a release: the other checks of tests/ci/README.md")
 
 
 def check_budget(runner: Runner, table: costs.Table) -> None:

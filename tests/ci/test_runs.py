@@ -176,9 +176,23 @@ def test_a_failure_is_printed_while_later_tests_still_run(project: Project) -> N
         assert "0 passed, 1 failed" in ci.communicate()[0]
 
 
-def test_a_test_that_passes_only_in_the_second_run_is_printed(project: Project) -> None:
+def test_the_last_lines_name_what_was_skipped_repeated_or_left_out(project: Project) -> None:
     test = project.add_test("a", FAILS_ONCE)
-    assert f"ci: passed only in the second run: {test}\n" in project.run()
+    project.add_test("b", "import pytest; pytest.skip('no tool')")
+    project.write("tests/peers/test_c.py", "import pytest; pytest.importorskip('x', reason='no x')")
+    project.add_test("d", turn=1)
+    last_lines = project.run(CI_BASE=project.commit()).partition("ci: NOT SHOWN by this run:\n")[2]
+    assert last_lines.splitlines()[:4] == [
+        "ci: skipped 1 in tests/peers/test_b.py: no tool",
+        "ci: skipped 1 in tests/peers/test_c.py: no x",
+        f"ci: passed only in the second run: {test}",
+        "ci: left to other turns: 1 tests, other Debian, packages",
+    ]
+
+
+def test_a_finding_of_the_fuzzers_fails_ci_and_its_input_is_printed(project: Project) -> None:
+    project.write("tests/fuzz/found/http/crash", "GET")
+    assert "echo R0VUCg== | base64 --decode" in project.run(status=1, BROKEN="fuzz")
 
 
 @pytest.mark.parametrize("body", ["assert False", "raise KeyboardInterrupt", "os._exit(1)", "("])
