@@ -8,6 +8,7 @@ from pathlib import Path
 from pydantic.fields import FieldInfo
 
 from meshlb.config import paths
+from meshlb.config.changes import Difference
 from meshlb.config.reference import HEAD, Chapter, default_of, prose, tables
 from meshlb.config.schema.declarations import declaration_of
 from tests.manual.markdown import escaped, link, listed, table
@@ -89,6 +90,22 @@ def chapter(it: Chapter, types: dict[str, str], first_headings: dict[object, str
         yield f"### {heading}"
         yield f"See {link(first)}." if is_repeated else text
         yield " ".join(filter(None, (values(field, types), default(field), declared(field))))
+
+
+def needing_upgrade() -> str:
+    """Return a table of the options that a reload cannot change, but an upgrade can."""
+    rows = []
+    for each in tables():
+        keys = [key for key, _, _ in each.options if needs_upgrade(f"{each.path}.{key}")]
+        if keys:
+            rows.append((f"`{each.title}`", listed(keys)))
+    return table(("table", "options that need a new process"), rows)
+
+
+def needs_upgrade(option: str) -> bool:
+    place = tuple(option.removeprefix(".").split("."))
+    change = Difference(place, "changed")
+    return change.needs_restart and not change.restart_steps
 
 
 def values(field: FieldInfo, types: dict[str, str]) -> str:

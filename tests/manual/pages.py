@@ -18,6 +18,7 @@ FILES = {
     "openapi.json": lambda: json.dumps(openapi.document(), indent=1, ensure_ascii=False) + "\n",
     "protocols.md": protocols.markdown,
     "redis-commands.md": lists.redis_commands,
+    "reloading.md": options.needing_upgrade,
     "../meshlb/admin/dashboard/runbooks.js": runbooks.script,
 }
 

@@ -286,6 +286,23 @@ def test_all_clients_of_a_room_reach_one_server_through_any_node(
             assert len({client.get(url).headers["X-Backend"] for url in urls}) == 1
 
 
+def test_an_api_client_keeps_its_server_until_its_session_is_released(
+    start_backends: StartBackends, tmp_path: Path
+) -> None:
+    recipe = Recipe("API clients", two_servers("10.0.1.{}:9001", start_backends("plain", 2)))
+    mesh = recipe.alone(tmp_path)
+    mesh.start()
+    (node,) = mesh.nodes
+    (port,) = recipe.ports(mesh, 80)
+    url = f"http://127.0.0.1:{port}/"
+    with httpx.Client(headers={"X-Session-Id": "job-7"}, timeout=60) as client:
+        assert len({client.get(url).headers["X-Backend"] for _ in range(VISITS)}) == 1
+    assert len(node.pins()) == 1
+    status, answer = node.ask("/v1/pins?pool=app&key=job-7", method="DELETE")
+    assert status == 200, answer
+    assert node.pins() == {}
+
+
 def haproxy(text: str, root: Path) -> Backend:
     """HAProxy as a section has it, started."""
     require("haproxy")
