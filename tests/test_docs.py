@@ -20,7 +20,9 @@ from meshlb.cli.commands import main
 from meshlb.cli.setup.joining import OWN
 from meshlb.config import load, parse
 from meshlb.core.membership.timings import PROFILES
+from tests.manual.markdown import GENERATED
 from tests.peers.harness.backends import require
+from tests.peers.harness.history import RELEASES
 
 TESTS = Path(__file__).parent
 DOCS = TESTS.parent / "docs"
@@ -317,6 +319,8 @@ def test_every_link_of_a_page_leads_somewhere(page: Path) -> None:
 
 
 MANUAL = sorted([*DOCS.glob("*.md"), *DOCS.glob("monitoring/*.md")])
+RENAMED_EVENTS = DOCS / "renamed-log-events.md"
+"""An appendix of UPGRADING.md."""
 
 
 def test_no_two_headings_of_a_page_have_the_same_anchor() -> None:
@@ -332,8 +336,38 @@ def test_no_two_headings_of_a_page_have_the_same_anchor() -> None:
 def test_the_index_leads_to_every_page_of_the_manual() -> None:
     index = DOCS / "README.md"
     listed = {DOCS / target for target, _ in LINK.findall(index.read_text(encoding="utf-8"))}
-    missing = set(MANUAL) - listed - {index, DOCS / "steering.md"}
+    missing = set(MANUAL) - listed - {index, DOCS / "steering.md", RENAMED_EVENTS}
     assert sorted(page.name for page in missing) == [], "give them a row in docs/README.md"
+
+
+RELEASE_NUMBERS = "|".join(map(re.escape, RELEASES))
+OLDER_RELEASE = re.compile(
+    rf"(?<![\w.])(?:{RELEASE_NUMBERS})(?!\.?\d)"  # not a part of an IP address
+    r"|\b(?:[Rr]eleases?|meshlb) (?:up to |before )?\d+\.\d+"
+    r"|\b[Oo]lder (?:node|member)"
+)
+
+
+def mentions_of_releases(page: str) -> list[str]:
+    """Return the words that name a release, outside of examples and the program's own help."""
+    prose = re.sub(r"```.*?```", "", GENERATED.sub("", page), flags=re.DOTALL)
+    return OLDER_RELEASE.findall(prose)
+
+
+def test_a_caveat_about_a_release_is_told_from_other_numbers() -> None:
+    caveats = "Not before 0.7.0. Older nodes wait, as in releases up to 0.4."
+    assert mentions_of_releases(caveats) == ["0.7.0", "Older node", "releases up to 0.4"]
+    assert mentions_of_releases("10.0.5.1 takes 0.5 s.\n```\nmeshlb 0.7.0\n```") == []
+
+
+def test_the_manual_has_no_caveats_about_older_releases() -> None:
+    found = [
+        f"{page.relative_to(TESTS.parent)}: {words}"
+        for page in (*MANUAL, PROTOCOL / "guarantees.md")
+        if page != RENAMED_EVENTS
+        for words in mentions_of_releases(page.read_text(encoding="utf-8"))
+    ]
+    assert found == [], 'move them to "Older releases" in UPGRADING.md'
 
 
 def test_every_page_that_the_alerts_or_the_packages_name_is_there() -> None:
