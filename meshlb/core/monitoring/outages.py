@@ -13,6 +13,9 @@ its backend, its route and so on. A scope has three detectors:
   Where nobody was served yet, a steady run of `MISMATCHED` clients is enough for a warning.
 * While others are served, refusals are an outage if their share is surely above the usual one.
 
+A listener whose clients have never had an answer, as with syslog, is *one-way*. Its failures end
+once they have stopped and its clients' data reaches a backend again.
+
 Thresholds count clients, and waits follow the gaps between clients, so the same rules fit one
 request a minute and thousands a second. An outage is only a warning while the usual clients may
 still get what they came for: if only images are missing, a lost page has had only two requests, or
@@ -450,6 +453,8 @@ class OutageDetector:
         self._rates_before: dict[Scope, _RefusalRate] = {}
         """The rate with which each episode in `_partial` has begun."""
         self._proofs: dict[tuple[TrafficScope, str], list[float]] = {}
+        self._delivered_at: dict[str, float] = {}
+        """When each one-way listener last passed data to a backend."""
         self._reloaded_at = self._started_at = -math.inf
 
     def note_reload(self, now: float) -> None:
@@ -474,6 +479,8 @@ class OutageDetector:
             place = each.place
             for scope in _scopes_of_success(place) if each.served else ():
                 served[scope] += each.served
+            if place.backend and Reason.UNANSWERED.label in each.refused:
+                self._note_unanswered(place.listener, now)
             for reason, count in each.failed.items():
                 whole = ("", place.listener, EVERY_ROUTE, "", "")
                 for scope in (*_scopes_of_failure(place), whole):
@@ -503,6 +510,19 @@ class OutageDetector:
         self._add_failures(served, failed, now)
         for episodes, total in zip(tables, before, strict=True):
             self._end(episodes, total, now)
+
+    def _note_unanswered(self, listener: str, now: float) -> None:
+        if ("", listener, EVERY_ROUTE, "", "") not in self._baselines:
+            self._delivered_at[listener] = now
+
+    def _delivers_again(self, episode: Episode, now: float) -> bool:
+        """Return whether the failures were at one-way listeners, which have recovered since."""
+        if now - episode.last < max(SUSPICION_S, OVERDUE_GAPS * episode.gap_s):
+            return False
+        return all(
+            self._delivered_at.get(place.listener, -math.inf) > episode.last + LAG_S
+            for place in _common(episode.places)
+        )
 
     def _was_never_open(self, place: TrafficScope) -> bool:
         """Return whether a route has served nobody, and has not just got the clients of another."""
@@ -606,7 +626,11 @@ class OutageDetector:
         """Drop the episodes that are over; `total` are the total outages before this step."""
         for scope, episode in list(episodes.items()):
             unvisited_s = UNVISITED_S if scope == TrafficScope(*scope).service else FORGET_S
-            if episode.is_over(now, unvisited_s) or self._is_bypassed(episode, now):
+            if (
+                episode.is_over(now, unvisited_s)
+                or self._is_bypassed(episode, now)
+                or self._delivers_again(episode, now)
+            ):
                 del episodes[scope]
         # When a whole service is back, do not wait for clients to try each node, route and backend.
         ended = {scope: each for scope, each in total.items() if episodes.get(scope) is not each}
@@ -638,6 +662,10 @@ class OutageDetector:
             if now - baseline.served_at < FORGET_S
             or (scope in self._refusals and self._refusals[scope].is_outage)
             or scope in self._partial
+            or (scope[2] == EVERY_ROUTE and scope in self._failures)  # It is not one-way.
+        }
+        self._delivered_at = {
+            listener: at for listener, at in self._delivered_at.items() if now - at < FORGET_S
         }
         self._rates = {scope: it for scope, it in self._rates.items() if scope in self._baselines}
         self._rates_before = {scope: self._rates_before[scope] for scope in self._partial}

@@ -240,3 +240,22 @@ def test_steady_clients_of_which_none_was_ever_served_are_a_warning(place, reaso
     restarted.run(1_200)
     restarted.run(20, every(1, refused(1, place, reason)))
     assert [each.is_minor for each in restarted.detector.outages()] == [True]
+
+
+@pytest.mark.parametrize("backend", ["s1", "s2"])
+def test_an_outage_of_a_one_way_listener_ends_when_data_is_delivered_again(backend: str) -> None:
+    scene = ClockedDetector()
+    delivered = every(4, refused(9, APP._replace(backend=backend), "unanswered"))
+    assert not any(scene.run(20, delivered))
+    assert all(scene.run(60, delivered, every(1, failed()))[5:])
+    assert all(scene.run(60))
+    assert scene.run(8, delivered)[-1] == 0
+
+
+@pytest.mark.parametrize("outage_s", [20, int(FORGET_S) + 20])
+def test_silence_does_not_end_the_outage_of_a_listener_that_had_answers(outage_s: int) -> None:
+    scene = ClockedDetector()
+    scene.run(20, every(1, served()))
+    scene.run(outage_s, every(4, failed()))
+    scene.detector.forget_idle(scene.now)
+    assert all(scene.run(120, every(4, refused(9, reason="unanswered"))))
