@@ -137,6 +137,7 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
         return
     for warning in (
         *advice.warnings(settings),
+        *advice.silent_probes(settings),
         *advice.exposed_secrets(settings, config),
         *advice.revoked_credentials(settings),
         *advice.refused_certificates(settings, with_guesses=True),

@@ -224,6 +224,17 @@ def _partners_without_old_proxy(settings: Settings) -> Iterator[str]:
             )
 
 
+def silent_probes(settings: Settings) -> Iterator[str]:
+    """Yield a line for each pool whose probes pass by silence. Some services allow no others."""
+    for name, pool in settings.pools.items():
+        if pool.health.protocol == "udp" and pool.health.path is None and not pool.health.steps:
+            yield (
+                f"pool.{name}.health: a silent UDP probe cannot see a backend that hangs, and sees"
+                " a machine without power only late, or never if ICMP is dropped; if you can, set"
+                ' `protocol = "tcp"`, a `path`, or a `step` that expects a reply'
+            )
+
+
 def dropped_cookie_prefixes(before: Settings, after: Settings) -> Iterator[str]:
     """Yield a warning for each pool that stops removing a prefix which it has set until now."""
     for name, pool in before.pools.items():

@@ -782,10 +782,10 @@ def _udp_listeners(document: Document) -> Iterator[str]:
                 yield f"{shown}: the UDP flows of {paths.show(place)} cannot use it; remove it"
         if str(name) in reached_by_tcp:
             continue  # The backends serve TCP too, so a probe by TCP is sufficient.
-        if pool and "path" not in health and health.get("protocol") != "udp":
+        if pool and "path" not in health and health.get("protocol") not in ("tcp", "udp"):
             yield (
-                f'pool.{name}.health.protocol: expected "udp", or a `path`, because '
-                f"{paths.show(place)} uses UDP: a TCP connect cannot check its backends"
+                f'pool.{name}.health.protocol: expected "udp", "tcp", or a `path`, because '
+                f'{paths.show(place)} uses UDP; set "tcp" only if its backends accept TCP too'
             )
 
 

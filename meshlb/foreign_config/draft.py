@@ -570,7 +570,7 @@ class Draft:
                 self.notes.add(pool.place, f"the PROXY header for {pool.title}", instead)
 
     def _probe_datagrams(self) -> None:
-        """Probe pools with datagrams if only UDP listeners use them."""
+        """Probe pools with datagrams if only UDP listeners use them, unless they name a check."""
         others = {
             name for each in self.listeners if each.protocol != "udp" for name in pools_of(each)
         }
@@ -578,7 +578,7 @@ class Draft:
             for name in pools_of(listener):
                 if listener.protocol == "udp" and name not in others:
                     options = self.pools[name].options
-                    if options.get("health", {}).get("protocol") != "udp":
+                    if options.get("health", {}).get("protocol") not in ("tcp", "udp"):
                         options["health"] = {"protocol": "udp"}
 
 

@@ -156,7 +156,24 @@ def _read_server(server: Directive, groups: dict[str, Directive], draft: Draft) 
     for sorry in server.all("sorry_server"):
         own: Options = {"sticky": False} if "sticky" in pool.options else {}
         _add_backend(sorry, addresses[0].port, pool, draft, backup=True, **own)
+    if protocol == "udp":
+        _keep_tcp_checks(server, pool, draft)
     _note(server, _SERVER, draft)
+
+
+def _keep_tcp_checks(server: Directive, pool: PoolDraft, draft: Draft) -> None:
+    """Probe the backends of a UDP server by TCP if keepalived probes all of them so."""
+    if "health" not in pool.options:
+        return
+    if all(real.last("HTTP_GET") or real.last("TCP_CHECK") for real in server.all("real_server")):
+        pool.options["health"]["protocol"] = "tcp"
+        for sorry in server.all("sorry_server"):
+            draft.notes.about(sorry, "meshlb probes it by TCP too, so it must accept connections")
+        return
+    for backend in pool.backends:
+        backend.options.pop("health", None)
+    instead = "a pool has one kind of check, so all its backends are probed by UDP"
+    draft.notes.add(server.place, "TCP checks of only some servers", instead)
 
 
 def _addresses_of(server: Directive, groups: dict[str, Directive]) -> Iterator[Address]:

@@ -12,7 +12,7 @@ from typing import Any, Final
 from pydantic_core import PydanticUndefined
 
 from meshlb.config import paths
-from meshlb.config.schema import ListenerSettings, PoolSettings
+from meshlb.config.schema import HealthSettings, ListenerSettings, PoolSettings
 from meshlb.config.schema.table import Table
 from meshlb.config.values.kinds import ValueKind
 from meshlb.foreign_config.draft import HASHED_TTL_S, Draft, ListenerDraft, PoolDraft, Row
@@ -114,7 +114,9 @@ def _in_order(table: type[Table], options: Mapping[str, Any]) -> Iterator[tuple[
         if isinstance(default, Table) and not any(_in_order(type(default), value)):
             continue
         is_plain = isinstance(kind, ValueKind) and not paths.is_many(field)
-        if is_plain and default not in (None, PydanticUndefined):
+        # A pool of UDP listeners must state the protocol of its check, even the default one.
+        must_be_stated = field is HealthSettings.model_fields["protocol"]
+        if is_plain and not must_be_stated and default not in (None, PydanticUndefined):
             assert isinstance(kind, ValueKind)
             if _value(kind, value) == kind.show(default):
                 continue

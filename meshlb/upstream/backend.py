@@ -31,6 +31,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.connecting import known_place
 from meshlb.net.stream import ReactorStream, close_in_turns
 from meshlb.upstream.health.outage import Outage
+from meshlb.upstream.health.udp_port import UdpPort
 from meshlb.upstream.outcome import UNUSED, BackendVerdict, VisitOutcome
 from meshlb.upstream.queueing import Capacity, Queue
 
@@ -133,6 +134,7 @@ class Backend:
         patience: `on_failure` is called after this many failures in a row, and after each further
             multiple of it; 0: never.
         outage: the time in which the backend refuses connections, for instance while it restarts.
+        udp_port: the replies and refusals that datagrams have got.
         on_failure: called with this backend, or one of its endpoints, when that has refused a
             connection, or has exhausted the patience.
     """
@@ -193,6 +195,7 @@ class Backend:
         "takes_new",
         "takes_pinned",
         "turn",
+        "udp_port",
         "waiting_elsewhere",
         "warmth",
         "weight",
@@ -249,6 +252,7 @@ class Backend:
         self.pool = PoolName("")
         self.failures = self.patience = 0
         self.outage = Outage()
+        self.udp_port = UdpPort()
         self.on_failure: Callable[[Backend], None] = lambda backend: None
         self._derive()
         self._on_change = on_change

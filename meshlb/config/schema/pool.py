@@ -386,8 +386,8 @@ class HealthSettings(Table):
     protocol: Literal["tcp", "grpc", "udp"] = "tcp"
     """How to probe if there is no `path`. `"tcp"` succeeds if the backend accepts a connection.
     `"grpc"` asks the gRPC health service about the whole server, and succeeds on `SERVING`. `"udp"`
-    sends an empty datagram, and succeeds unless the port is reported unreachable. It is only for
-    the backends of UDP listeners; if these also serve TCP or HTTP, such a probe tells you more."""
+    sends an empty datagram, and succeeds unless the port or the host is reported unreachable.
+    A pool that only UDP listeners use must state its [check](health-checks.md#udp-backends)."""
 
     interval_s: Annotated[float, duration("50ms", "10m")] = Field(default=2.0, alias="interval")
     """The time between two probes of a backend. Each node sends its own probes. Kubernetes probes

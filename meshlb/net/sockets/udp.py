@@ -9,8 +9,6 @@ import errno
 import socket
 import struct
 
-import trio
-
 from meshlb.errors import UpstreamError
 from meshlb.model import Address
 from meshlb.net.dns.host_names import look_up
@@ -173,18 +171,3 @@ async def first_address(address: Address) -> Address:
         raise connect_failure(address, error) from error
     assert not isinstance(target, str), "the configuration has none for datagrams"
     return Address(*target)
-
-
-async def probe_port(address: Address, *, timeout_s: float) -> None:
-    """Send an empty datagram; return unless the machine reports that the port is closed.
-
-    Silence is not a failure: few services answer a datagram that they do not understand.
-    """
-    with await connect_udp(address) as sock, trio.move_on_after(timeout_s):
-        try:
-            sock.send(b"")
-            await trio.lowlevel.wait_readable(sock)
-            sock.recv(1)
-        except OSError as error:
-            if error.errno != errno.EAGAIN:
-                raise connect_failure(address, error) from error

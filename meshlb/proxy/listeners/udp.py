@@ -16,6 +16,8 @@ import socket
 from collections import OrderedDict
 from collections.abc import Sequence
 
+import trio
+
 from meshlb.config.schema import ListenerSettings
 from meshlb.logs.bugs import report_bug
 from meshlb.model import Address
@@ -71,7 +73,7 @@ class UdpListener:
 
     Attributes:
         buffer: the buffer into which datagrams are read, one at a time.
-        closed_ports: the backends that may be restarting, each with the flows that wait for it.
+        closed_ports: the backends whose port is closed, each with the flows that wait for it.
         arriving: the flows of the previous process, which `listen` continues.
         recheck_s: how often a flow is checked for time-outs until it has its backend and rule.
         tls: None, because datagrams have no TLS.
@@ -336,7 +338,7 @@ class UdpListener:
         forget_outcomes(self.listener_counters, self.pools.every)
 
     def watch_port(self, pool: Pool, backend: Backend) -> None:
-        """Keep `backend` in `closed_ports` until it is back, or has had its time to restart."""
+        """Keep `backend` in `closed_ports` until its port is open, or it is down."""
         if backend not in self.closed_ports:
             self.closed_ports[backend] = {}
             self.context.nursery.start_soon(
@@ -346,10 +348,19 @@ class UdpListener:
 
     async def _wait_for_port(self, backend: Backend) -> None:
         is_back = False
-        with Contained("health checks"):
-            is_back = await opens_again(backend)
+        waiting = self.closed_ports.get(backend, {})
+
+        def divert() -> None:
+            self._end_waits(backend, list(waiting), is_back=False)
+            if self._sock is None:  # A reload has removed the listener.
+                scope.cancel()
+
+        with trio.CancelScope() as scope, Contained("health checks"):
+            is_back = await opens_again(backend, waiting, divert)
+        self._end_waits(backend, list(self.closed_ports.pop(backend, {})), is_back=is_back)
+
+    def _end_waits(self, backend: Backend, flows: list[UdpFlow], *, is_back: bool) -> None:
         self.reactor.catch_up()
-        flows = self.closed_ports.pop(backend, {})
         self.reactor.in_turns(flows, lambda flow: flow.end_wait(backend, is_back=is_back))
 
     def leave_drained(self, backend: Backend, is_leaving: IsLeaving) -> None:

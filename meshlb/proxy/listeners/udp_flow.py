@@ -18,7 +18,7 @@ In a compiled node, an open flow goes to the C code after its claim or its next 
 
 Flows without a sticky rule are held only if nothing but backups is left. A held flow keeps a
 `Backlog`, and tries the port with empty ones. If a backend on another machine does not answer
-those, the wait lasts 1.2 seconds longer than the restart. The node sends a flow's latest datagram
+those, the wait lasts up to 1.4 s longer than the restart. The node sends a flow's latest datagram
 again if it was refused and has at most 4 KiB. Datagrams that the backend had not read yet, or that
 were on their way with the refused one, are lost.
 """
@@ -74,7 +74,6 @@ from meshlb.tunnel.registry import RENEWALS_PER_TTL
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.discovery.endpoint_affinity import best_endpoints
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
-from meshlb.upstream.health.closed_port import may_be_restarting
 from meshlb.upstream.health.prober import ProbeTarget
 from meshlb.upstream.outcome import UNREACHED, UNUSED, BackendVerdict, VisitOutcome
 from meshlb.upstream.pool import Pool
@@ -325,7 +324,7 @@ class UdpFlow:
         listener = self._listener
         if listener.closed_ports and self._backend in listener.closed_ports:
             self._enqueue(datagram, is_first=True)
-            self._wait_or_move(UNUSED)
+            self._wait_or_move(UNREACHED if self._backend.udp_port.stays_closed else UNUSED)
             return
         try:
             self._send(self._sock, datagram)
@@ -573,7 +572,9 @@ class UdpFlow:
             # A router needs smaller packets, and from now on the kernel makes them.
             self._send_waiting()
             self._latest = None  # A router that refuses those too must not cause a loop.
-        elif isinstance(error, ConnectionRefusedError) and may_be_restarting(self._backend):
+        elif isinstance(error, ConnectionRefusedError) and self._backend.takes_pinned:
+            assert self._sock is not None
+            self._backend.udp_port.note_refusal(self._sock.getpeername()[0])
             self._listener.watch_port(self._current_pool, self._backend)
             self._wait_or_move(UNREACHED)
         else:
@@ -611,6 +612,9 @@ class UdpFlow:
         assert backend is not None
         if outcome is UNREACHED:
             self._count(Reason.PORT_UNREACHABLE)
+            if self._current_pool.settings.health.protocol != "udp":
+                outcome = UNUSED  # `health.failures` must not take the backend from TCP clients.
+                backend.whole.on_failure(backend)
         self._leave_backend(outcome)
         self._deciding = True
         listener.counters.redispatches += 1
@@ -667,6 +671,8 @@ class UdpFlow:
             if now - self._served_at >= SERVED_EVERY_S:
                 self._served_at = now
                 self._count(Reason.SERVED)
+                if self._backend is not None:
+                    self._backend.udp_port.answered_at = now
                 self._forget_failures()
             if self._backend is not None and self._backend.failures:
                 self._backend.record(BackendVerdict.GOOD)

@@ -108,6 +108,8 @@ class FlowPlan:
         context = self.listener.context
         if self.received_bytes or self.sent_bytes:
             context.clients.count_bytes(self.backend.whole, self.received_bytes, self.sent_bytes)
+        if self.served:
+            self.backend.udp_port.answered_at = context.reactor.now
         for reason, times in (Reason.SERVED, self.served), (Reason.UNANSWERED, self.unanswered):
             if times:
                 context.listener_counters.count(reason, place_of(self.pool, self.backend), times)

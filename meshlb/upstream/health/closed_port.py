@@ -2,11 +2,15 @@
 
 This is the UDP version of `Outage.try_again`; in UDP only failure is reported. Each try is an empty
 datagram, as in a health check, so that no client's datagram is lost or arrives twice.
+
+Tries begin when a client's datagram is refused, and end when the port is open or the backend is
+down. A backend that passes a check by TCP stays up, so only its UDP flows go elsewhere. Those that
+are pinned move only after a new refusal, and never away from a port that has opened meanwhile.
 """
 
 import contextlib
-import ipaddress
 import socket
+from collections.abc import Callable, Sized
 from typing import Final
 
 import trio
@@ -17,54 +21,70 @@ from meshlb.net.sockets.udp import connect_udp
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.health.outage import RESTART_S_MAX, TRY_EVERY_S
 
-SILENT_TRIES: Final = 12
-"""After this many tries in a row without a refusal, a port at another machine is open.
+SILENT_TRIES: Final = 3
+"""A port at another machine is open if this many tries in a row could have been refused, but were
+not. A single refusal may be lost or late."""
 
-Except on loopback, Linux sends one "port unreachable" a second to each machine, so a shorter
-silence proves nothing.
-"""
-
-
-def may_be_restarting(backend: Backend) -> bool:
-    """Record that `backend` has refused a datagram; return whether its sessions still wait."""
-    now = own_time.current_time()
-    backend.outage.note_refusal(now)
-    return backend.takes_pinned and now < backend.outage.since + RESTART_S_MAX
+IDLE_TRY_EVERY_S: Final = 2.0
+"""The time between tries of a port that stays closed, while no flow waits for it."""
 
 
-async def opens_again(backend: Backend) -> bool:
-    """Return True once the port is open, or False once there is no point in waiting for that."""
+async def opens_again(backend: Backend, waiting: Sized, divert: Callable[[], None]) -> bool:
+    """Return True once the port is open, or False once there is no point in waiting for that.
+
+    Args:
+        waiting: the flows that wait for the port; it changes meanwhile.
+        divert: sends those flows elsewhere; called at each refusal after `RESTART_S_MAX`.
+    """
+    port = backend.udp_port
+    until = own_time.current_time() + RESTART_S_MAX
     try:
         with await connect_udp(backend.address) as sock:
-            return await _try_port(backend, sock)
+            while True:
+                await _pause(backend, waiting)
+                tried_at = own_time.current_time()
+                if not await _is_refused(backend, sock):
+                    return backend.takes_pinned
+                if tried_at >= until:
+                    port.stays_closed = True
+                    divert()
     except UpstreamError:
         await trio.sleep(TRY_EVERY_S)
         return True  # This node has no socket for a try, so the flows have to find out.
+    except OSError:
+        return False
+    finally:
+        port.stays_closed = False
 
 
-async def _try_port(backend: Backend, sock: socket.socket) -> bool:
-    # The outage also ends when the backend accepts a TCP connection, which does not help here.
-    until = min(backend.outage.since, own_time.current_time()) + RESTART_S_MAX
-    needed = 1 if ipaddress.ip_address(sock.getpeername()[0]).is_loopback else SILENT_TRIES
+async def _pause(backend: Backend, waiting: Sized) -> None:
+    """Wait for the next try. Earlier tries would use up the refusals that other ports need."""
+    port = backend.udp_port
+    began_at = trio.current_time()
+    while backend.takes_pinned:
+        await trio.sleep(TRY_EVERY_S)
+        pause_s = IDLE_TRY_EVERY_S if port.stays_closed and not waiting else port.refusal_gap_s
+        if trio.current_time() >= began_at + pause_s:
+            return
+
+
+async def _is_refused(backend: Backend, sock: socket.socket) -> bool:
+    """Try until the port refuses (True), or until it is open or the backend is down (False)."""
+    port = backend.udp_port
+    needed = SILENT_TRIES if port.refusal_gap_s else 1
     silent = 0
-    while silent < needed:
-        if not backend.takes_pinned:
-            return False
-        tried_at = own_time.current_time()
+    while silent < needed and backend.takes_pinned:
+        sent_at = trio.current_time()
         try:
             with contextlib.suppress(BlockingIOError):
                 sock.send(b"")
-            await trio.sleep(TRY_EVERY_S)
+            with trio.move_on_after(TRY_EVERY_S):
+                await trio.lowlevel.wait_readable(sock)
             sock.recv(1)
             break
         except BlockingIOError:
-            silent += 1
+            silent = 0 if port.is_in_doubt(sent_at) else silent + 1
         except ConnectionRefusedError:
-            silent = 0
-            backend.outage.note_refusal(tried_at)
-            if tried_at >= until:
-                return False
-        except OSError:
-            return False
-    backend.outage.end()
-    return True
+            port.note_refusal(sock.getpeername()[0])
+            return True
+    return False

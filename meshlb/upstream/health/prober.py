@@ -15,6 +15,7 @@ client would find. Its rules:
 - Few probes begin at a time, and probes leave descriptors to clients. A probe that has to wait for
   its turn is late, but its time-out begins only then. Once a probe merely waits for its backend,
   the next one may begin, so a backend that hangs does not delay others.
+- A UDP probe whose silence proves nothing is repeated, and not counted: see `silent_probe`.
 - A time-out measures the backend and not this node: see `net.own_time`.
 """
 
@@ -23,6 +24,7 @@ import random
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import field, replace
 from functools import partial
 from typing import Final, NamedTuple, Protocol
@@ -42,7 +44,7 @@ from meshlb.net.containment import keep_running, run_once
 from meshlb.net.descriptors import left_to_probes
 from meshlb.net.sockets.connecting import connect_failure, describe_address, status_of
 from meshlb.net.sockets.tcp import describe
-from meshlb.net.sockets.udp import connect_udp, probe_port
+from meshlb.net.sockets.udp import connect_udp
 from meshlb.net.tls.to_backends import ClientTls, connect
 from meshlb.records import dataclass
 from meshlb.upstream.backend import ASKS_FOR_DRAIN, NOT_PROBED, Backend, Endpoint, probe_targets
@@ -53,6 +55,8 @@ from meshlb.upstream.health.http1_probe import probe_page
 from meshlb.upstream.health.http2_probe import check_health, get_page
 from meshlb.upstream.health.outage import RESTART_S_MAX
 from meshlb.upstream.health.panic import IN_PANIC, VALID_S_PER_BACKEND, has_failed, kept_by_panic
+from meshlb.upstream.health.silent_probe import SilentProbe
+from meshlb.upstream.health.udp_port import UdpPort
 from meshlb.upstream.pool import Among, Pool
 
 JITTER_FRACTION: Final = 0.1
@@ -86,7 +90,7 @@ POD_PAUSE_S: Final = 0.2
 probed less often. Nothing waits for their first probe, as Kubernetes says that they are ready."""
 
 RETRY_S_MAX: Final = 1.0
-"""The longest pause after a probe that was skipped because the node ran out of descriptors."""
+"""The longest pause after a probe that was skipped for lack of descriptors, or proved nothing."""
 
 LATELY_S: Final = 10.0
 """How long a failed probe keeps a backend suspect: on a lossy link, many probes still pass."""
@@ -473,14 +477,17 @@ class Prober:
         if watch.scope.cancel_called:
             return
         try:
-            with trio.CancelScope() as watch.scope:
-                await self._keep_probing(backend, watch)
+            is_own_port = _health_of(backend, watch.pool).port in (None, backend.address.port)
+            silent = SilentProbe(backend.udp_port if is_own_port else UdpPort(), backend.udp_port)
+            silent.continue_after(backend.reason)
+            with trio.CancelScope() as watch.scope, closing(silent):
+                await self._keep_probing(backend, watch, silent)
         except Exception:
             self._unprobed.discard(backend)  # The node's start must not wait for it.
             self._probed()
             raise
 
-    async def _keep_probing(self, backend: Backend, watch: _Watch) -> None:
+    async def _keep_probing(self, backend: Backend, watch: _Watch, silent: SilentProbe) -> None:
         while True:
             if watch.due_at > -math.inf:
                 watch.is_hurried = await _pause(watch)
@@ -490,8 +497,8 @@ class Prober:
                 watch.health = Health(rise=settings.rise, fall=settings.fall)
             watch.probe_now, watch.due_at = trio.Event(), -math.inf
             began_at = trio.current_time()
-            reason = await self._probe(backend, watch.pool)
-            if reason is None:
+            reason = await self._probe(backend, watch.pool, silent=silent)
+            if reason is None or silent.is_inconclusive:
                 await trio.sleep(min(watch.pool.settings.health.interval_s, RETRY_S_MAX))
                 continue
             if self._watches.get(backend) is not watch:
@@ -529,7 +536,14 @@ class Prober:
             return interval_s - max(-most_s, min(late_s, most_s))
         return interval_s * (1 + JITTER_FRACTION * random.uniform(-1, 1))
 
-    async def _probe(self, backend: Backend, pool: Pool, *, as_standby: bool = False) -> str | None:
+    async def _probe(
+        self,
+        backend: Backend,
+        pool: Pool,
+        *,
+        as_standby: bool = False,
+        silent: SilentProbe | None = None,
+    ) -> str | None:
         """Call `probe` once it is this probe's turn."""
         health = _health_of(backend, pool)
         if as_standby:
@@ -541,7 +555,7 @@ class Prober:
         if running.borrowed_tokens < min(FEW_MAX, allowed):
             running.acquire_nowait()
             try:
-                return await _probe_backend(backend, pool, health, detector, None)
+                return await _probe_backend(backend, pool, health, detector, silent, None)
             finally:
                 running.release()
         async with running:
@@ -555,7 +569,7 @@ class Prober:
                     self._beginning.release()
 
             try:
-                return await _probe_backend(backend, pool, health, detector, let_next_begin)
+                return await _probe_backend(backend, pool, health, detector, silent, let_next_begin)
             finally:
                 let_next_begin()
 
@@ -623,6 +637,7 @@ async def _probe_backend(
     pool: Pool,
     health: HealthSettings,
     detector: mysql.Detector | None,
+    silent: SilentProbe | None,
     on_waiting: Callable[[], None] | None,
 ) -> str | None:
     return await probe(
@@ -632,6 +647,7 @@ async def _probe_backend(
         tls=pool.probe_tls(health.scheme),
         speaks_http2=pool.settings.protocol == "h2" and health.scheme is None,
         detector=detector,
+        silent=silent,
         on_waiting=on_waiting,
     )
 
@@ -752,6 +768,7 @@ async def probe(
     tls: ClientTls | None = None,
     speaks_http2: bool = False,
     detector: mysql.Detector | None = None,
+    silent: SilentProbe | None = None,
     on_waiting: Callable[[], None] | None = None,
 ) -> str | None:
     """Probe once, without cookies; redirects are not followed.
@@ -760,7 +777,7 @@ async def probe(
         announces: the version of the PROXY header to begin the connection with; None: send none.
         tls: the TLS settings; None: connect in plain text.
         speaks_http2: whether to send the request by HTTP/2.
-        detector: has what earlier probes of this backend have found out.
+        detector, silent: have what earlier probes of this backend have found out.
         on_waiting: called when the probe merely waits for the backend, unless it ends before.
 
     Returns:
@@ -773,7 +790,8 @@ async def probe(
         if by_udp and not settings.steps:
             if on_waiting is not None:
                 on_waiting()  # Most services do not answer, so the probe waits for its time-out.
-            await probe_port(address, timeout_s=settings.timeout_s)
+            with closing(SilentProbe(UdpPort(), UdpPort())) as single:
+                await (silent or single).run(address, timeout_s=settings.timeout_s)
             return ""
         look = partial(
             _probe_by_connection, address, settings, announces, tls, speaks_http2, conversation

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from meshlb.config import load, parse
-from meshlb.config.advice import exposed_secrets, warnings
+from meshlb.config.advice import exposed_secrets, silent_probes, warnings
 from tests.fakes.certificates import Authority
-from tests.unit.config.samples import COOKIE, MINIMAL, SECRET, advice
+from tests.unit.config.samples import COOKIE, MINIMAL, SECRET, UDP, advice
 
 HEADER = '{ by = "header", name = "X-Key" }'
 ADDRESS = '{ by = "source-ip" }'
@@ -272,3 +272,12 @@ def test_world_readable_named_tokens_get_a_warning(tmp_path: Path) -> None:
     text += 'tokens = [{ name = "deploy", role = "steer", token_file = "deploy" }]\n'
     lines = exposed_secrets(parse(text, directory=tmp_path), tmp_path / "node.toml")
     assert {Path(line.partition(": ")[0]).name for line in lines} == names
+
+
+@pytest.mark.parametrize(
+    ("check", "lines"),
+    [('"udp"', 1), ('"tcp"', 0), ('"udp", step = [{ send = "a", expect = "b" }]', 0)],
+)
+def test_only_a_udp_probe_that_expects_no_reply_gets_a_warning(tmp_path, check, lines):
+    text = UDP.replace('{ protocol = "udp" }', f"{{ protocol = {check} }}")
+    assert len(list(silent_probes(parse(text, directory=tmp_path)))) == lines

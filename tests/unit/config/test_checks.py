@@ -77,10 +77,10 @@ REFUSED = {
         '"10.0.0.7:8443", "10.0.0.0/8:443" or '
         '"[::1]:443"; `*` for any host or port',
     ),
-    "a UDP listener whose backends are probed by TCP": (
+    "a UDP listener whose backends are probed by TCP only by default": (
         UDP.replace('health = { protocol = "udp" }', ""),
-        'pool.app.health.protocol: expected "udp", or a `path`, because listener[0] uses UDP: a '
-        "TCP connect cannot check its backends",
+        'pool.app.health.protocol: expected "udp", "tcp", or a `path`, because listener[0] uses '
+        'UDP; set "tcp" only if its backends accept TCP too',
     ),
     "two UDP listeners on one address": (
         UDP + UDP_TOO + 'protocol = "udp"\n',

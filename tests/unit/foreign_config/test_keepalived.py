@@ -172,3 +172,17 @@ def test_an_include_that_names_no_file_gets_a_note(pattern: str) -> None:
         "virtual_server 10.0.0.1 80 {\nreal_server 10.0.1.1 80 {\n}\n}\n" + f'include "{pattern}"\n'
     )
     assert "found no such file" in "".join(found.notes.lines())
+
+
+@pytest.mark.parametrize(
+    ("second", "protocol", "own"), [("TCP_CHECK {\n}", "tcp", {"port": 601}), ("", "udp", None)]
+)
+def test_a_udp_server_keeps_a_tcp_check_that_all_its_backends_have(second, protocol, own) -> None:
+    text = (
+        "virtual_server 10.0.0.1 514 {\nprotocol UDP\n"
+        "real_server 10.0.1.1 514 {\nTCP_CHECK {\nconnect_port 601\n}\n}\n"
+        f"real_server 10.0.1.2 514 {{\n{second}\n}}\n}}\n"
+    )
+    (pool,) = tomllib.loads(read(text).text)["pool"].values()
+    assert pool["health"]["protocol"] == protocol
+    assert pool["backend"][0].get("health") == own

@@ -1,6 +1,7 @@
 """UDP flows through restarts of their backend, splits, drains and upgrades; and their log lines."""
 
 import json
+import socket
 from pathlib import Path
 
 import pytest
@@ -125,7 +126,10 @@ async def test_a_machine_that_reports_few_refusals_is_not_taken_to_be_back():
                 port = rig.backends["s1"].port
                 rig.backend("s1").address = Address(far.address, port)
                 await send_while_stopped(rig, rig.client(), b"line")
-                await trio.sleep(1.5)  # The kernel's first six reports are used up by then.
+                with socket.socket(type=socket.SOCK_DGRAM) as other:
+                    for _ in range(10):  # This uses up the kernel's first six reports.
+                        other.sendto(b"", (far.address, port))
+                await trio.sleep(1.5)
                 with far.entered():
                     rig.backends["s1"] = Port(far.address, port)
                 assert await rig.backends["s1"].hear() == b"line"
@@ -179,3 +183,32 @@ async def test_datagrams_that_wait_for_a_backend_go_elsewhere_when_it_is_cut_off
         rig.plane.cut_off(rig.backend("s1"), ALL_ADDRESSES)
         assert not rig.dropped.get("waiting")
         assert await rig.backends["s2"].hear() == b"line"
+
+
+async def test_a_closed_port_diverts_flows_until_it_opens_while_a_tcp_check_passes(unhurried):
+    async with running("s1", "s2", pool=BY_ADDRESS, is_probed=False) as rig:
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            settings = rig.plane.settings
+            check = {"protocol": "tcp", "port": server.getsockname()[1], "timeout_s": 9.0}
+            health = settings.pools["app"].health.model_copy(update={**check, "failures": 1})
+            app = settings.pools["app"].model_copy(update={"health": health})
+            await rig.plane.apply(settings.model_copy(update={"pools": {"app": app}}))
+            first, late, idle = (rig.client(f"127.0.0.{number}") for number in (1, 2, 3))
+            rig.backend("s2").set_admin_state(BackendState.DRAINING)
+            for client in (first, late, idle):
+                await rig.exchange(client, "s1")
+            rig.backend("s2").set_admin_state(BackendState.UP)
+            await send_while_stopped(rig, first, b"line")
+            assert await rig.backends["s2"].hear() == b"line"
+            assert rig.backend("s1").state is BackendState.UP
+            await rig.send(late, bytes(KEPT_BYTES_MAX + 1))  # A refusal would lose it.
+            assert await rig.backends["s2"].hear() == bytes(KEPT_BYTES_MAX + 1)
+            start_again(rig)
+            await rig.exchange(idle, "s1")
+
+
+async def test_a_reply_is_noted_for_the_probes_of_its_backend():
+    async with running(is_probed=False) as rig:
+        await rig.exchange(rig.client(), "s1")
+        rig.plane.listeners.current[0].sum_up()
+        assert 0 < rig.backend("s1").udp_port.answered_at <= trio.current_time()

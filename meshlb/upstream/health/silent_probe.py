@@ -1,0 +1,121 @@
+"""Probes a UDP port with an empty datagram, which few services answer: only ICMP shows a fault.
+
+Silence passes, unless it follows a fault so closely that it proves nothing; see `udp_port`.
+
+"Host unreachable" comes only when ARP gives up, which is three seconds later and so usually after
+the probe's time-out. The socket therefore stays open, and a later probe reports its error.
+"""
+
+import errno
+import math
+import os
+import socket
+from contextlib import ExitStack
+from typing import Final
+
+import trio
+
+from meshlb.model import Address
+from meshlb.net.sockets.connecting import connect_failure
+from meshlb.net.sockets.icmp_errors import UnreachableError, raise_reported, report_all_errors
+from meshlb.net.sockets.udp import connect_udp
+from meshlb.upstream.health.udp_port import UdpPort
+
+LATE_S_MAX: Final = 4.0
+"""How long a socket waits for a late error before that of a newer probe replaces it."""
+
+UNREACHABLE_S: Final = 7.0
+"""How long silence proves nothing after "host unreachable": two rounds of ARP, and a margin."""
+
+ANSWERING_S: Final = 30.0
+"""How long a reply to a flow outweighs "host unreachable". Idle VPNs send about every 25 s."""
+
+
+class SilentProbe:
+    """The probes of one port. Call `close` after the last one.
+
+    Attributes:
+        is_inconclusive: whether the latest probe has passed by a silence that proves nothing.
+    """
+
+    def __init__(self, port: UdpPort, port_of_flows: UdpPort) -> None:
+        """The two ports differ if the check has its own `port`."""
+        self._port = port
+        self._port_of_flows = port_of_flows
+        self._earlier: socket.socket | None = None
+        self._earlier_at = self._unreachable_at = -math.inf
+        self.is_inconclusive = False
+
+    def continue_after(self, fault: str) -> None:
+        """Take over the latest `fault` from before a reload or an upgrade."""
+        if os.strerror(errno.EHOSTUNREACH).lower() in fault.lower():
+            self._unreachable_at = trio.current_time()
+
+    async def run(self, address: Address, *, timeout_s: float) -> None:
+        """Probe once; raise `UpstreamError` if that fails."""
+        self.is_inconclusive = False
+        with ExitStack() as stack:
+            sock = stack.enter_context(await connect_udp(address))
+            sent_at = trio.current_time()
+            try:
+                if await self._is_answered(sock, timeout_s):
+                    self.close()
+                    return
+                try:
+                    self._raise_late_error()
+                finally:
+                    if self._earlier is None:
+                        self._earlier = sock
+                        self._earlier_at = sent_at
+                        stack.pop_all()
+                self._judge_silence(sent_at)
+            except UnreachableError as error:
+                if sent_at >= self._port_of_flows.answered_at + ANSWERING_S:
+                    self._unreachable_at = trio.current_time()
+                    raise connect_failure(address, error) from error
+            except OSError as error:
+                self.close()
+                raise connect_failure(address, error) from error
+
+    async def _is_answered(self, sock: socket.socket, timeout_s: float) -> bool:
+        report_all_errors(sock)
+        with trio.move_on_after(timeout_s):
+            try:
+                sock.send(b"")
+                await trio.lowlevel.wait_readable(sock)
+                raise_reported(sock)
+                return True
+            except ConnectionRefusedError:
+                self._port.note_refusal(sock.getpeername()[0])
+                raise
+            except OSError as error:
+                if error.errno not in (errno.EAGAIN, errno.ENOBUFS):  # This node's queue is full.
+                    raise
+        return False
+
+    def _raise_late_error(self) -> None:
+        if self._earlier is None:
+            return
+        try:
+            raise_reported(self._earlier)
+        except OSError:
+            self.close()
+            raise
+        if trio.current_time() >= self._earlier_at + LATE_S_MAX:
+            self.close()
+
+    def _judge_silence(self, sent_at: float) -> None:
+        is_in_doubt = self._port.is_in_doubt(sent_at)
+        if is_in_doubt and self._port.stays_closed and self._port.refused_at > sent_at:
+            raise OSError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
+        may_be_unreachable = (
+            self._port_of_flows.answered_at < self._unreachable_at
+            and sent_at < self._unreachable_at + UNREACHABLE_S
+        )
+        self.is_inconclusive = is_in_doubt or may_be_unreachable
+
+    def close(self) -> None:
+        """Stop waiting for the late error of an earlier probe."""
+        if self._earlier is not None:
+            self._earlier.close()
+            self._earlier = None

@@ -1,0 +1,74 @@
+"""UDP probes of another machine, whose kernel reports few refusals and whose absence shows late."""
+
+from contextlib import closing
+
+import pytest
+import trio
+
+from meshlb.errors import UpstreamError
+from meshlb.model import Address
+from meshlb.upstream.health.silent_probe import UNREACHABLE_S, SilentProbe
+from meshlb.upstream.health.udp_port import DOUBT_S_MAX, REFUSAL_GAP_S, UdpPort
+from tests.peers.harness.network import Network
+from tests.runtime.proxy.listeners.udp_rig import Port
+
+
+@pytest.fixture
+def far():
+    """Another machine. The test runs next to it, on one where ARP gives up after 0.1 s."""
+    with Network() as network:
+        near, far = network.host(), network.host()
+        near.ip("address add fd77::1/64 dev eth0 nodad")
+        for table in ("arp_cache", "ndisc_cache"):
+            near.ip(f"ntable change name {table} dev eth0 retrans 30")
+        with near.entered():
+            yield far
+
+
+async def result(probe: SilentProbe, host: str, timeout_s: float = 0.0) -> str:
+    try:
+        await probe.run(Address(host, 514), timeout_s=timeout_s)
+    except UpstreamError as error:
+        return str(error)
+    return "inconclusive" if probe.is_inconclusive else "passed"
+
+
+@pytest.mark.parametrize("absent", ["10.77.0.9", "fd77::9"])
+async def test_host_unreachable_counts_late_but_not_while_flows_get_answers(far, absent):
+    port = UdpPort()
+    with closing(SilentProbe(port, port)) as probe, trio.fail_after(60):
+        while (fault := await result(probe, absent)) == "passed":  # noqa: ASYNC110 - it probes
+            await trio.sleep(0.05)
+        assert "route to host" in fault
+        assert await result(probe, absent) != "passed"
+        port.answered_at = trio.current_time()
+        assert await result(probe, absent, timeout_s=30) == "passed"
+
+
+async def test_silence_passes_only_a_while_after_host_unreachable(far, mock_clock):
+    with far.entered():
+        collector = Port(far.address, 514)
+    with closing(collector), closing(SilentProbe(UdpPort(), UdpPort())) as probe:
+        with closing(SilentProbe(UdpPort(), UdpPort())) as before_upgrade:
+            probe.continue_after(await result(before_upgrade, "10.77.0.9", timeout_s=1))
+        assert await result(probe, far.address) == "inconclusive"
+        mock_clock.jump(UNREACHABLE_S)
+        assert await result(probe, far.address) == "passed"
+
+
+async def test_a_closed_port_never_passes_although_its_machine_stops_refusing(far):
+    with closing(SilentProbe(UdpPort(), UdpPort())) as probe:
+        assert "refused" in await result(probe, far.address, timeout_s=30)
+        assert "passed" not in [await result(probe, far.address, 0.02) for _ in range(10)]
+
+
+@pytest.mark.parametrize(("other", "is_in_doubt"), [("10.77.0.1", True), ("10.77.0.2", False)])
+async def test_refusals_of_the_same_machine_leave_a_port_in_doubt(mock_clock, other, is_in_doubt):
+    port = UdpPort()
+    port.note_refusal("10.77.0.1")
+    mock_clock.jump(REFUSAL_GAP_S)
+    UdpPort().note_refusal(other)
+    assert port.is_in_doubt(trio.current_time()) == is_in_doubt
+    mock_clock.jump(DOUBT_S_MAX)
+    UdpPort().note_refusal(other)
+    assert not port.is_in_doubt(trio.current_time())
