@@ -22,7 +22,7 @@ from meshlb.cli.backup.archive import ArchiveError, Section
 from meshlb.cli.backup.cluster_store import ClusterStore
 from meshlb.cli.backup.tally import Tally
 from meshlb.cli.client import AdminClient, ClientTls
-from meshlb.cli.exit_codes import IncompleteChangeError
+from meshlb.cli.exit_codes import IncompleteChangeError, echo
 from meshlb.cli.options import token_in, with_own_certificate
 from meshlb.cli.setup.joining import init_from
 from meshlb.cli.setup.new_node import has_node, is_service
@@ -35,7 +35,7 @@ from meshlb.config.credential_files import digest_of, history_path
 from meshlb.config.file import ConfigFile
 from meshlb.config.kept_files import proof_of_reading
 from meshlb.config.listed_addresses import floating_in
-from meshlb.config.loader import read_secrets
+from meshlb.config.loader import read_secrets, stated_in
 from meshlb.config.own_file import lay_over
 from meshlb.config.values.include_patterns import patterns_in
 from meshlb.errors import ConfigError
@@ -174,7 +174,7 @@ def warn_of_conflicts(
     if os.path.exists(folder / CONFIG):
         return  # This machine has a node, so `--init` would add no address.
     if conflict := _address_conflict(files, folder, changes):
-        warning = f"--init is refused here while {conflict}"
+        warning = f"on this machine, however, --init is refused for as long as {conflict}"
         tally.remark(f"warning: {warning}", warnings=[warning])
 
 
@@ -254,6 +254,8 @@ def first_node(
     # A service that has run before was stopped on purpose, so its set-up is not resumed.
     may_resume = not (is_typed or files is None or os.path.exists("/var/lib/meshlb/data.mdb"))
     if has_node(folder) or (not may_resume and os.path.exists(folder / CONFIG)):
+        if files is not None:
+            _warn_of_other_floating(files, folder)
         return client if is_typed else _client_of(folder) or client
     if files is None:
         raise ArchiveError(
@@ -267,6 +269,18 @@ def first_node(
     if not is_service(folder / CONFIG):
         raise IncompleteChangeError("once the node runs, repeat this command to load the sessions")
     return _client_of(folder) or client
+
+
+def _warn_of_other_floating(files: InvitationFiles, folder: Path) -> None:
+    """Warn if an earlier run has set the node up with, or without, floating addresses."""
+    with suppress(ConfigError):
+        has_some = bool(floating_in(stated_in(folder / CONFIG)))
+        if has_some != bool(floating_in(_stated(files, folder))):
+            echo(
+                f"meshlb: warning: the node keeps {folder / CONFIG}, which has"
+                f" {'' if has_some else 'no '}floating addresses; change `cluster.addresses` there",
+                err=True,
+            )
 
 
 def _client_of(folder: Path) -> AdminClient | None:

@@ -110,8 +110,9 @@ class SessionGroup:
             session = DrillSession(plan.header, next(sources), name=name if joins else "")
             self._records[session], name = SessionRecord(), session.name
             self._rooms.setdefault(name, DrilledRoom(session))
-        self._local_at_start = {*reached_locally(plan.hosts)}
-        """The warnings about local addresses, which may float away during the drill."""
+        self._local_warnings = {*reached_locally(plan.hosts)}
+        """The warnings about local addresses, which may come and go during the drill."""
+        self._local_check_at = 0.0
         self._requests = 0
         self._has_seen_names = False
         self._is_ending = False
@@ -173,7 +174,7 @@ class SessionGroup:
             yield f"{silence.address} stayed dead for {silence}. {advice}"
         urls = [self.plan.site] if self.plan.site else self.plan.urls
         yield from names_without_dns(url.raw_host.decode() for url in urls)
-        yield from sorted(self._local_at_start.union(reached_locally(self.plan.hosts)))
+        yield from sorted(self._local_warnings.union(reached_locally(self.plan.hosts)))
         for address in self.plan.unreachable:
             source = self.plan.first_source or "this machine"
             yield (
@@ -325,6 +326,11 @@ class SessionGroup:
             return filled(place.removeprefix(SENT).encode(), session).decode()
         return session.jar.values.get(place, "")
 
+    def _note_local_addresses(self) -> None:
+        if trio.current_time() >= self._local_check_at:
+            self._local_check_at = trio.current_time() + self.plan.round_s
+            self._local_warnings.update(reached_locally(self.plan.hosts))
+
     async def _run_session(self, session: DrillSession) -> None:
         """Send the requests of one session through random nodes, until the drill ends."""
         record, urls = self._records[session], list(self.plan.urls)
@@ -332,6 +338,7 @@ class SessionGroup:
             await self._pace.turn()
             if self._is_done(session):
                 return
+            self._note_local_addresses()
             # Once service has resumed, time spent waiting for the pacer is not part of the outage.
             idle_s = max(0.0, trio.current_time() - self._serving_since) if record.failing else 0.0
             failing_since = record.failing_since

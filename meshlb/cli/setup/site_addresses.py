@@ -13,7 +13,13 @@ from meshlb.config import Settings
 from meshlb.config.values.kinds import IpInterface
 from meshlb.model import Address
 from meshlb.net.addresses.duplicates import machines_using
-from meshlb.net.addresses.interfaces import Interfaces, interfaces_for, why_no_interface
+from meshlb.net.addresses.interfaces import (
+    NET_RAW,
+    Interfaces,
+    has_capability,
+    interfaces_for,
+    why_no_interface,
+)
 
 TAKE_ANYWAY: Final = "--take-addresses takes them anyway, as under proxy ARP"
 
@@ -36,6 +42,9 @@ def check_unused(floating: Sequence[str], *, take_addresses: bool) -> None:
 
 def describe_conflicts(floating: Sequence[IpInterface]) -> str:
     """Return which other machines answer for these addresses; empty if none does."""
+    if floating and not has_capability(NET_RAW):
+        warning = "only root can check that no other machine uses the floating addresses"
+        echo(f"meshlb: warning: {warning}; make sure of that before the node starts", err=True)
     users = trio.run(machines_using, floating) if floating else {}
     return ", ".join(f"the machine {mac} answers for {host}" for host, mac in users.items())
 

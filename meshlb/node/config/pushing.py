@@ -160,6 +160,10 @@ class ConfigPusher:
     async def _address_conflicts(self, documents: Iterable[Mapping[str, Any]]) -> list[str]:
         """Return a fault for each new floating address that another machine uses."""
         listed = [address for document in documents for address in floating_in(document)]
+        if listed and (last := self.common.agreed.file) is not None:
+            # An address of the last push is not new, although it may still wait for an upgrade.
+            _, pushed = await in_own_thread(_parts_of, last.content, {})
+            listed = [each for each in listed if each not in floating_in(pushed[0])]
         return [
             f"cluster.addresses: expected an unused address, but the machine {mac} answers for"
             f" {host}. Remove it from the list; or take it anyway with --take-addresses, as under"

@@ -39,20 +39,24 @@ def unopened_port_readings(
         if not listeners or subject in pings.worked:
             continue
         has_accepted = any(map(arrivals.has_new_client, listeners))
-        if has_remote_client(version, port, has_accepted=has_accepted):
+        if has_remote_client(network, port, has_accepted=has_accepted):
             pings.note_working(subject)
         else:
             readings.append(Reading(me, Check.UNOPENED_PORT, subject))
     return readings
 
 
-def has_remote_client(version: int, port: int, *, has_accepted: bool) -> bool:
-    """Return whether the kernel lists a remote client, or no local one explains `has_accepted`."""
-    own = {ip for ip in (*local_ips(), _OWN_NAME) if ip.version == version}
+def has_remote_client(network: str, port: int, *, has_accepted: bool) -> bool:
+    """Return whether the kernel lists a remote client at this machine's addresses in `network`.
+
+    A client may leave no trace. So `has_accepted` counts too, unless another client explains it.
+    """
+    inside = ip_network(network)
+    own = {ip for ip in (*local_ips(), _OWN_NAME) if ip.version == inside.version}
     try:
-        clients = recent_clients(own, port)
+        if not recent_clients(own, port):
+            return has_accepted
+        clients = recent_clients([ip for ip in own if ip in inside], port)
     except OSError:
-        return has_accepted
-    if not clients:
         return has_accepted
     return any(ip not in own and not ip.is_loopback for ip in clients)

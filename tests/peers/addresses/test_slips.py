@@ -33,6 +33,8 @@ def test_a_push_takes_no_address_of_another_machine(tmp_path: Path) -> None:
             assert refusal.count("answers for") == len(used), refusal
         assert (first.folder / "node.toml").read_text() == text
         assert "answers for" not in command(*push, "--dry-run", "--take-addresses").stderr
+        command(*push, "--for-upgrade", "--take-addresses")
+        assert "answers for" not in command(*push, "--dry-run").stderr
 
 
 def test_a_port_that_never_answers_is_named_until_a_client_arrives(tmp_path: Path) -> None:

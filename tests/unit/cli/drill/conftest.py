@@ -1,4 +1,5 @@
 import os
+import threading
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -18,6 +19,7 @@ class Door(ThreadingHTTPServer):
         self.node = node
         self.agents: set[str | None] = set()
         self.requests = 0
+        self.lock = threading.Lock()
         self.status = 200
         self.names = ["SID"]
         """Of the cookies that have the session."""
@@ -34,12 +36,13 @@ class Handler(Quiet, BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         door = self.server
-        door.requests += 1
+        with door.lock:
+            number = door.requests = door.requests + 1
         door.agents.add(self.headers["User-Agent"])
-        door.on_request(door.requests)
+        door.on_request(number)
         self.send_response(door.status)
         if not self.headers["Cookie"]:
-            session = f"session-{door.requests}"
+            session = f"session-{number}"
             door.node.pinned[session] = "s1"
             for name in door.names:
                 self.send_header("Set-Cookie", f"{name}={session}; Path=/; HttpOnly")

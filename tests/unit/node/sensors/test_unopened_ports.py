@@ -14,11 +14,12 @@ def test_only_a_client_from_another_machine_counts(is_remote, client_closes_firs
     with Network() as network:
         node, other = network.host(), network.host()
         with node.entered(), socket.create_server(("0.0.0.0", 80)) as listener:
-            assert not has_remote_client(4, 80, has_accepted=False)
+            assert not has_remote_client(node.address, 80, has_accepted=False)
             with (other if is_remote else node).entered():
                 client = socket.create_connection((node.address, 80))
             server, _ = listener.accept()
-            assert has_remote_client(4, 80, has_accepted=False) == is_remote
+            assert has_remote_client(node.address, 80, has_accepted=False) == is_remote
+            assert not has_remote_client("192.0.2.0/24", 80, has_accepted=True)
             for end in (client, server) if client_closes_first else (server, client):
                 end.close()
-            assert has_remote_client(4, 80, has_accepted=True) == is_remote
+            assert has_remote_client(node.address, 80, has_accepted=True) == is_remote
