@@ -186,6 +186,10 @@ class Host:
                 each.annotations.add(Finding(name, f"that of {having[0].name} applies to the host"))
         return having[0] if having else None
 
+    def wants_https(self, owner: HostObject) -> bool:
+        """Return whether an object asks for a redirect from HTTP to HTTPS at this host."""
+        return owner.policy.forces_https or (owner.policy.wants_https and self.draft.has_tls)
+
     def is_exempt(self, location: Location, key: str) -> bool:
         """Return whether a location is among the paths that the ConfigMap lists under `key`."""
         text = location.path.text

@@ -140,11 +140,7 @@ def _may_repeat(host: Host, rule: RouteDraft, owner: HostObject) -> bool:
     if other.rejected is not None:
         return other.guards
     # A login that needs HTTPS must not be asked for in plain text.
-    return "refuse" in rule.options or _needs_https(host, owner) or not _needs_https(host, other)
-
-
-def _needs_https(host: Host, owner: HostObject) -> bool:
-    return owner.policy.forces_https or (owner.policy.wants_https and host.draft.has_tls)
+    return "refuse" in rule.options or host.wants_https(owner) or not host.wants_https(other)
 
 
 def _repeated(

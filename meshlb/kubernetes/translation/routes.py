@@ -138,10 +138,9 @@ def _to_https(host: Host) -> Options:
 
 
 def _needs_https(host: Host, location: Location) -> bool:
-    policy = location.owner.policy
     return (
-        (policy.forces_https or (policy.wants_https and host.draft.has_tls))
-        and not policy.redirect
+        host.wants_https(location.owner)
+        and not location.owner.policy.redirect
         and not host.is_exempt(location, "no-tls-redirect-locations")
     )
 
