@@ -26,7 +26,7 @@ from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS, REFUSALS,
 from meshlb.config.schema.table import LABEL_CHARACTERS_MAX
 from meshlb.config.values.kinds import HEADER_NAME
 from meshlb.core.protocols.http.path_patterns import is_pattern
-from meshlb.foreign_config.notes import NOT_STICKY, Notes, SourceText
+from meshlb.foreign_config.notes import NOT_STICKY, ROUTE_LOST, Notes, SourceText
 from meshlb.foreign_config.source import SourceLine
 from meshlb.model import WEIGHT_MAX, Address
 from meshlb.records import dataclass
@@ -43,9 +43,11 @@ HASHED_TTL_S: Final = 86_400.0
 KEY_FORM: Final = ("shared", "ignore_case")
 """The options in which rules with the same pins must agree."""
 
-NO_BACKEND: Final = "has no backend; clients get 503"
-_IS_EMPTY: Final = "has no backend; left out"
-NO_LOGIN: Final = "its login service has no backend, so nobody can reach what it protects"
+NO_BACKEND: Final = ROUTE_LOST + "has no backend; clients get 503"
+_IS_EMPTY: Final = ROUTE_LOST + "has no backend; left out"
+NO_LOGIN: Final = (
+    ROUTE_LOST + "its login service has no backend, so nobody can reach what it protects"
+)
 REFUSED: Final = (
     "refuse these requests with a route that has `refuse` and `from` or `method`, or "
     "`users_file`; or in the application"
@@ -309,13 +311,14 @@ class Draft:
                 self.notes.add(
                     listener.place,
                     listener.title,
-                    "has nothing left to answer requests with; left out",
+                    ROUTE_LOST + "has nothing left to answer requests with; left out",
                 )
             elif other := next((each for each in at_port if _collide(each, listener)), None):
                 self.notes.add(
                     listener.place,
                     f"{listener.title}, at {listener.bind}",
-                    f"line {other.place.line} already listens on that address; change one of them",
+                    ROUTE_LOST + f"line {other.place.line} already listens on that address; "
+                    "change one of them",
                 )
             else:
                 at_port.append(listener)
@@ -418,6 +421,9 @@ class Draft:
         if not self.pools.keys() >= set(options.get("split", ())):
             self.notes.add(listener.place, f"pool {' or '.join(options.pop('split'))}", _IS_EMPTY)
         if "sni" in options:
+            for row in options["sni"]:
+                if row["pool"] not in self.pools:
+                    self.notes.add(listener.place, f"pool {row['pool']}", _IS_EMPTY)
             options["sni"] = [row for row in options["sni"] if row["pool"] in self.pools]
             if not options["sni"]:
                 del options["sni"]
@@ -455,7 +461,8 @@ class Draft:
                 self.notes.add(
                     route.place,
                     shown,
-                    f"line {first} already has a route for the same requests; left out",
+                    ROUTE_LOST
+                    + f"line {first} already has a route for the same requests; left out",
                 )
         listener.routes = list(kept.values())
         if self.is_part:
@@ -481,7 +488,7 @@ class Draft:
         options = route.options
         what, instead = str(options[faulty]), f"is not a valid `{faulty}` of a route; left out"
         if options.keys().isdisjoint(("refuse", "users_file", "auth", "require_certificate")):
-            self.notes.add(route.place, what, instead)
+            self.notes.add(route.place, what, ROUTE_LOST + instead)
             return
         place = Requests(listener, valid_conditions(options), route.position)
         self.lost.append(LostRule(route.place, what, instead, lambda: [place]))
@@ -525,7 +532,9 @@ class Draft:
             (missing if fault else usable).append(row)
             if fault:
                 instead = f"{fault}; {row.title or 'put it there'}, and import again"
-                self.notes.add(row.place, f"certificate {row.options['cert']}", instead)
+                self.notes.add(
+                    row.place, f"certificate {row.options['cert']}", ROUTE_LOST + instead
+                )
         if missing and not usable:
             listener.waits_for = "its certificate"
             usable = missing
@@ -550,7 +559,7 @@ class Draft:
             except ValueError as error:
                 listener.waits_for = f"the {what} of its clients"
                 fault = str(error).removeprefix(f"{directory / tls[option]}: ")
-                instead = f"{fault}; put it there, and import again"
+                instead = ROUTE_LOST + f"{fault}; put it there, and import again"
                 self.notes.add(listener.place, f"{what} of clients {tls[option]}", instead)
 
     def _finish_protocols(self) -> None:

@@ -140,7 +140,7 @@ def _read_server(server: Directive, groups: dict[str, Directive], draft: Draft) 
     addresses = list(_addresses_of(server, groups))
     if not addresses or protocol not in ("tcp", "udp"):
         instead = "expected an address, a port, and TCP or UDP; left out"
-        draft.notes.about(server, instead)
+        draft.notes.loses_route(server, instead)
         return
     name = f"{protocol}-{addresses[0].port}"
     pool = draft.add_pool(server.place, name, server.text)

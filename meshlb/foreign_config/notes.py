@@ -1,6 +1,8 @@
 """Collects notes on what an import could not convert, printed as `FILE:LINE: OPTION: ADVICE`.
 
-`CLOSED NOW` and `OPEN NOW` mark a lost access rule, and `NOT STICKY` lost session affinity.
+`ROUTE LOST` marks requests that no longer reach their target, `CLOSED NOW` and `OPEN NOW` a lost
+access rule, and `NOT STICKY` lost session affinity. Every note fails `--strict`, unless its advice
+ends with `HARMLESS`.
 """
 
 import re
@@ -24,6 +26,15 @@ CLOSED: Final = "CLOSED NOW: "
 
 NOT_STICKY: Final = "NOT STICKY: "
 """The prefix of the advice for a line whose session affinity is lost."""
+
+ROUTE_LOST: Final = "ROUTE LOST: "
+"""The prefix of the advice for a route, a site or a listener that the new file does not serve."""
+
+HARMLESS: Final = " (harmless)"
+"""The suffix of the advice for a line without which clients are served as before, such as a log."""
+
+_LABELS: Final = (ROUTE_LOST, CLOSED, NOT_STICKY, _EXPOSED)
+"""The labels, in the order in which their notes are printed."""
 
 _ONLY_STICKS: Final = re.compile(
     r"(?:use-server|persist|balance rdp-cookie"  # HAProxy
@@ -94,7 +105,7 @@ class Notes:
             exposes: whether the old proxy used the option to refuse requests that meshlb lets
                 through; or a function that returns this once the new file is complete.
         """
-        if _ONLY_STICKS.match(what) and not instead.startswith(CLOSED):
+        if _ONLY_STICKS.match(what) and not instead.startswith((CLOSED, ROUTE_LOST)):
             instead = NOT_STICKY + instead.removeprefix(NOT_STICKY)
         what, instead = printable(what), printable(instead, INSTEAD_SHOWN_MAX)
         self._added.setdefault((place, what, instead, exposes))
@@ -107,10 +118,20 @@ class Notes:
         """Add a `NOT STICKY` note: the session affinity of this line is lost."""
         self.about(line, NOT_STICKY + instead)
 
+    def loses_route(self, line: SourceText, instead: str) -> None:
+        """Add a `ROUTE LOST` note: the requests of this line now fail, or go elsewhere."""
+        self.about(line, ROUTE_LOST + instead)
+
+    @property
+    def has_losses(self) -> bool:
+        """Whether any note is not `HARMLESS`."""
+        return any(
+            label or not instead.endswith(HARMLESS) for label, _, instead, *_ in self._found()
+        )
+
     def urgent(self) -> Iterator[str]:
-        """Yield the notes that say `CLOSED NOW`, `NOT STICKY` or `OPEN NOW`."""
-        marks = (CLOSED, NOT_STICKY, _EXPOSED)
-        return (line for line in self.lines() if any(mark in line for mark in marks))
+        """Yield the notes that have a label in capitals."""
+        return (line for line in self.lines() if any(mark in line for mark in _LABELS))
 
     def warnings(self) -> Iterator[str]:
         """Yield the notes on lost access rules, which say `CLOSED NOW` or `OPEN NOW`."""
@@ -131,7 +152,7 @@ class Notes:
         for place, what, instead, exposes in self._added:
             is_open = self.is_open and (exposes() if callable(exposes) else exposes)
             key = (_EXPOSED, place.file, instead, what) if is_open else ("", place.file, instead)
-            for mark in (CLOSED, NOT_STICKY):
+            for mark in _LABELS:
                 if instead.startswith(mark) and not is_open:
                     key = (mark, place.file, instead.removeprefix(mark), what)
             note = found.setdefault(key, Note())
@@ -140,15 +161,17 @@ class Notes:
         return found
 
     def lines(self) -> Iterator[str]:
-        """Yield a line for each note: `urgent` ones first, then in the order of the files."""
-        ordered = sorted(
-            self._found().items(),
-            key=lambda item: (not item[0][0], item[0][:2], min(item[1].lines)),
-        )
+        """Yield a line for each note: `urgent` ones first, and harmless ones last."""
+        ordered = sorted(self._found().items(), key=_rank)
         for (warning, file, instead, *_), note in ordered:
             lines = _some([str(line) for line in sorted(note.lines)], LINES_SHOWN_MAX)
             options = _some(list(note.options), OPTIONS_SHOWN_MAX)
             yield f"{printable(file, FILE_SHOWN_MAX)}:{lines}: {warning}{options}: {instead}"
+
+
+def _rank(item: tuple[tuple[str, ...], Note]) -> tuple[int, bool, str, int]:
+    (label, file, instead, *_), note = item
+    return (*_LABELS, "").index(label), instead.endswith(HARMLESS), file, min(note.lines)
 
 
 def _some(texts: list[str], most: int) -> str:
@@ -163,6 +186,10 @@ KNOWN_BY: Final = NOT_STICKY + (
 )
 SAME_NAME: Final = "meshlb finds a key only under the name that it was set with"
 DASHBOARD: Final = "the dashboard and the metrics are at http://127.0.0.1:7900/"
+PREFIXED_REDIRECTS: Final = (
+    "to add the `strip_prefix` of a route to redirects, set its `map_locations = true`; for other "
+    "changes, applications find the scheme in X-Forwarded-Proto, and the host in Host"
+)
 NO_RATE: Final = "meshlb cannot limit this rate"
 NOT_CACHED: Final = "meshlb does not cache responses"
 ONE_BACKEND: Final = "meshlb sends each request to one backend"

@@ -54,7 +54,8 @@ SHOWN_MAX: Final = 5
 @click.option(
     "--strict",
     is_flag=True,
-    help="Exit with 4 if a line was not carried over. The file is still written.",
+    help="Exit with 4 if a line was not carried over, unless its note says that this is harmless. "
+    "The file is still written.",
 )
 @click.option(
     "--leave-open",
@@ -108,7 +109,7 @@ def import_(
             raise CommandUsageError(f"{taken[0]} exists; --force overwrites it")
         _write(output, converted.text, converted.files)
     _print_notes(converted)
-    if strict and converted.notes:
+    if strict and converted.notes.has_losses:
         raise IncompleteChangeError("some lines were not carried over; see the notes above")
 
 

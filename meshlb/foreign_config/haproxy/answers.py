@@ -25,7 +25,7 @@ from meshlb.foreign_config.haproxy.fields import EXPRESSIONS
 from meshlb.foreign_config.haproxy.rules import EVERYBODY, RuleLogin, Target
 from meshlb.foreign_config.haproxy.syntax import Line
 from meshlb.foreign_config.haproxy.users import User
-from meshlb.foreign_config.notes import Notes, Usage
+from meshlb.foreign_config.notes import ROUTE_LOST, Notes, Usage
 
 _CODES: Final = ("status", "deny_status")
 _REFUSALS: Final = {
@@ -161,7 +161,7 @@ def page_of(lines: Sequence[Line], notes: Notes, used: Usage) -> tuple[str, Targ
         used.mark(line, at=lines)
     place = stats[0].place
     if not fits("listener.*.routes.*.path", path):
-        notes.add(place, "stats uri", "is not a valid path of a route; left out")
+        notes.add(place, "stats uri", ROUTE_LOST + "is not a valid path of a route; left out")
         return None
     login = RuleLogin(frozenset(users), realm=realm) if users else EVERYBODY
     return path, Target(options={"status_page": True}, login=login, title="stats", place=place)

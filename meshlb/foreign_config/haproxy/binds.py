@@ -12,18 +12,26 @@ from typing import Final
 
 from meshlb.foreign_config.addresses import listener_addresses
 from meshlb.foreign_config.draft import Draft, ListenerDraft, LostRule, Requests, fits, parse_number
-from meshlb.foreign_config.haproxy.keywords import BIND, BIND_OPENING, BIND_WITH_VALUE, advice_for
+from meshlb.foreign_config.haproxy.keywords import (
+    BIND,
+    BIND_OPENING,
+    BIND_WITH_VALUE,
+    NO_TLS,
+    advice_for,
+)
 from meshlb.foreign_config.haproxy.limits import StickTables
 from meshlb.foreign_config.haproxy.strict_sni import BindCertificate, hosts_without_certificate
 from meshlb.foreign_config.haproxy.syntax import Line, Section, words_of
 from meshlb.foreign_config.haproxy.users import UserLists
-from meshlb.foreign_config.notes import NO_HTTP3, Usage
+from meshlb.foreign_config.notes import NO_HTTP3, ROUTE_LOST, Usage
 from meshlb.foreign_config.source import UnreadableError, read_text
 from meshlb.model import Address
 
 _FAMILY: Final = re.compile(r"(?:stream\+)?(?:ipv[46]|tcp[46]?)@")
 _HTTP3: Final = re.compile(r"quic[46]?@")
 _ONLY_TLS_1_3: Final = frozenset({"force-tlsv13", "no-tlsv12"})
+_ALSO_WITHOUT_TLS: Final = ("accept-netscaler-cip", "transparent")
+"""The options in `BIND` that have an effect without `ssl`."""
 _ONLY_OTHER_HOSTS: Final = (
     "a route now refuses each `Host` without a certificate: keep it, and add the names of new "
     "certificates. A handshake for another name, or for none, now gets the first certificate"
@@ -126,7 +134,7 @@ def addresses_of(lines: Sequence[Line], draft: Draft) -> Iterator[tuple[Line, Ad
             if _HTTP3.match(text):
                 draft.notes.about(line, NO_HTTP3)
             elif not own:
-                draft.notes.about(line, "expected an IP address and a port")
+                draft.notes.loses_route(line, "expected an IP address and a port")
     plain = {address.port for _, address in found if ":" not in address.host}
     for line, address in found:
         if address.host == "::" and "v6only" not in line.words and address.port not in plain:
@@ -162,7 +170,9 @@ class BindReader:
         if has_tls and not listener.certificates:
             listener.waits_for = "a certificate"
             listener.options["tls"] = {"cert": "tls/cert.pem", "key": "tls/key.pem"}
-            self._notes.add(line.place, line.text, "set `cert` and `key` of the listener")
+            self._notes.add(
+                line.place, line.text, ROUTE_LOST + "set `cert` and `key` of the listener"
+            )
         protocols = ",".join(options.pop(name, "") for name in ("alpn", "npn", "proto"))
         if "h2" in protocols.split(",") and self._is_http:
             listener.options["http2"] = True
@@ -215,6 +225,8 @@ class BindReader:
         if instead and word not in BIND:
             self._lost.append(LostRule(line.place, what, instead, lambda: [listener]))
         elif instead:
+            if "ssl" not in line.words and word not in _ALSO_WITHOUT_TLS:
+                instead = NO_TLS
             self._notes.add(line.place, what, instead)
 
     def _add_certificates(self, line: Line, listener: ListenerDraft, text: str) -> list[str]:

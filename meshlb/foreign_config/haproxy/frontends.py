@@ -23,7 +23,7 @@ from meshlb.foreign_config.haproxy.logs import log_options
 from meshlb.foreign_config.haproxy.routes import NO_ROUTES, ListenerRoutes, ProxySection
 from meshlb.foreign_config.haproxy.rules import Target
 from meshlb.foreign_config.haproxy.syntax import Line, Section, last_line, timeout_of
-from meshlb.foreign_config.notes import Usage
+from meshlb.foreign_config.notes import ROUTE_LOST, Usage
 from meshlb.foreign_config.routing.criteria import Case, TooManyCasesError, options_of
 from meshlb.foreign_config.source import UnreadableError
 
@@ -179,13 +179,9 @@ def _route_connections(routes: ListenerRoutes, found: Iterable[tuple[Case, Targe
             if asked or names:
                 routes.close(target, NO_ROUTES)
         else:
-            routes.draft.notes.add(target.place, target.title, _BY_NAME)
+            routes.draft.notes.add(target.place, target.title, ROUTE_LOST + _BY_NAME)
     if names and "pool" not in options:
         others = Target(title="no `default_backend`", place=routes.listener.place)
         routes.close(others, "HAProxy refused other server names, and a TCP listener cannot")
     if names:
-        options["sni"] = [
-            {"names": hosts, "pool": pool}
-            for pool, hosts in names.items()
-            if routes.draft.pools[pool].is_served
-        ]
+        options["sni"] = [{"names": hosts, "pool": pool} for pool, hosts in names.items()]

@@ -11,6 +11,7 @@ from typing import Final
 from meshlb.foreign_config import defaults
 from meshlb.foreign_config.no_effect import has_no_effect
 from meshlb.foreign_config.notes import (
+    HARMLESS,
     KNOWN_BY,
     NO_COUNTERPART,
     NO_PAGE,
@@ -18,7 +19,9 @@ from meshlb.foreign_config.notes import (
     NOT_CACHED,
     OWN_ADDRESS,
     OWN_TLS,
+    PREFIXED_REDIRECTS,
     RESOLVER,
+    ROUTE_LOST,
     TICKETS,
     table,
 )
@@ -28,7 +31,10 @@ _MEMBERS: Final = "use `/readyz` of the admin API instead"
 _PROBES: Final = (
     "probes only open a connection, so a backend that fails the old check still gets clients"
 )
-_OWN_LOG: Final = "only requests and connections go to an `access_log`; all else goes to stderr"
+_OWN_LOG: Final = (
+    "only requests and connections go to an `access_log`; all else goes to stderr" + HARMLESS
+)
+NO_TLS: Final = "has no effect without `ssl`" + HARMLESS
 _ENCODING: Final = "meshlb always answers malformed requests with 400"
 _NAMES: Final = "meshlb passes the names of headers on unchanged"
 _MARKS: Final = "meshlb does not mark packets"
@@ -73,7 +79,7 @@ PROXY: Final = table(
         "log": _OWN_LOG,
         "unique-id-format": "the id of a request is 32 random hexadecimal digits",
         "be-unpublished": "meshlb still sends requests to this backend: remove the route to it",
-        "capture": "the access log has the same fields for every request",
+        "capture": "the access log has the same fields for every request" + HARMLESS,
         "crt ssl-f-use": "set the certificate in `tls` of the listener",
         "dispatch": "list the addresses as backends of the pool",
         "email-alert": "set up alerts on the metrics instead (`/metrics` of the admin API)",
@@ -84,13 +90,14 @@ PROXY: Final = table(
         "force-persist": "use `meshlb drain`, which keeps the sessions of a backend",
         "http-send-name-header": "meshlb does not tell backends their names",
         "ignore-persist": "stickiness applies to every request of a pool",
-        "log-format": defaults.LOG_FORMAT,
+        "log-format": defaults.LOG_FORMAT + HARMLESS,
         "monitor monitor-net monitor-uri": _MEMBERS,
         "persist": KNOWN_BY,
         "rate-limit": NO_RATE,
         "retry-on": "meshlb repeats a request only if no backend can have started to process it",
         "source": OWN_ADDRESS,
-        "use-fcgi-app": "backends must speak HTTP: put a web server in front of the application",
+        "use-fcgi-app": ROUTE_LOST
+        + "backends must speak HTTP: put a web server in front of the application",
     },
 )
 """Keywords of `defaults`, `frontend`, `listen` and `backend`."""
@@ -101,7 +108,6 @@ GLOBAL: Final = table(
         "ssl-default-bind-ciphers ssl-default-bind-ciphersuites ssl-default-bind-curves": OWN_TLS,
         "ssl-default-server-ciphers ssl-default-server-ciphersuites": OWN_TLS,
         "ssl-default-server-options": "set `tls` of the pools instead",
-        "stats": "use `meshlb status`, `meshlb drain` and the admin API instead",
     },
 )
 """Keywords of `global`."""
@@ -115,6 +121,7 @@ _ARGUMENTS: Final = {
     r"no option redispatch|retries 0": "meshlb tries another backend if one does not accept",
     r"http-reuse never": "clients share idle connections to backends, except after NTLM",
     r"option forwardfor .*(?:except|if-none)": "list the proxies in front in `trusted_proxies`",
+    r"(?i)(?:http-response replace-\w+|rspi?rep) \^?location\b": PREFIXED_REDIRECTS,
     r"stats (?:admin|scope)": "the page shows all pools, and changes nothing",
     r"stick (?:on|match) .* (?:if|unless) ": "stickiness applies to every request of a pool",
     r"timeout (?!(?:check|client|connect|http-request|server|tunnel) )": NO_COUNTERPART,
@@ -131,7 +138,7 @@ OPTIONS: Final = table(
         "http-restrict-req-hdr-names": _NAMES,
         "forwarded": "applications get X-Forwarded-For and X-Forwarded-Proto instead",
         "persist": "a session moves when its backend is down",
-        "httplog httpslog tcplog": defaults.LOG_FORMAT,
+        "httplog httpslog tcplog": defaults.LOG_FORMAT + HARMLESS,
         "originalto": "meshlb does not tell applications to which address a client connected",
     },
 )
@@ -148,7 +155,7 @@ ACTIONS: Final = table(
         "replace-header replace-value": _WHOLE_FIELDS,
         "attach-srv set-dst set-dst-port": _BACKENDS,
         "cache-store cache-use": NOT_CACHED,
-        "capture": "the access log has the same fields for every request",
+        "capture": "the access log has the same fields for every request" + HARMLESS,
         "do-resolve": "use `discover` of the pool instead",
         "early-hint": "have the applications send early hints",
         "normalize-uri": "backends get the path as the client sent it",
@@ -242,6 +249,16 @@ def advice_for(table: Mapping[str, str], keyword: str, text: str) -> str:
     if has_no_effect(SourceKind.HAPROXY, text):
         return ""
     return table.get(keyword, NO_COUNTERPART)
+
+
+def advice_on_global(text: str, *, has_tls: bool) -> str:
+    """Return the advice for a line of `global`; `has_tls` says whether any section uses TLS."""
+    keyword = text.partition(" ")[0]
+    if text.startswith("stats socket "):
+        return "use `meshlb status`, `meshlb drain` and the admin API instead" + HARMLESS
+    if keyword in GLOBAL and keyword.startswith("ssl-") and not has_tls:
+        return NO_TLS
+    return advice_for(GLOBAL, keyword, text)
 
 
 def advice_on_arguments(text: str) -> str:

@@ -6,7 +6,7 @@ from typing import Final
 from meshlb.config.values.log_destinations import FACILITIES
 from meshlb.foreign_config.draft import Options, fits
 from meshlb.foreign_config.haproxy.syntax import Line
-from meshlb.foreign_config.notes import Notes
+from meshlb.foreign_config.notes import HARMLESS, Notes
 
 _OTHER_NAMES: Final = {"syslog": "intern", "cron": "clock", "auth2": "authpriv", "cron2": "cron"}
 """The facilities that HAProxy and nginx call differently."""
@@ -44,7 +44,7 @@ def log_options(lines: Sequence[Line], global_lines: Sequence[Line], notes: Note
             continue
         place = _place(target.value, facility, "".join(tags[-1:]))
         if options or not place:
-            notes.about(target, _ONE_LOG if options else _NO_TARGET)
+            notes.about(target, (_ONE_LOG if options else _NO_TARGET) + HARMLESS)
             continue
         options["access_log"] = place
         if "dontlog-normal" in switches or not takes_all:

@@ -52,7 +52,7 @@ from meshlb.foreign_config.haproxy.syntax import (
     unset_in_action,
     values_in,
 )
-from meshlb.foreign_config.notes import NO_COUNTERPART
+from meshlb.foreign_config.notes import NO_COUNTERPART, ROUTE_LOST
 from meshlb.foreign_config.routing import header_fields
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
@@ -368,6 +368,8 @@ class ListenerRoutes:
             closes = target.is_closed or access.turns_away(target.title, case)
         if closes or (target.is_for_tls and not any(map(access.is_claim_of_tls, unknown))):
             self.close(target, instead, (case,))
+        elif _is_route(target):
+            self.draft.notes.add(target.place, target.title, ROUTE_LOST + instead)
         else:
             self.draft.notes.add(target.place, target.title, instead, exposes=target.is_for_tls)
 
@@ -618,7 +620,7 @@ class ListenerRoutes:
             if self._has_guards or "%[src" in line.value:
                 self.close(target, instead, first)
             else:
-                self.draft.notes.about(line, instead)
+                self.draft.notes.loses_route(line, instead)
             return
         method = look_up["method"] or "str"
         if method == "str":
@@ -630,7 +632,7 @@ class ListenerRoutes:
             test = ("{", sample, "-m", method, "--", *keys, "}")
             rule = Line(line.place, ("use_backend", name, "if", *test))
             if name not in self.served:
-                self.draft.notes.about(rule, _NO_BACKEND)
+                self.draft.notes.loses_route(rule, _NO_BACKEND)
             if name in self.served or self._has_guards:
                 self._use_backend(rule, name if name in self.served else default, first)
         if name := look_up["default"] if look_up["default"] in self.served else default:
@@ -789,6 +791,14 @@ def _sets_address(line: Line) -> bool:
     return action in ("set-src", "expect-netscaler-cip") or (
         action == "expect-proxy" and len(line.words) > 4
     )
+
+
+def _is_route(target: Target) -> bool:
+    """Return whether a rule chooses a backend or answers, rather than restricts or edits."""
+    if target.title.startswith(_CHOICES):
+        return True
+    is_answer = not target.section and target.title.startswith(("http-request", "redirect"))
+    return is_answer and not (target.is_closed or target.is_for_tls)
 
 
 def _has_path(case: Case) -> bool:

@@ -19,10 +19,9 @@ from meshlb.foreign_config.haproxy.checks import without_replaced_rules
 from meshlb.foreign_config.haproxy.conditions import acls_of
 from meshlb.foreign_config.haproxy.frontends import add_listeners
 from meshlb.foreign_config.haproxy.keywords import (
-    GLOBAL,
     SECTIONS,
-    advice_for,
     advice_on_arguments,
+    advice_on_global,
 )
 from meshlb.foreign_config.haproxy.pools import add_pool
 from meshlb.foreign_config.haproxy.routes import ProxySection
@@ -37,7 +36,8 @@ from meshlb.foreign_config.haproxy.syntax import (
     take,
     unset_in_action,
 )
-from meshlb.foreign_config.notes import NO_COUNTERPART, NOT_STICKY, Usage, unset
+from meshlb.foreign_config.haproxy.variables import with_direct_tests
+from meshlb.foreign_config.notes import NO_COUNTERPART, NOT_STICKY, ROUTE_LOST, Usage, unset
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 
 PROXIES: Final = ("frontend", "backend", "listen")
@@ -74,12 +74,14 @@ class _Reader:
     def read(self, directory: Path) -> None:
         """Read all sections; relative file names refer to `directory`."""
         known = Globals(directory, self.sections)
+        words = {word for each in self.sections for line in each.lines for word in line.words}
+        has_tls = not words.isdisjoint(("ssl", "check-ssl"))
         for section in self.sections:
             if section.kind in SECTIONS:
                 what = f"{section.kind} {section.name}".strip()
                 self.draft.notes.add(section.place, what, SECTIONS[section.kind])
             for line in section.lines if section.kind == "global" else ():
-                instead = advice_for(GLOBAL, line.words[0], line.text)
+                instead = advice_on_global(line.text, has_tls=has_tls)
                 if instead and not known.used.has(line) and line.words[0] != DOUBTFUL:
                     self.draft.notes.about(line, instead)
         proxies: list[tuple[Section, list[Line]]] = []
@@ -142,7 +144,7 @@ class _Reader:
                 if section.name:
                     named[section.name] = lines
             else:
-                found.append((section, lines))
+                found.append((section, with_direct_tests(section, lines)))
         return found
 
     def _filled_in(self, section: Section) -> list[Line]:
@@ -157,9 +159,9 @@ class _Reader:
             ):
                 found.append(Line(line.place, (DOUBTFUL, line.text, unset("HAProxy", *names))))
             else:
-                sticks = line.words[0] in ("appsession", "balance", "cookie", "stick")
-                self.draft.notes.about(line, NOT_STICKY * sticks + unset("HAProxy", *names))
-                found += [line] * bool(may_refuse(line) or changed_by(line))
+                self.draft.notes.about(line, _label_of(line) + unset("HAProxy", *names))
+                if may_refuse(line) or changed_by(line) or "set-var" in line.text:
+                    found.append(line)
         section.lines = found
         return found
 
@@ -200,6 +202,13 @@ class _Reader:
                 usual = "no route leads to this rule; left out" if is_rule else NO_COUNTERPART
                 what = line.text if is_rule or advice is None else " ".join(shown)
                 self.draft.notes.add(line.place, what, advice or usual)
+
+
+def _label_of(line: Line) -> str:
+    """Return the label for the note on a line that is left out; empty if it needs none."""
+    if line.words[0] in ("appsession", "balance", "cookie", "stick"):
+        return NOT_STICKY
+    return ROUTE_LOST if line.words[0] in ("bind", "default_backend", "use_backend") else ""
 
 
 def _stored_by_frontends(proxies: Sequence[tuple[Section, list[Line]]]) -> dict[str, list[Stored]]:

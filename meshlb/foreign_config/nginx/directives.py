@@ -6,6 +6,7 @@ in `no_effect` nor known here to refuse nobody closes its place.
 
 import re
 from collections.abc import Container, Iterator
+from pathlib import PurePath
 from typing import Final, NamedTuple
 
 from meshlb.foreign_config import defaults
@@ -13,6 +14,7 @@ from meshlb.foreign_config.draft import REFUSED
 from meshlb.foreign_config.nginx.syntax import NO_SUCH_FILE, Directive, Scope
 from meshlb.foreign_config.no_effect import has_no_effect
 from meshlb.foreign_config.notes import (
+    HARMLESS,
     NO_COUNTERPART,
     NO_PAGE,
     NO_RATE,
@@ -20,6 +22,7 @@ from meshlb.foreign_config.notes import (
     ONE_BACKEND,
     OWN_ADDRESS,
     OWN_TLS,
+    PREFIXED_REDIRECTS,
     RESOLVER,
     TICKETS,
     Notes,
@@ -71,12 +74,12 @@ _NOTED: Final = {
     "limit_rate proxy_limit_rate": NO_RATE,
     "mirror": ONE_BACKEND,
     "proxy_cache slice": NOT_CACHED,
-    "proxy_cookie_domain": _COOKIES,
+    "proxy_cookie_domain": "`map_locations` of a route replaces only a `Domain` that names the "
+    "backend: have the applications set any other",
     "proxy_cookie_flags": f"{_COOKIES}, so the applications have to set `Secure`, `HttpOnly` and "
     "`SameSite`",
     "proxy_method proxy_set_body": _REQUESTS,
-    "proxy_redirect": "meshlb passes redirects on unchanged; applications find the scheme in "
-    "X-Forwarded-Proto, and the host in Host",
+    "proxy_redirect": PREFIXED_REDIRECTS,
     "proxy_store": "meshlb does not store responses",
     "split_clients": "use the `weight` of backends",
     "tunnel_pass": 'use a listener with `protocol = "forward"` instead',
@@ -197,4 +200,6 @@ def instead_of(directive: Directive, *, in_stream: bool = False) -> str:
         return NO_SUCH_FILE
     if has_no_effect(SourceKind.NGINX, directive.text):
         return ""
+    if directive.name == "types" and PurePath(directive.place.file).name == "mime.types":
+        return _HTTP["types"] + HARMLESS
     return (_STREAM if in_stream else _HTTP).get(directive.name, NO_COUNTERPART)

@@ -46,7 +46,7 @@ from meshlb.foreign_config.nginx.routes import read_routes
 from meshlb.foreign_config.nginx.server_draft import RouteDraft, ServerDraft
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts, shared_limit
 from meshlb.foreign_config.nginx.syntax import NO_SUCH_FILE, Directive, Files, Scope
-from meshlb.foreign_config.notes import NO_HTTP3, unset
+from meshlb.foreign_config.notes import NO_HTTP3, ROUTE_LOST, unset
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
     Case,
@@ -236,6 +236,8 @@ class _Http:
                 line = replace(directive, words=(name,))
                 if not found and name[:1] in "~$" and refuses(scope.blocks[0]):
                     lost.append(line)
+                elif not found and name[:1] in "~$":
+                    self.notes.loses_route(line, _NO_NAME)
                 elif not found and name != "_":
                     self.notes.about(line, _NO_NAME)
         return ServerBlock(scope, tuple(names), tuple(lost))
@@ -251,7 +253,7 @@ class _Http:
             found = listener_addresses(text if ":" in text or not text.isdigit() else f"*:{text}")
             found = found or listener_addresses(f"{text}:80")
             if not found or "quic" in flags:
-                instead = "expected an IP address and a port; left out"
+                instead = ROUTE_LOST + "expected an IP address and a port; left out"
                 self.notes.about(listen, NO_HTTP3 if "quic" in flags else instead)
                 continue
             if "ipv6only=off" in flags and found[0].host == "::":
@@ -423,7 +425,7 @@ class _Http:
         if not listener.certificates:
             listener.waits_for = "a certificate"
             tls |= {"cert": "tls/cert.pem", "key": "tls/key.pem"}
-            instead = "set `cert` and `key` of the listener"
+            instead = ROUTE_LOST + "set `cert` and `key` of the listener"
             self.notes.add(socket.place, f"listen {address} without a certificate", instead)
 
     def _read_clients(self, socket: ListenSocket, tls: Options) -> None:

@@ -11,7 +11,7 @@ from meshlb.foreign_config.defaults import LOG_FORMAT
 from meshlb.foreign_config.draft import ListenerDraft, Options, fits
 from meshlb.foreign_config.nginx.locations import all_within
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
-from meshlb.foreign_config.notes import Notes
+from meshlb.foreign_config.notes import HARMLESS, Notes
 
 STATUSES: Final = range(200, 600)
 
@@ -41,21 +41,21 @@ def read_log(servers: Sequence[Scope], listener: ListenerDraft, notes: Notes) ->
         return
     for other in logs:
         if other.words != chosen.words:
-            notes.about(other, _ONE_LOG)
+            notes.about(other, _ONE_LOG + HARMLESS)
     place, *rest = chosen.words
     is_syslog = place.startswith("syslog:") and fits("listener.*.access_log", place)
     listener.options["access_log"] = place if is_syslog else _STREAMS.get(place, "stdout")
     if not is_syslog and place not in _STREAMS:
-        notes.about(chosen, _OWN_FILE)
+        notes.about(chosen, _OWN_FILE + HARMLESS)
     if not rest or rest[0] == "combined":
         listener.options["access_log_format"] = "combined"
     else:
-        notes.about(chosen, LOG_FORMAT)
+        notes.about(chosen, LOG_FORMAT + HARMLESS)
     for condition in (each.removeprefix("if=") for each in rest if each.startswith("if=")):
         if status := _first_logged(servers[0].blocks[-1], condition):
             listener.options["access_log_only"] = {"status_from": status}
         else:
-            notes.about(chosen, _BY_STATUS)
+            notes.about(chosen, _BY_STATUS + HARMLESS)
 
 
 def _first_logged(http: Directive, variable: str) -> int | None:

@@ -105,7 +105,7 @@ def _proxy_to(
         instead = "write a route for each value of the variable: each has one pool; left out"
         if "$" not in target:
             instead = address_fault(target)
-        server.http.notes.about(passed, instead)
+        server.http.notes.loses_route(passed, instead)
         server.add(here, refusal(NOT_FOUND), *chain)
         return
     server.features |= {"admission", "pool", module, f"{module}tls" if has_tls else module}

@@ -55,6 +55,7 @@ APPROXIMATE: Final = (
     "routes test this differently: they know no query in `$request_uri`, port in a host or pattern "
     "of methods, and try each cookie or decoded parameter of exactly that name. Check these routes"
 )
+_STEERING: Final = ("grpc_pass", "proxy_pass", "return", "rewrite", "root")
 _UNKNOWN: Final = "routes cannot test this; left out"
 _NO_ANSWER: Final = (
     "a route can redirect to one address, or to another site with the same path, or have an "
@@ -164,7 +165,7 @@ def _read_line(
         if not line.words[2:] or scope.place is None:
             server.variables.assign("uri", target.partition("?")[0], test.within(paths))
         if scope is server.scope:
-            server.http.notes.about(line, PATH_STAYS)
+            server.http.notes.loses_route(line, PATH_STAYS)
     if block.name != "if" or (line.name == "break" and certain(test.strict) == test.strict):
         return False
     if line.name not in SCRIPT_DIRECTIVES and (loss := loss_of(line)):
@@ -172,8 +173,16 @@ def _read_line(
     elif is_guard:
         server.close(where, Loss(block, REFUSED, not is_per_client(test.strict, surely=True)))
     elif not (line.name in ADD_HEADERS and _succeeds(block)):  # Its answer has them.
-        server.http.notes.about(block, _UNKNOWN)
+        _note_lost_if(server, block, line)
     return False
+
+
+def _note_lost_if(server: ServerDraft, block: Directive, line: Directive) -> None:
+    """Note an `if` whose `line` is left out; that is a lost route if it chose what answers."""
+    if line.name in _STEERING and not is_error(line):
+        server.http.notes.loses_route(block, _UNKNOWN)
+    else:
+        server.http.notes.about(block, _UNKNOWN)
 
 
 def _is_guard(server: ServerDraft, line: Directive, scope: Scope, test: IfCondition) -> bool:
@@ -188,7 +197,7 @@ def _is_guard(server: ServerDraft, line: Directive, scope: Scope, test: IfCondit
         if "!" in text:
             return line.value != "404" or bool(scope.peek("proxy_pass"))
         return line.value != "503" or os.path.exists(file)
-    steers = line.name in ("grpc_pass", "proxy_pass", "return", "rewrite", "root")
+    steers = line.name in _STEERING
     is_kept = _answers(line) and certain(test.routed) == test.routed
     return steers and (refuses(line) or is_per_client(test.strict) or (is_personal and not is_kept))
 
@@ -214,7 +223,7 @@ def _respond(
         loss = Loss(line, _NO_ANSWER, is_doubt=not (is_sure or is_for_tls(line)))
         server.close(possible(all_of([test.routed, paths])), loss)
     elif not answers:
-        server.http.notes.about(line, _NO_ANSWER)
+        server.http.notes.loses_route(line, _NO_ANSWER)
         answers = [(ALWAYS, refusal(NOT_FOUND))] if line.name == "return" else []
     first, is_success = len(server.routes), line.name == "return" and line.value[:1] == "2"
     # nginx skips these lines for the methods that `limit_except` restricts.
@@ -239,8 +248,10 @@ def _respond(
             server.close(possible(all_of([tuple(rest), paths])), loss)
             if is_success:  # Its approximation may answer clients whom a later rule refused.
                 server.routes.insert(first, server.routes.pop())
+        elif is_doubt:
+            server.http.notes.about(block, APPROXIMATE)
         else:
-            server.http.notes.about(block, APPROXIMATE if is_doubt else _UNKNOWN)
+            _note_lost_if(server, block, line)
     return bool(answers) and answers[0][0] == ALWAYS == methods
 
 

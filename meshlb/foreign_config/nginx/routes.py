@@ -36,7 +36,7 @@ from meshlb.foreign_config.nginx.route_options import (
 )
 from meshlb.foreign_config.nginx.server_draft import EVERYBODY, RouteDraft, ServerDraft
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
-from meshlb.foreign_config.notes import DASHBOARD
+from meshlb.foreign_config.notes import DASHBOARD, ROUTE_LOST
 from meshlb.foreign_config.routing.criteria import ALWAYS, NEVER, Condition, Criterion, one_of
 
 _STATIC: Final = (
@@ -113,7 +113,7 @@ def _read_location(server: ServerDraft, rule: LocationRule) -> None:
             is_sure = scope.peek("internal") or restrictions(scope, surely=True)
             server.close(possible(here), Loss(scope.blocks[0], PATTERN_REFUSED, not is_sure))
         else:
-            server.http.notes.about(scope.blocks[0], _ONLY_PATTERNS)
+            server.http.notes.loses_route(scope.blocks[0], _ONLY_PATTERNS)
         return
     chain, own = [scope], first
     if scope.last("internal"):
@@ -180,7 +180,7 @@ def _read_handler(server: ServerDraft, here: Condition, chain: list[Scope]) -> N
         is_answered = _read_script_behind(server, chain, scope, here)
         if is_answered or not server.files_before(chain[0]):
             instead = f"{_advice_on_files(server)}. For now, all requests go to {target}"
-            server.http.notes.about(files, instead)
+            server.http.notes.loses_route(files, instead)
         elif restrictions(scope) - restrictions(chain[0]):
             server.http.notes.about(files, f"the access rules of {target} apply to the files too")
         chain.append(scope)
@@ -213,18 +213,20 @@ def _note_unserved(server: ServerDraft, scope: Scope) -> None:
             "backends must speak HTTP: keep a web server in front of this application, and "
             "add it as the backend"
         )
-        server.http.notes.about(each, instead)
+        server.http.notes.loses_route(each, instead)
         return
     errors = {each.words[-1] for each in server.scope.peek("error_page") if each.words}
     if (status := next(location.all(*_STATUS_PAGES), None)) is not None:
         server.http.notes.add(location.place, status.name, DASHBOARD)
     elif location is server.scope.blocks[0]:
         if location.last("root") and not server.routes:
-            server.http.notes.add(location.place, "a server with files", _advice_on_files(server))
+            server.http.notes.add(
+                location.place, "a server with files", ROUTE_LOST + _advice_on_files(server)
+            )
     elif server.http.is_snippet and not any(map(scope.peek, ("root", "alias", "try_files"))):
         return  # ingress-nginx has no files of its own, so it responds with 404 too.
     elif "".join(location.words[-1:]) not in errors:
-        server.http.notes.about(location, _advice_on_files(server))
+        server.http.notes.loses_route(location, _advice_on_files(server))
 
 
 def _note_internal(server: ServerDraft, location: Directive) -> None:
@@ -237,4 +239,4 @@ def _note_internal(server: ServerDraft, location: Directive) -> None:
         for each in scope.blocks[0].all("auth_request", "mirror")
     }
     if path not in errors | logins and any(location.all("alias", "root", "proxy_pass")):
-        server.http.notes.add(location.place, f"{location.text}, internal", _ACCEL)
+        server.http.notes.add(location.place, f"{location.text}, internal", ROUTE_LOST + _ACCEL)

@@ -24,6 +24,7 @@ from meshlb.foreign_config.nginx.pools import (
 )
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.notes import ROUTE_LOST
 from meshlb.foreign_config.source import SourceLine
 from meshlb.model import WEIGHT_MAX, Address
 
@@ -85,7 +86,9 @@ class _Stream:
                 scope.group(name)
             if passed is None or not passed.words:
                 self.draft.notes.add(
-                    server.place, "a server of `stream`", "has no `proxy_pass`; left out"
+                    server.place,
+                    "a server of `stream`",
+                    ROUTE_LOST + "has no `proxy_pass`; left out",
                 )
             else:
                 for listen in listens:
@@ -129,7 +132,7 @@ class _Stream:
     def _listen(self, scope: Scope, listen: Directive, passed: Directive) -> None:
         found, flags = _addresses_of(listen), listen.words[1:]
         if not found:
-            self.draft.notes.about(listen, "expected an IP address and a port; left out")
+            self.draft.notes.loses_route(listen, "expected an IP address and a port; left out")
         for address in found:
             protocol = "udp" if "udp" in flags else "tcp"
             if (address, protocol) in self.served:
@@ -178,7 +181,7 @@ class _Stream:
             return
         if names.words[:1] != ("$ssl_preread_server_name",) or listener.protocol != "tcp":
             instead = "a TCP listener can choose the pool only by the server name of TLS; left out"
-            self.draft.notes.about(names, instead)
+            self.draft.notes.loses_route(names, instead)
             return
         found: dict[str, list[str]] = {}
         if not names.last("default"):
@@ -198,7 +201,9 @@ class _Stream:
             elif fits("listener.*.sni.*.names", each.name):
                 found.setdefault(pool.name, []).append(each.name)
             else:
-                self.draft.notes.about(each, "expected a host name, or `*.` and a name; left out")
+                self.draft.notes.loses_route(
+                    each, "expected a host name, or `*.` and a name; left out"
+                )
         if found:
             listener.options["sni"] = [
                 {"names": hosts, "pool": name} for name, hosts in found.items()
@@ -209,13 +214,13 @@ class _Stream:
         notes, shares, pools = self.draft.notes, Counter[str](), list[PoolDraft]()
         for each in split.block or ():
             if not re.fullmatch(r"\*|[0-9]{1,3}(\.[0-9]{1,2})?%", each.name):
-                notes.about(each, "expected a percentage or `*`; left out")
+                notes.loses_route(each, "expected a percentage or `*`; left out")
             elif (pool := self._pool(scope, each.place, each.value)) is not None:
                 percent = 100 if each.name == "*" else float(each.name[:-1])
                 shares[pool.name] += min(round(percent * 100), _WHOLE - shares.total())
                 pools.append(pool)
         if not shares.total() or len(shares) > POOLS_MAX:
-            notes.about(split, f"expected shares for 1 to {POOLS_MAX} upstreams; left out")
+            notes.loses_route(split, f"expected shares for 1 to {POOLS_MAX} upstreams; left out")
             return
         if shares.total() < _WHOLE:
             notes.about(split, "the clients that had no share are served too")
@@ -243,7 +248,7 @@ class _Stream:
             else:
                 pool = add_address(self.draft, place, target, 0)
             if pool is None or not pool.backends:
-                self.draft.notes.add(place, target, _NO_ADDRESS)
+                self.draft.notes.add(place, target, ROUTE_LOST + _NO_ADDRESS)
                 pool = None
             else:
                 pool.options |= transport

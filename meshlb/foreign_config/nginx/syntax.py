@@ -11,7 +11,7 @@ from dataclasses import field
 from pathlib import Path
 from typing import Final
 
-from meshlb.foreign_config.notes import Notes, Usage
+from meshlb.foreign_config.notes import ROUTE_LOST, Notes, Usage
 from meshlb.foreign_config.source import (
     FILE_BYTES_MAX,
     SourceLine,
@@ -31,7 +31,13 @@ DEPTH_MAX: Final = 50
 INSTALLED: Final = "/etc/nginx/"
 """The usual folder. When a copy is imported, paths below it are looked up next to that copy."""
 
-HARMLESS: Final = ("mime.types", "fastcgi.conf", "fastcgi_params", "scgi_params", "uwsgi_params")
+_NOTHING_TO_IMPORT: Final = (
+    "mime.types",
+    "fastcgi.conf",
+    "fastcgi_params",
+    "scgi_params",
+    "uwsgi_params",
+)
 """Files that have nothing to import."""
 
 MODULES: Final = "modules-enabled"
@@ -245,19 +251,21 @@ class Files:
             return
         paths = self._included(words[1])
         named = Path(words[1])
-        if not paths and named.name not in HARMLESS and MODULES not in named.parts:
+        if not paths and named.name not in _NOTHING_TO_IMPORT and MODULES not in named.parts:
             is_pattern = glob.has_magic(words[1])
             is_missing = not (is_pattern and self._is_empty(words[1]))
             may_refuse = _names_rules(words[1]) if is_pattern else not _is_well_known(words[1])
+            has_sites = not in_server and (_is_site(words[1]) or named.parent.name == "conf.d")
+            label = ROUTE_LOST if has_sites else ""
             if is_missing and may_refuse and (in_server or not _is_site(words[1])):
                 yield Directive(place, "include", (words[1],))  # Its block decides what is lost.
             elif not is_pattern:
-                self._notes.add(place, f"include {words[1]}", NO_SUCH_FILE)
+                self._notes.add(place, f"include {words[1]}", label + NO_SUCH_FILE)
             elif is_missing:
                 instead = (
                     "found no such files; if the folder has sites, copy it here, and import again"
                 )
-                self._notes.add(place, f"include {words[1]}", instead)
+                self._notes.add(place, f"include {words[1]}", label + instead)
         if depth >= DEPTH_MAX:
             raise UnreadableError(f"{place}: files include each other too deeply")
         for path in paths:

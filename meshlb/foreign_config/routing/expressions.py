@@ -30,7 +30,7 @@ _LOOKAHEAD: Final = re.compile(
 _is_fixed_beginning = re.compile(rf"\^{_LETTER}*", re.ASCII).fullmatch
 _are_words = re.compile(rf"{_LETTER}+(?:\|{_LETTER}+)*", re.ASCII).fullmatch
 _GROUP: Final = re.compile(r"\$(?:([1-9])|\{([1-9])\})")
-_OPTIONAL_PORT: Final = re.compile(r"\((?:\?:)?:[^()]*\)\?|\(\?:|\[[^]]*\]")
+_OPTIONAL_PORT: Final = re.compile(r"\((?:\?:)?:(?:[^()]|\(\[0-9\]\))*\)\?|\(\?:|\[[^]]*\]")
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,10 +3,17 @@
 import re
 from typing import Final
 
-from meshlb.foreign_config.notes import DASHBOARD, NO_COUNTERPART, NO_RATE, NOT_CACHED, table
+from meshlb.foreign_config.notes import (
+    DASHBOARD,
+    HARMLESS,
+    NO_COUNTERPART,
+    NO_RATE,
+    NOT_CACHED,
+    table,
+)
 from meshlb.foreign_config.squid.syntax import SquidFile
 
-_HARMLESS: Final = re.compile(
+_REFUSES_NOBODY: Final = re.compile(
     r"cache|log|store|mem|timeout|lifetime|ttl|dns|delay|icp|htcp|snmp|wccp|mcast|digest|err|ssl|tls|"
     r"pconn|persistent|hostname|header_(?:access|add|replace)|_(?:children|dir|directory|size)$|"
     r"^(?:acl|adaptation|announce|append|as|auth|authenticate|balance|broken|check|client|collapsed|"
@@ -20,14 +27,15 @@ _HARMLESS: Final = re.compile(
 
 _ADVICE: Final = table(
     {
-        "cache no_cache cache_dir cache_mem refresh_pattern maximum_object_size icp_port "
+        "cache no_cache cache_dir cache_mem maximum_object_size icp_port "
         "maximum_object_size_in_memory minimum_object_size cache_replacement_policy icp_access "
         "memory_replacement_policy cache_swap_low cache_swap_high cache_store_log htcp_access "
         "hierarchy_stoplist range_offset_limit quick_abort_min quick_abort_max": NOT_CACHED,
+        "refresh_pattern": NOT_CACHED + HARMLESS,
         "coredump_dir pid_filename cache_effective_user cache_effective_group cache_log "
-        "max_filedescriptors": "set this in the service that starts meshlb",
+        "max_filedescriptors": "set this in the service that starts meshlb" + HARMLESS,
         "access_log cache_access_log logformat logfile_rotate": (
-            "set `access_log` of the listener; its lines do not have Squid's format"
+            "set `access_log` of the listener; its lines do not have Squid's format" + HARMLESS
         ),
         "dns_nameservers dns_v4_first hosts_file": (
             "meshlb looks up destinations with the system's resolver, and prefers IPv4"
@@ -65,7 +73,7 @@ def note_others(source: SquidFile) -> None:
             continue
         is_off = line.words in (("0",), ("0", "KB"), ("none",), ("deny", "all"), ("off",))
         is_off |= line.text.startswith(("ssl_bump peek", "ssl_bump splice", "ssl_bump none"))
-        is_known = line.name in _ADVICE or _HARMLESS.search(line.name)
+        is_known = line.name in _ADVICE or _REFUSES_NOBODY.search(line.name)
         instead = (_ADVICE | _REFUSING).get(line.name, NO_COUNTERPART)
         if not is_off and (line.name in _REFUSING or not is_known):
             source.close(line.place, line.name, instead)

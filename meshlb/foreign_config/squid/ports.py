@@ -48,10 +48,10 @@ def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Dra
     given = dict(word.removeprefix("tls-").partition("=")[::2] for word in line.words[1:])
     binds = listener_addresses(written if ":" in written else f":{written}")
     if len(binds) != 1:
-        draft.notes.about(line, "expected a port, or an address and a port; left out")
+        draft.notes.loses_route(line, "expected a port, or an address and a port; left out")
         return
     if given.keys() & _OTHER_MODES:
-        draft.notes.about(line, "only ports that clients use as their proxy are converted")
+        draft.notes.loses_route(line, "only ports that clients use as their proxy are converted")
         return
     if ":" not in written:
         draft.defaults["a port without an address"] = "for IPv6, copy the listener with `[::]`"
@@ -61,7 +61,7 @@ def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Dra
     options = read_parents(source, acls, access, draft)
     access.read()
     if not any("allow" in row.options for row in access.rows):
-        draft.notes.about(line, "no rule is left that allows anything; left out")
+        draft.notes.loses_route(line, "no rule is left that allows anything; left out")
         return
     options |= {"protocol": "forward", "access": access.rows}
     if users.file:

@@ -5,7 +5,7 @@ import re
 from typing import Any, Final
 
 from meshlb.foreign_config.draft import Options, fits, fixed_answer, refusal
-from meshlb.foreign_config.notes import Notes
+from meshlb.foreign_config.notes import ROUTE_LOST, Notes
 from meshlb.migration.ingress.yaml_nodes import YamlNode
 
 ACTIONS: Final = "alb.ingress.kubernetes.io/actions."
@@ -48,7 +48,7 @@ def action_of(annotations: YamlNode, name: str, notes: Notes) -> Options | None:
         options = None
     if options is None:
         instead = "cannot be converted: write a route with `redirect` or `refuse` in its place"
-        notes.add(action.place, f"actions.{name}", instead)
+        notes.add(action.place, f"actions.{name}", ROUTE_LOST + instead)
     return options
 
 

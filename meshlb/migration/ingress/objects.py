@@ -27,7 +27,7 @@ from meshlb.foreign_config.draft import (
     label,
     parse_number,
 )
-from meshlb.foreign_config.notes import NOT_STICKY, Notes
+from meshlb.foreign_config.notes import NOT_STICKY, ROUTE_LOST, Notes
 from meshlb.foreign_config.session_keys import AS_FOR_CACHES, SHARED, ForeignKey
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 from meshlb.kubernetes.kinds import Name
@@ -62,6 +62,9 @@ _LOSES_AFFINITY: Final = re.compile(
     r"|^\S*/(?:load-balance|balance-algorithm|lb-method) (?:ip_hash|hash|hdr|source|ur[il])"
 )
 """Matches the findings that mean lost stickiness, whose notes get the label `NOT_STICKY`."""
+
+_LOSES_PATH: Final = re.compile(r"get 503$|^needs `use-regex`")
+"""Matches the advice for a path that the old controller served, and the new file does not."""
 
 SECRETS: Final = PurePath("/etc/meshlb/tls")
 """The folder where Secrets are mounted, each in a subfolder of its name."""
@@ -109,10 +112,15 @@ def _note_other(kind: str, other: YamlNode, draft: Draft) -> None:
             else:
                 notes.add(value.place, key, "the import does not read the controller's ConfigMap")
     elif re.search("gateway|middleware|httpproxy|route|virtualserv", kind):
-        notes.add(other.place, f"{other['kind'].text} {name}", "is not an Ingress; left out")
+        instead = "is not an Ingress; left out"
+        if kind.endswith(("route", "routetcp", "routeudp", "proxy", "server", "service")):
+            instead = ROUTE_LOST + instead
+        notes.add(other.place, f"{other['kind'].text} {name}", instead)
 
 
 def _label_of(finding: Finding, value: YamlNode) -> str:
+    if finding.subject.startswith("path ") and _LOSES_PATH.search(finding.advice):
+        return ROUTE_LOST
     is_lost = _LOSES_AFFINITY.search(f"{finding.subject} {value.text} {finding.advice}")
     return NOT_STICKY if is_lost else ""
 
@@ -295,7 +303,7 @@ class _Reader:
                 pool = self.service_pool(part, service["name"], service["port"]["name"], {})
                 self.passed.setdefault(host, pool)
             except RejectedError as error:
-                self._add_note(part.name, error.finding)
+                self._add_note(part.name, error.finding, is_rejected=True)
         redirect = {"path": "/", "backend": {"options": {"redirect": "https://{host}"}}}
         rules = [{"http": {"paths": [redirect]}}] * bool(host)
         return HostIngress(part.name, {}, {"rules": rules, "tls": []}, {}, {})
@@ -401,9 +409,9 @@ class _Reader:
                 self.notes.add(forces.place, f"force-ssl-redirect of {host}", instead)
         for name, each in made.rejected.items():
             closed = f"{each.advice}; so everybody gets 503" if name in made.findings else ""
-            self._add_note(name, each._replace(advice=closed or each.advice))
+            self._add_note(name, each._replace(advice=closed or each.advice), is_rejected=True)
 
-    def _add_note(self, name: Name, finding: Finding) -> None:
+    def _add_note(self, name: Name, finding: Finding, *, is_rejected: bool = False) -> None:
         node = self.places.get((name, finding.subject), self.objects[name])
         place, what, instead = node.place, finding.quoted, finding.advice
         if finding.line:
@@ -412,6 +420,8 @@ class _Reader:
             what, _, instead = instead.partition(": ")
         if finding.is_guard:
             self._close(name, place, what, instead, finding)
+        elif is_rejected:
+            self.notes.add(place, what, ROUTE_LOST + instead)
         else:
             self.notes.add(place, what, _label_of(finding, node) + instead)
 
@@ -486,7 +496,9 @@ class _Reader:
         if not self.certificates:
             listener.waits_for = "a certificate"
             listener.options["tls"] = {"cert": "tls/cert.pem", "key": "tls/key.pem"}
-            self.notes.add(place, "TLS without a Secret", "set `cert` and `key` of the listener")
+            self.notes.add(
+                place, "TLS without a Secret", ROUTE_LOST + "set `cert` and `key` of the listener"
+            )
 
     def _add_client_checks(self, drafts: Sequence[HostDraft]) -> None:
         """Give each host of the listener with TLS the CAs that its objects name."""

@@ -3,6 +3,7 @@
 `python -m tests.peers.beside.published FOLDER` takes each `*.cfg` there for HAProxy and each
 `*.conf` for nginx. They get ports, certificates and folders of this machine, and their servers a
 backend that says what it hears. Requests are made from the hosts and paths that a file names.
+Every `include` is removed first, so this tests the importer, and says nothing about a real site.
 """
 
 import argparse

@@ -56,7 +56,8 @@ def test_a_listener_is_a_comment_until_its_certificate_is_there(
     assert "# [[listener]]" in early.text
     (line,) = early.notes.lines()
     assert re.match(
-        r".*nginx\.conf:4: certificate .*/site\.pem: No such file or directory; put", line
+        r".*nginx\.conf:4: ROUTE LOST: certificate .*/site\.pem: No such file or directory; put",
+        line,
     )
 
     Authority(tmp_path).sign("site")

@@ -26,7 +26,8 @@ def test_the_new_file_goes_to_stdout_and_the_notes_to_stderr(
     assert "[pool.app]" in result.stdout
     assert result.stderr.splitlines() == [
         "meshlb: not carried over:",
-        f"{tmp_path}/haproxy.cfg:4: capture: the access log has the same fields for every request",
+        f"{tmp_path}/haproxy.cfg:4: capture: the access log has the same fields for every request"
+        " (harmless)",
         "meshlb: defaults of the old proxy that differ here:",
         *(f"{default}: {instead}" for default, instead in imported(OLD).defaults.items()),
         IN_FRONT % "app",
@@ -126,3 +127,8 @@ def test_the_question_about_a_proxy_in_front_names_few_listeners(
     assert (
         f"web{SHOWN_MAX - 1} and others?" in invoke("import", str(tmp_path / "haproxy.cfg")).stderr
     )
+
+
+def test_strict_passes_if_all_notes_are_harmless(invoke: Invoke, tmp_path: Path) -> None:
+    (tmp_path / "haproxy.cfg").write_text(OLD)
+    assert invoke("import", "--strict", str(tmp_path / "haproxy.cfg")).exit_code == 0

@@ -208,6 +208,6 @@ def test_a_template_has_the_variables_of_the_environment(
     )
     found = convert(tmp_path / "default.conf.template", directory=tmp_path)
     assert "10.0.0.7:8080" in found.text
-    assert ":4: ${APP_GONE}: not set in the environment of this command: $APP_GONE" in next(
+    assert ":4: ${APP_GONE}: not set in the environment of this command: $APP_GONE" in "".join(
         found.notes.lines()
     )

@@ -151,7 +151,8 @@ def test_a_snippet_cannot_expose_local_files_or_the_admin_port(
     assert notes
     text = INGRESS.format(annotations=f"nginx.ingress.kubernetes.io/server-snippet: '{snippet}'")
     found = imported(text, tmp_path)
-    assert re.search("files = |fallback = |:7900", found.text) is None
+    settings = re.sub(r"(?m)^#.*", "", found.text)
+    assert re.search("files = |fallback = |:7900", settings) is None
 
 
 def test_clients_show_certificates_of_the_authority_in_a_secret(tmp_path: Path) -> None:
