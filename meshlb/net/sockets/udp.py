@@ -57,6 +57,11 @@ def enlarge_queue(sock: socket.socket) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, QUEUE_BYTES_MAX)
 
 
+def has_large_queue(sock: socket.socket) -> bool:
+    """Return whether the kernel has granted a receive queue of `QUEUE_BYTES_MAX`."""
+    return sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) >= QUEUE_BYTES_MAX
+
+
 def dropped_by_kernel(sock: socket.socket) -> int:
     """Return how many datagrams the kernel has dropped because this socket's queue was full."""
     with contextlib.suppress(OSError):  # An old kernel does not count them.

@@ -33,6 +33,7 @@ from meshlb.net.sockets.udp import (
     Source,
     dropped_by_kernel,
     enlarge_queue,
+    has_large_queue,
     pack_ends,
     receive,
     receive_destinations,
@@ -206,6 +207,7 @@ class UdpListener:
         self._sock = sock
         self._unread = dropped_by_kernel(sock)
         self._plan.use_socket(sock.fileno(), self._unread)
+        self._plan.may_pause = has_large_queue(sock)
         self.address: Address = address_of(sock)
         self.transparent = TransparentSender(sock.family)
 
@@ -369,6 +371,7 @@ class UdpListener:
 
     def reply(self, source: Source, answering: Ancillary, size: int) -> None:
         """Send the first `size` bytes of the buffer to a client."""
+        self._plan.may_pause = False
         if self._sock is None:
             self.count_dropped("unsent")
             return
@@ -419,6 +422,7 @@ class UdpListener:
     def _stop_reading(self) -> None:
         if self._reading and self._sock is not None:
             self._reading = False
+            self._plan.stop_timer()
             self.reactor.unregister(self._sock.fileno())
 
     def drain(self) -> None:

@@ -47,6 +47,11 @@ SPARE_SOCKET_S: Final = 2.0
 """How long the socket of a flow that has timed out waits for a new flow. Each new flow uses or
 closes one, so flows and spare sockets together keep to `max_connections`."""
 
+PAUSE_S_MAX: Final = 0.004
+DATAGRAMS_PER_PAUSE: Final = 16
+"""A busy one-way listener waits for about this many datagrams, but at most that long. Larger bursts
+would save little, and could overflow a backend's socket. See `native/owned/udp_coalescing.h`."""
+
 FlowTable = OrderedDict[Any, UdpFlow | OwnedClient]
 """The flows of a listener; the one whose client has been silent for the longest time is first."""
 
@@ -128,6 +133,9 @@ class UdpPlan:
         admitted: the addresses that `from` and `not_from` have let in, with their keys for `rate`.
         turns: the next backends if the pool has no sticky rule; else None.
         spares: the sockets that wait for a new flow; see `native/owned/udp_sockets.h`.
+        timers: the timer that ends the listener's pauses, if it has one.
+        may_pause: whether the socket has a large queue, and has never sent a reply.
+        reads_per_s: the recent rate of datagrams; `window_reads` have come since `window_at`.
         plans: the `FlowPlan` of each backend that has had flows since `sum_up`.
         unread: the latest result of `dropped_by_kernel` that the C code has seen.
         up_bytes, down_bytes, unsent, evicted, pins_hit: what it has counted since `sum_up`.
@@ -153,6 +161,11 @@ class UdpPlan:
     rate: Limit | None
     turns: BackendTurns | None
     spares: Sequence[OwnedClient]
+    timers: Sequence[OwnedClient]
+    may_pause: bool
+    reads_per_s: float
+    window_at: float
+    window_reads: int
     plans: dict[Backend, FlowPlan]
     closed_ports: dict[Backend, dict[UdpFlow, None]]
     unread: int
@@ -178,6 +191,7 @@ class UdpPlan:
         "idle_s",
         "is_logged",
         "is_split",
+        "may_pause",
         "move_to_end",
         "owners",
         "pins_hit",
@@ -185,13 +199,17 @@ class UdpPlan:
         "ports",
         "rate",
         "raw_fd",
+        "reads_per_s",
         "recheck_s",
         "resting",
         "spares",
+        "timers",
         "turns",
         "unread",
         "unsent",
         "up_bytes",
+        "window_at",
+        "window_reads",
     )
 
     def __init__(self, listener: PlanHost, flows: FlowTable) -> None:
@@ -200,6 +218,11 @@ class UdpPlan:
         self.flows, self.move_to_end = flows, flows.move_to_end
         self.plans, self.closed_ports, self.turns = {}, listener.closed_ports, None
         self.spares = listener.reactor.owned_clients()
+        self.timers = listener.reactor.owned_clients()
+        self.may_pause = False
+        self.reads_per_s = 0.0
+        self.window_at = listener.reactor.now
+        self.window_reads = 0
         self.ports = ports = listener.ports
         self.owners, self.resting = ports.owners, ports.resting
         self.fd = self.raw_fd = self.unread = -1
@@ -256,6 +279,11 @@ class UdpPlan:
         self.fd, self.unread = fd, unread
         if self not in self.owners:
             self.owners.append(self)
+
+    def stop_timer(self) -> None:
+        """Keep the C code from reading the socket at the end of a pause."""
+        if self.timers:
+            self.timers[0].abort()
 
     def forget_socket(self) -> None:
         """Note that the listening socket is gone, so that no flow will need a spare socket."""

@@ -24,7 +24,8 @@ free_buffers(FastPath *self)
 {
     void *all[] = {self->frames.at,          self->out.at,     self->translated.at,
                    self->strings.at,         self->key.at,     self->backend_frames.at,
-                   self->backend_strings.at, self->content.at, self->events};
+                   self->backend_strings.at, self->content.at, self->events,
+                   self->datagrams};
     for (size_t i = 0; i < Py_ARRAY_LENGTH(all); i++)
         PyMem_Free(all[i]);
     free_scratch(&self->scratch);

@@ -107,6 +107,7 @@ typedef struct {
     struct epoll_event *events;
     Buffer frames;     /* The start of a frame that an earlier read has brought, and `in`. */
     char *in;          /* What has been read: the last READ_BYTES of `frames`. */
+    char *datagrams;   /* Room for one read of a UDP listener; NULL until it is needed. */
     Buffer out;        /* What is to be sent, as HTTP/1.1. */
     Buffer translated; /* A request of HTTP/2 as HTTP/1.1, or a body without its framing. */
     Buffer strings;    /* The unpacked strings of a header block, or an encoded block. */

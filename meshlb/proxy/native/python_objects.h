@@ -74,6 +74,8 @@
     LIMIT(long, REPLIES_PER_EVENT_MAX, "proxy.listeners.udp_flow") \
     LIMIT(long, KEPT_BYTES_MAX, "proxy.listeners.udp_flow") \
     LIMIT(long, PORT_DRAWS_MAX, "proxy.listeners.udp_ports") \
+    LIMIT(double, PAUSE_S_MAX, "proxy.listeners.udp_plan") \
+    LIMIT(long, DATAGRAMS_PER_PAUSE, "proxy.listeners.udp_plan") \
     LIMIT(double, SPARE_SOCKET_S, "proxy.listeners.udp_plan") \
     LIMIT(double, SERVED_EVERY_S, "proxy.listeners.udp_flow") \
     LIMIT(long, BULKY_BYTES_MIN, "tunnel.tunnel") \

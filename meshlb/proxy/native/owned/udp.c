@@ -4,9 +4,13 @@
 #include "../plan/decisions.h"
 #include "../plan/rate_limits.h"
 #include "accepting.h"
+#include "udp_coalescing.h"
 #include "udp_sockets.h"
 
 #include <netinet/udp.h>
+
+/* One system call reads this many datagrams. Their room takes memory only as far as it is used. */
+enum { DATAGRAMS_PER_READ = 16 };
 
 /* The result of `UdpPlan.envelope_for`. */
 typedef struct {
@@ -225,6 +229,7 @@ receive_replies(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
         flow->progress_at = self->now_s;
         flow->asked_at = 0;
         Py_SETREF(flow->latest, Py_NewRef(Py_None));
+        udp->may_pause = 0;
         flow->sent++;
         flow->sent_bytes += size;
         plan->sent_bytes += size;
@@ -299,6 +304,7 @@ forward_datagram(FastPath *self, Flow *flow, Span datagram)
     UdpPlan *udp = listener_of(flow->plan);
     if (flow->fd < 0 || !takes_datagrams(flow->plan))
         return give_up_flow(self, flow, 0, datagram);
+    __builtin_prefetch(flow->latest); /* Among thousands of flows, few are in the CPU's cache. */
     int is_transparent = has_envelope(udp, flow);
     if (is_transparent < 0)
         return -1;
@@ -521,6 +527,11 @@ static int
 take_datagram(FastPath *self, UdpPlan *udp, PyObject *ends, Span datagram)
 {
     PyObject *found = PyDict_GetItem(udp->flows, ends);
+    if (found == NULL || !Py_IS_TYPE(found, &Owned_Type)) { /* Python expects it in `buffer`. */
+        Writer buffer = writer_of(
+            (Buffer){PyByteArray_AS_STRING(udp->buffer), PyByteArray_GET_SIZE(udp->buffer)});
+        append(&buffer, datagram);
+    }
     if (found != NULL && !Py_IS_TYPE(found, &Owned_Type))
         return sync_reactor(self) < 0
                    ? -1
@@ -528,6 +539,8 @@ take_datagram(FastPath *self, UdpPlan *udp, PyObject *ends, Span datagram)
     Flow *flow = found != NULL ? (Flow *)found : begin_flow(self, udp, ends, datagram.size);
     if (flow == NULL)
         return PyErr_Occurred() ? -1 : 0;
+    __builtin_prefetch(&flow->received);
+    __builtin_prefetch(flow->envelope.ends);
     Py_INCREF(flow);
     int result = found != NULL ? succeeded(PyObject_CallOneArg(udp->move_to_end, flow->ends))
                                : connect_flow(self, udp, flow);
@@ -573,32 +586,58 @@ look_for_drops(FastPath *self, UdpPlan *udp)
     return call(self, (PyObject *)udp, "count_unread", NULL);
 }
 
+/* Reads up to `DATAGRAMS_PER_READ` datagrams and forwards them. Returns their number. */
+static int
+read_datagrams(FastPath *self, UdpPlan *udp)
+{
+    size_t room = PyByteArray_GET_SIZE(udp->buffer);
+    if (self->datagrams == NULL)
+        self->datagrams = PyMem_Malloc(DATAGRAMS_PER_READ * room);
+    if (self->datagrams == NULL) {
+        PyErr_NoMemory();
+        return -1;
+    }
+    PeerAddress sources[DATAGRAMS_PER_READ];
+    _Alignas(PacketInfo) char infos[DATAGRAMS_PER_READ][sizeof(PacketInfo)];
+    struct iovec places[DATAGRAMS_PER_READ];
+    struct mmsghdr messages[DATAGRAMS_PER_READ];
+    for (size_t i = 0; i < DATAGRAMS_PER_READ; i++) {
+        places[i] = (struct iovec){self->datagrams + i * room, room};
+        messages[i].msg_hdr = (struct msghdr){.msg_name = &sources[i],
+                                              .msg_namelen = sizeof(sources[i]),
+                                              .msg_iov = &places[i],
+                                              .msg_iovlen = 1,
+                                              .msg_control = infos[i],
+                                              .msg_controllen = sizeof(infos[i])};
+    }
+    int count = recvmmsg((int)udp->fd, messages, DATAGRAMS_PER_READ, 0, NULL);
+    if (count < 0)
+        return 0; /* An error belongs to an earlier reply; epoll reports any datagrams again. */
+    for (int i = 0; i < count; i++) {
+        PyObject *ends = ends_of_datagram(&messages[i].msg_hdr);
+        Span datagram = {places[i].iov_base, messages[i].msg_len};
+        int failed = !ends || take_datagram(self, udp, ends, datagram) < 0;
+        Py_XDECREF(ends);
+        if (failed && report_failure((PyObject *)udp) < 0)
+            return -1;
+    }
+    return count;
+}
+
 int
 receive_datagrams(FastPath *self, PyObject *plan)
 {
     UdpPlan *udp = AS(UdpPlan, plan);
-    struct iovec into = {PyByteArray_AS_STRING(udp->buffer), PyByteArray_GET_SIZE(udp->buffer)};
     long reads = 0;
-    for (; reads < DATAGRAMS_PER_EVENT_MAX; reads++) {
-        PeerAddress source;
-        PacketInfo info;
-        struct msghdr message = {.msg_name = &source,
-                                 .msg_namelen = sizeof(source),
-                                 .msg_iov = &into,
-                                 .msg_iovlen = 1,
-                                 .msg_control = &info,
-                                 .msg_controllen = sizeof(info)};
-        ssize_t size = recvmsg((int)udp->fd, &message, 0);
-        if (size < 0 && errno == EAGAIN)
-            break;
-        if (size < 0)
-            continue; /* The error belongs to an earlier reply, and concerns no flow. */
-        PyObject *ends = ends_of_datagram(&message);
-        int failed = !ends || take_datagram(self, udp, ends, (Span){into.iov_base, size}) < 0;
-        Py_XDECREF(ends);
-        if (failed && report_failure(plan) < 0)
+    int count;
+    do {
+        count = read_datagrams(self, udp);
+        if (count < 0)
             return -1;
-    }
-    /* A queue with one datagram has not been full. */
-    return reads > 1 && look_for_drops(self, udp) < 0 ? -1 : 1;
+        reads += count;
+    } while (count == DATAGRAMS_PER_READ && reads < DATAGRAMS_PER_EVENT_MAX);
+    /* A short queue is rarely full, and `UdpListener.sum_up` looks for drops too. */
+    if (reads >= DATAGRAMS_PER_EVENT_MAX && look_for_drops(self, udp) < 0)
+        return -1;
+    return coalesce_reads(self, udp, reads) < 0 ? -1 : 1;
 }

@@ -25,6 +25,11 @@
     F(object, rate) \
     F(object, turns) \
     F(object, spares) \
+    F(object, timers) \
+    F(bool, may_pause) \
+    F(float, reads_per_s) \
+    F(float, window_at) \
+    F(int, window_reads) \
     F(dict, plans) \
     F(dict, closed_ports) \
     F(int, unread) \

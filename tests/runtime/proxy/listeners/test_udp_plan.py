@@ -9,6 +9,7 @@ from structlog.testing import capture_logs
 from meshlb.model import POSITIONS, BackendState
 from meshlb.native import is_compiled
 from meshlb.net.reactor import ENDS_MAX
+from meshlb.net.sockets.udp import has_large_queue
 from meshlb.outcomes import SILENT_S
 from meshlb.proxy.listeners.udp_plan import SPARE_SOCKET_S, TURNS_PREPARED_S
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
@@ -187,3 +188,30 @@ async def test_a_flow_that_python_fails_to_take_over_leaves_nothing_behind(monke
         assert rig.flows == rig.backend("s1").connections == 0
         assert open_descriptors() < descriptors
         await rig.exchange(client, "s1")
+
+
+@pytest.mark.parametrize("has_replies", [False, True])
+async def test_only_a_busy_one_way_listener_pauses_and_not_once_it_is_parked(
+    mock_clock, has_replies
+):
+    mock_clock.rate = 1
+    async with running(is_probed=False) as rig:
+        client, backend, (listener,) = rig.client(), rig.backends["s1"], rig.plane.listeners.current
+        if not has_large_queue(listener.sock):
+            pytest.skip("net.core.rmem_max is too low")
+        if has_replies:
+            await rig.exchange(client, "s1")
+        lines = [b"%d" % number for number in range(150)]
+        mock_clock.rate = 0
+        for _ in range(4):
+            mock_clock.jump(0.11)
+            rig.send_at_once(client, *lines)
+            assert [await backend.hear() for _ in lines] == lines
+        assert bool(listener._plan.timers) != has_replies
+        mock_clock.rate = 1
+        listener.park()
+        assert not listener._plan.timers
+        rig.send_at_once(client, b"parked")
+        await backend.nothing()
+        listener.unpark()
+        assert await backend.hear() == b"parked"

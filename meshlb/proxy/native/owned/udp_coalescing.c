@@ -1,0 +1,118 @@
+#include "udp_coalescing.h"
+
+#include "udp.h"
+#include "udp_sockets.h"
+
+#include <sys/timerfd.h>
+
+/* The rate of datagrams is measured over this time. */
+static const double WINDOW_S = 0.1;
+
+/* A timer is closed after this time, so that a quiet listener has none. */
+static const double TIMER_LIFE_S = 5.0;
+
+typedef struct {
+    Owned owned;
+    UdpPlan *udp;
+    int fd, is_paused;
+} ReadTimer;
+
+/* Pauses the listener for `pause_s`, which is less than a second; 0 ends the pause. */
+static void
+set_pause(FastPath *self, ReadTimer *timer, double pause_s)
+{
+    if (!timer->is_paused && pause_s == 0)
+        return;
+    /* Setting the timer also clears its event. */
+    struct itimerspec setting = {.it_value.tv_nsec = (long)ceil(pause_s * 1e9)};
+    int is_paused = timerfd_settime(timer->fd, 0, &setting, NULL) == 0 && pause_s > 0;
+    if (is_paused == timer->is_paused)
+        return;
+    timer->is_paused = is_paused;
+    struct epoll_event event = {is_paused ? 0 : EPOLLIN, {.u64 = 0}};
+    event.data.fd = (int)timer->udp->fd;
+    /* This fails only if the reactor has dropped the socket, which the listener registers again. */
+    epoll_ctl(self->epoll_fd, EPOLL_CTL_MOD, event.data.fd, &event);
+}
+
+static int
+read_after_pause(FastPath *self, Owned *timer, int Py_UNUSED(fd), uint32_t Py_UNUSED(mask))
+{
+    return receive_datagrams(self, (PyObject *)((ReadTimer *)timer)->udp);
+}
+
+static int
+close_timer(FastPath *self, Owned *owned)
+{
+    ReadTimer *timer = (ReadTimer *)owned;
+    int fd = timer->fd;
+    set_pause(self, timer, 0);
+    disown(owned);
+    return drop_socket(self, fd);
+}
+
+static void
+clear_timer(Owned *timer)
+{
+    Py_CLEAR(((ReadTimer *)timer)->udp);
+}
+
+static const OwnedKind READ_TIMER = {.size_bytes = sizeof(ReadTimer),
+                                     .on_event = read_after_pause,
+                                     .to_python = close_timer,
+                                     .abort = close_timer,
+                                     .clear = clear_timer};
+
+/* Gives the listener a timer, unless the kernel refuses. */
+static int
+open_timer(FastPath *self, UdpPlan *udp)
+{
+    int fd = timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC);
+    if (fd < 0)
+        return 0;
+    ReadTimer *timer =
+        (ReadTimer *)own((OwnedClients *)udp->timers, &READ_TIMER, self->now_s + TIMER_LIFE_S);
+    if (timer == NULL) {
+        close(fd);
+        return -1;
+    }
+    Py_INCREF(udp);
+    timer->udp = udp;
+    timer->fd = fd;
+    if (watch_owned(self, &timer->owned, fd, EPOLLIN) == 0)
+        return 0;
+    disown(&timer->owned);
+    close(fd);
+    return -1;
+}
+
+/* Returns how long to pause after `reads` datagrams; 0 for no pause. */
+static double
+next_pause_s(UdpPlan *udp, long reads, double now_s)
+{
+    if (!udp->may_pause)
+        return 0;
+    udp->window_reads += reads;
+    if (now_s >= udp->window_at + WINDOW_S) {
+        udp->reads_per_s = (double)udp->window_reads / (now_s - udp->window_at);
+        udp->window_at = now_s;
+        udp->window_reads = 0;
+    }
+    int has_more = reads >= DATAGRAMS_PER_EVENT_MAX;
+    int saves_wake_ups = udp->reads_per_s * PAUSE_S_MAX >= 2;
+    if (!reads || has_more || !saves_wake_ups)
+        return 0;
+    return Py_MIN(PAUSE_S_MAX, DATAGRAMS_PER_PAUSE / udp->reads_per_s);
+}
+
+int
+coalesce_reads(FastPath *self, UdpPlan *udp, long reads)
+{
+    const OwnedClients *timers = (OwnedClients *)udp->timers;
+    double pause_s = next_pause_s(udp, reads, self->now_s);
+    if (pause_s > 0 && !timers->count && open_timer(self, udp) < 0)
+        return -1;
+    if (timers->count)
+        set_pause(self, (ReadTimer *)timers->heap[0], pause_s);
+    return 0;
+}
