@@ -101,16 +101,13 @@ def drain(
         return None
     places = _places(client, pool, backends, are_all=are_all)
     waiting = BackendWait(client, places, ignored=ignored, as_json=as_json)
-    for name in dict(places) if move_s is not None else ():
-        if not _has_room(client, name, places):
-            raise NodeRefusedError(
-                f"--move needs another backend that takes the new sessions of pool {name}, and"
-                " there is none; nothing was changed"
-            )
+    if move_s is not None:
+        _require_room_for_move(client, places)
     # Draining a backend again would end its maintenance, and restart the wait for its cookies.
     _set_each(client, "draining", waiting.in_service(), is_quiet=as_json)
-    for name in () if as_json else dict(places):
-        warn_if_closed(client, name)
+    if not as_json:
+        for name in _pools_of(places):
+            warn_if_closed(client, name)
     finish_s = FINISH_S if finish_s is None else finish_s
     return waiting.until_empty(timeout_s=timeout_s, move_s=move_s, finish_s=finish_s)
 
@@ -195,6 +192,11 @@ def _places(
     return places
 
 
+def _pools_of(places: Sequence[BackendKey]) -> list[str]:
+    """Return the names of the pools of these backends, each name once."""
+    return list(dict.fromkeys(pool for pool, _ in places))
+
+
 def _backends_of(client: AdminClient, pool: str) -> list[BackendView]:
     return [each for known in ask_pools(client) if known.name == pool for each in known.backends]
 
@@ -211,6 +213,16 @@ def _has_room(client: AdminClient, pool: str, leaving: Sequence[BackendKey] = ()
         if known.name in heirs
         for each in known.backends
     )
+
+
+def _require_room_for_move(client: AdminClient, leaving: Sequence[BackendKey]) -> None:
+    """Refuse a move if the sessions of a `leaving` backend would have nowhere to go."""
+    for pool in _pools_of(leaving):
+        if not _has_room(client, pool, leaving):
+            raise NodeRefusedError(
+                f"--move needs another backend that takes the new sessions of pool {pool}, and"
+                " there is none; nothing was changed"
+            )
 
 
 def warn_if_closed(client: AdminClient, pool: str) -> None:
@@ -249,11 +261,16 @@ def _set_state(
     else:
         raise CommandUsageError("name a BACKEND, or use --node for this node itself")
     answer = client.send("PUT", path, body={"state": state}, timeout_s=timeout_s)
-    show_json(answer) if as_json else _show_receipt(answer)
-    if are_all and state == "draining" and not as_json:
+    if as_json:
+        show_json(answer)
+        return
+    _show_receipt(answer)
+    if are_all and state == "draining":
         warn_if_closed(client, answer["pool"])
-    if is_node and not as_json:
-        remind_of_record(client) if state == "draining" else _name_drained_nodes(client)
+    if is_node and state == "draining":
+        remind_of_record(client)
+    elif is_node:
+        _name_drained_nodes(client)
 
 
 def remind_of_record(client: AdminClient) -> None:
@@ -302,7 +319,7 @@ def _show_receipt(answer: Any) -> None:
 def _warn(client: AdminClient, places: Sequence[BackendKey], *, is_draining: bool) -> None:
     """Print what operators may not expect once these backends are out of service."""
     for pool in ask_pools(client):
-        if pool.name not in dict(places):
+        if pool.name not in _pools_of(places):
             continue
         warn_if_closed(client, pool.name)
         if is_draining and (ttl_s := pool.cookie_ttl_s):
