@@ -1,4 +1,13 @@
-/* Reads from and writes to the socket of a `ReactorStream` or an `HttpClient`, which may use TLS.
+/* Reads from and writes to the socket of a connection, with or without TLS.
+ *
+ * A `stream` has one of two forms:
+ *
+ * - A Python `ReactorStream`. `GET(stream, name, object)` reads the attribute `name` of such an
+ *   object; its first argument names the class.
+ * - An `HttpClient`: a C struct for a client that has no Python objects yet.
+ *
+ * `struct_in(&stream)` tells them apart: it returns the `HttpClient`, or NULL for a Python object.
+ * If Python has taken the client over, it returns NULL and points `stream` at the Python object.
  */
 
 #pragma once
@@ -8,46 +17,54 @@
 #include "span.h"
 #include "tls.h"
 
+/* Returns whether `stream`, which must be a Python object, has a bare socket without TLS. */
 static inline int
 is_plain(PyObject *stream)
 {
     return (PyObject *)Py_TYPE(GET(stream, _sock, stream)) == socket_class;
 }
 
+/* Returns the file descriptor of the socket. */
 int descriptor_of(PyObject *stream);
 
+/* Returns whether the connection is closed. */
 static inline int
 is_closed(PyObject *stream)
 {
     const HttpClient *client = struct_in(&stream);
-    return client != NULL ? client->owned.among == NULL : GET(stream, closed, stream) != Py_False;
+    if (client != NULL) {
+        /* `among` is the set of its listener's clients, which a struct leaves when it is closed. */
+        return client->owned.among == NULL;
+    }
+    return GET(stream, closed, stream) != Py_False;
 }
 
+/* Returns whether Python holds bytes that it has yet to send; never true for an `HttpClient`. */
 static inline int
 has_backlog(PyObject *stream)
 {
     return struct_in(&stream) == NULL && GET(stream, backlog, stream) != Py_None;
 }
 
-/* Returns the record layer of `stream`; NULL if it has none here. */
+/* Returns the TLS record layer of `stream`; NULL without TLS, or if Python does the encryption. */
 TlsRecords *records_of(PyObject *stream);
 
-/* Returns whether the two functions below can use the socket of `stream`. */
+/* Returns whether `receive_from` and `send_to` can use `stream`, which must be a Python object. */
 static inline int
 is_usable(PyObject *stream)
 {
     return is_plain(stream) || records_of(stream) != NULL;
 }
 
-/* Does as recv(2), into `to`, which has room for READ_BYTES. */
+/* Reads like recv(2), and decrypts if there is TLS. `to` must have room for READ_BYTES. */
 ssize_t receive_from(PyObject *stream, char *to);
 
 /* Returns whether `stream` is open and has nothing to read, as far as the kernel knows. */
 int is_silent(PyObject *stream);
 
-/* Does as send(2). */
+/* Writes like send(2), and encrypts if there is TLS. */
 ssize_t send_to(PyObject *stream, Span chunk);
 
-/* Sends `chunk`, and returns the part that was not taken. Python finds out itself why that was
- * so. */
+/* Sends `chunk`, and returns the part that was not sent. An error is not reported: Python finds it
+ * when it sends that part. */
 Span send_some(PyObject *stream, Span chunk);
