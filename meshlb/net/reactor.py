@@ -2,6 +2,10 @@
 
 Handlers are synchronous and must not block.
 
+Usually the reactor *leads*: it blocks in epoll for the whole process, and yields to trio only when
+trio has work (see `direct_poll`). It then also runs the *alarms*, the timers of periodic work. A
+reactor that cannot lead, as under a test's clock, sleeps in trio like any other task.
+
 The events that one call of epoll reports are a *batch*:
 
 - All handlers of a batch run without a task switch. The reactor also waits for the next events
@@ -333,26 +337,39 @@ class Reactor:
         self.pipe.close()
 
     async def run(self) -> None:
-        """Serve until cancelled; a callback that raises is logged and its descriptor dropped."""
+        """Serve until cancelled; a callback that raises is logged and its descriptor dropped.
+
+        Each round handles one batch, and then decides whether to yield to trio. Yielding costs as
+        much as many events, but no other task runs without it.
+        """
         yielded_at = -math.inf
         with self._poll as poll:
+            # Trio has no work before this time, so the reactor may block in epoll until then.
             free_until = poll.free_until(self.now)
             while not self._epoll.closed:
-                done = self._serve(free_until)
+                handled = self._serve(free_until)
                 free_until = min(poll.free_until(self.now), yielded_at + WAIT_S_MAX)
-                is_busy = done >= BUSY_EVENTS_MIN or self._after_batch
+                is_busy = handled >= BUSY_EVENTS_MIN or self._after_batch
                 if is_busy and self.now < yielded_at + YIELD_S_MAX:
+                    # More work is likely to be ready, and the tasks have only just had a turn.
                     continue
-                is_crowded = done >= CROWDED_EVENTS_MIN or self._were_alarms_slow
-                if is_crowded or not (self.scheduler.is_idle or self.now < free_until):
+                is_crowded = handled >= CROWDED_EVENTS_MIN or self._were_alarms_slow
+                if is_crowded or (not self.scheduler.is_idle and self.now >= free_until):
+                    # Many events, slow alarms or scheduled work make batches long. With only one
+                    # step after each batch, the tasks would starve.
                     await self._let_tasks_run(poll)
                 elif self.now < free_until:
+                    # Trio has no work, so a pass of its loop would be wasted.
                     continue
                 elif poll.may_lead:
+                    # No reactor leads yet, and leading is cheaper than sleeping in trio.
                     await poll.lead()
-                elif done or poll.leads:
+                elif handled or poll.leads:
+                    # Give trio one pass, but do not sleep there: more events may be ready, and a
+                    # reactor that leads does its waiting in `_serve`.
                     await poll.checkpoint()
                 else:
+                    # The reactor is idle and cannot lead, so trio has to wake it.
                     await self._sleep()
                 yielded_at = self.now
                 free_until = min(poll.free_until(self.now), yielded_at + WAIT_S_MAX)
@@ -377,10 +394,11 @@ class Reactor:
         """
         poll = self._poll
         if self._after_batch:
-            until = -math.inf
+            until = -math.inf  # Callbacks are pending, so do not wait.
         else:
             until = min(until, self.deadlines.next_at, poll.alarms.next_at)
-            if self.on_next_event is not None and until > self.now:  # C would not return for it.
+            if self.on_next_event is not None and until > self.now:
+                # Wait here, because the C loop does not return for events that it handles itself.
                 self._epoll.poll(max(0.0, until - trio.current_time()), 1)
                 until = self.now
         waits = until > self.now
@@ -396,6 +414,7 @@ class Reactor:
             ends = self._handle(events)
             count = len(events)
         if waits and not count and self.now > until + OVERSLEPT_S:
+            # The process may have been stopped. Read what has arrived before any time-out fires.
             return self._serve(-math.inf)
         if self.on_next_event is not None and (count or self.now >= self.deadlines.next_at):
             callback, self.on_next_event = self.on_next_event, None
@@ -407,10 +426,14 @@ class Reactor:
             read_until = self._all_read_until(count, ends)
             if read_until >= self.deadlines.next_at:
                 self.deadlines.expire(read_until)
-        self.events = count = max(0, count - 1) if poll.has_events else count
+        if poll.has_events:
+            count = max(0, count - 1)  # The event of trio's own descriptor is not a connection's.
+        self.events = count
         if self.now >= poll.alarms.next_at:
             self._were_alarms_slow = poll.alarms.ring_due(self.now) > SLOW_ALARMS_S
-        return count + self._call_after_batch() if self._after_batch else count
+        if self._after_batch:
+            return count + self._call_after_batch()
+        return count
 
     def _all_read_until(self, count: int, ends: int) -> float:
         """Return the time before which all events were handled, as known after a batch.
@@ -428,13 +451,19 @@ class Reactor:
             self._read_until = self.now
             return self._read_until
         if self._unread_events <= 0:
-            self._unread_events, self._unread_since = len(self._handlers), self.now
-        self._unread_events -= ENDS_MAX // EVENTS_OF_END if ends == ENDS_MAX else count
+            self._unread_events = len(self._handlers)
+            self._unread_since = self.now
+        if ends == ENDS_MAX:
+            # Further ends were skipped, so `count` overstates what was handled.
+            self._unread_events -= ENDS_MAX // EVENTS_OF_END
+        else:
+            self._unread_events -= count
         if self._unread_events <= 0:
             self._read_until = self._unread_since
         return self._read_until
 
     def _serve_by(self, fast_path: FastPath, until: float) -> int:
+        """Let the C loop handle a batch; if a handler raises, end its owner and continue."""
         while True:
             try:
                 return fast_path.serve(until)
@@ -450,7 +479,7 @@ class Reactor:
         for fd, event in events:
             if event & ENDS:
                 if not ends_left:
-                    continue
+                    continue  # The kernel reports it again in a later batch.
                 ends_left -= 1
                 event = _without_end(event)
             handler = handlers.get(fd)
@@ -488,6 +517,7 @@ class Reactor:
 
 
 def _with_ends(interest: int) -> int:
+    """Add EPOLLRDHUP for a reader, so that an ending connection is known before it is read."""
     return interest | select.EPOLLRDHUP if interest & READ else interest
 
 
