@@ -1,8 +1,17 @@
 """Limits the request rate of each client of a route: the option `limit`.
 
 A client is identified by its address, a header or its session, and gets 429 beyond the limit.
-Below, a limit's *place* is an id for the requests that it covers, and its *terms* are its rate and
-burst. `core.load.rate_limits` counts the requests.
+`core.load.rate_limits` counts the requests, under a *key* for each client. A limit's *terms* are
+its rate and burst.
+
+Requests that Python serves pass `admit`. The C fast path counts its requests itself, and `plan`
+gives it two callbacks (*questions*): one for a request's key, and one for the 429 response. A
+callback returns a `Decided`, the pair (expiry, result). C caches the result under the properties of
+the request that it depends on (*facts*). The expiry is a time, `ALWAYS` (it never expires) or
+`ONCE` (it is not cached).
+
+For example, a limit by the header `X-Key` has two facts: that header and the client's address.
+Python hashes the header once, and C counts further requests with the same facts on its own.
 """
 
 import math
@@ -46,9 +55,12 @@ class RateLimit(Filter):
     def __init__(self, limit: Limit, settings: RouteSettings) -> None:
         """Count with `limit`, for the route with these `settings`."""
         assert settings.limit is not None
-        self.limit, self._route, self._terms = limit, settings, settings.limit
-        name = settings.limit.name or ""
-        self._header = KeyRule(StickyBy.HEADER, name, 0.0) if self._terms.by == "header" else None
+        self.limit = limit
+        self._route = settings
+        self._terms = settings.limit
+        self._header: KeyRule | None = None
+        if self._terms.by == "header":
+            self._header = KeyRule(StickyBy.HEADER, self._terms.name or "", 0.0)
 
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
@@ -79,46 +91,56 @@ class RateLimit(Filter):
     def plan(self, draft: PlanDraft) -> None:
         if (target := draft.destination) is None:
             return
-        facts = self._facts_of_key(target, draft.session_facts)
-        refusal = question(
-            facts and [*facts, *draft.answer_facts], partial(self._which_refusal, target)
-        )
-        which_key = question(facts, partial(self._which_key, target))
-        draft.count.append(Step(Do.LIMIT_RATE, which_key, (self.limit, refusal)))
+        key_facts = self._facts_of_key(target, draft.session_facts)
+        refusal_facts = None
+        if key_facts is not None:
+            refusal_facts = [*key_facts, *draft.answer_facts]
+        ask_for_refusal = question(refusal_facts, partial(self._decide_refusal, target))
+        ask_for_key = question(key_facts, partial(self._decide_key, target))
+        draft.count.append(Step(Do.LIMIT_RATE, ask_for_key, (self.limit, ask_for_refusal)))
 
     def _facts_of_key(
-        self, target: Pool | Split[Pool], of_session: Sequence[Piece] | None
+        self, target: Pool | Split[Pool], session_facts: Sequence[Piece] | None
     ) -> list[Piece] | None:
-        """Return the facts that `_key_of` reads; None: they are not known."""
-        of_ids = filter(None, map(fact_of_rule, _first_pool(target).chooser.sessions.id_rules))
-        by = {
-            "client": [],
-            "header": None if self._header is None else [Piece(Fact.FIELD, self._header.token)],
-            "session": of_session and [*of_session, *of_ids],
-        }.get(self._terms.by)
-        return None if by is None else [*by, Piece(Fact.ADDRESS)]
+        """Return the facts that `_key_of` reads; None if they are unknown, so nothing is cached."""
+        address = Piece(Fact.ADDRESS)  # Every kind of key falls back to the address.
+        if self._terms.by == "client":
+            return [address]
+        if self._header is not None:
+            return [Piece(Fact.FIELD, self._header.token), address]
+        if self._terms.by != "session" or session_facts is None:
+            return None
+        if not session_facts:
+            return [address]
+        id_rules = _first_pool(target).chooser.sessions.id_rules
+        id_facts = filter(None, map(fact_of_rule, id_rules))
+        return [*session_facts, *id_facts, address]
 
-    def _which_key(self, target: Pool | Split[Pool], asked: PlanRequest) -> Decided:
-        """Decide under which key a request is counted."""
-        request, client, pool = asked.request, asked.client.address, _first_pool(target)
-        key = self._key_of(target, request, client, asked.table_now)
+    def _decide_key(self, target: Pool | Split[Pool], asked: PlanRequest) -> Decided:
+        """Return (expiry in the cache, the key under which a request is counted)."""
+        client = asked.client.address
+        key = self._key_of(target, asked.request, client, asked.table_now)
         if self._terms.by != "session":
             return ALWAYS, key
-        if pool.chooser.sessions.ids_in(request):
-            return ONCE, key  # Its pin decides whether an id outranks a cookie.
+        pool = _first_pool(target)
+        if pool.chooser.sessions.ids_in(asked.request):
+            return ONCE, key  # Whether a session id outranks a cookie depends on the id's pin.
         if key != key_of_address(client):
+            # The key is that of a session, which may end.
             return asked.now + min(rule.reseal_s for rule in pool.rules), key
-        # Do not cache this for a session key, which replaces the address once it has a pin.
-        return ONCE if asked.has_session_key else ALWAYS, key
+        if asked.has_session_key:
+            return ONCE, key  # The session's key replaces the address once it has a pin.
+        return ALWAYS, key
 
-    def _which_refusal(self, target: Pool | Split[Pool], asked: PlanRequest) -> Decided:
-        """Decide on the response to a client that is beyond the limit; None: Python sends it."""
+    def _decide_refusal(self, target: Pool | Split[Pool], asked: PlanRequest) -> Decided:
+        """Return (expiry in the cache, the 429 response or None if Python has to send it)."""
         if self._route.users_file is not None:
             return ALWAYS, None  # The C code knows the user by now, but a refusal names none.
-        key_until, key = self._which_key(target, asked)
+        key_until, key = self._decide_key(target, asked)
         wait_s = self.limit.wait_s(key, asked.now)
-        until, refusal = asked.repeated(too_many(name_of(self._route), wait_s))
-        return min(until, key_until, asked.now + repeated_s(wait_s)), refusal
+        response_until, response = asked.repeated(too_many(name_of(self._route), wait_s))
+        retry_after_until = asked.now + repeated_s(wait_s)
+        return min(response_until, key_until, retry_after_until), response
 
     def explain(self) -> str:
         terms = self._terms
@@ -163,10 +185,11 @@ def counter_of(settings: RouteSettings, limits: Limits | LimitPlan) -> Limit:
     """Return the counter for the requests of a route that has a `limit`."""
     limit = settings.limit
     assert limit is not None
-    place, terms = _place_of(settings), _terms_of(limit)
+    coverage = _coverage_id(settings)
+    terms = _terms_of(limit)
     # Equal routes at other nodes, or at other listeners of the same site, share one count. They
     # still do while a reload has changed the terms at some nodes and not yet at others.
-    id_ = limit_id_of(place, terms) if place in limits.contested else place
+    id_ = limit_id_of(coverage, terms) if coverage in limits.contested else coverage
     requests_per_s, burst = terms
     return limits.of(id_, requests_per_s=requests_per_s, burst=burst)
 
@@ -177,8 +200,8 @@ def contested(listeners: Iterable[ListenerSettings]) -> frozenset[bytes]:
     for listener in listeners:
         for route in listener.routes:
             if route.limit is not None:
-                terms.setdefault(_place_of(route), set()).add(_terms_of(route.limit))
-    return frozenset(place for place, several in terms.items() if len(several) > 1)
+                terms.setdefault(_coverage_id(route), set()).add(_terms_of(route.limit))
+    return frozenset(coverage for coverage, several in terms.items() if len(several) > 1)
 
 
 def _terms_of(limit: LimitSettings) -> tuple[float, int]:
@@ -186,21 +209,21 @@ def _terms_of(limit: LimitSettings) -> tuple[float, int]:
     return limit.requests / limit.per_s, limit.burst or limit.requests
 
 
-def _place_of(settings: RouteSettings) -> bytes:
+def _coverage_id(settings: RouteSettings) -> bytes:
     """Return an id for the requests that a limit covers and for how it identifies clients."""
     limit = settings.limit
     assert limit is not None
     if limit.group is not None:
         return limit_id_of("group", limit.group, limit.by, limit.name)
     # Unset conditions are left out, so that the id is the same in all releases.
-    newer = "_regex", "also", "certificate"
+    newer_suffixes = "_regex", "also", "certificate"
     further = (settings.header, settings.cookie, settings.query, settings.unless)
     return limit_id_of(
         settings.host,
         settings.path,
         settings.exact,
         *settings.from_,
-        None,
+        None,  # This separates the two lists.
         *settings.not_from,
         settings.scheme,
         *settings.method,
@@ -208,5 +231,5 @@ def _place_of(settings: RouteSettings) -> bytes:
         limit.by,
         limit.name,
         *(each for each in further if each),
-        *((name, value) for name, value in settings if name.endswith(newer) and value),
+        *((name, value) for name, value in settings if name.endswith(newer_suffixes) and value),
     )
