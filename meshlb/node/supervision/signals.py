@@ -1,9 +1,23 @@
-"""The signals sent to a node, also while it moves from one process to the next.
+"""Delivers signals to a node, also while an upgrade moves it from one process to the next.
 
-They arrive at this process, or at one that the supervisor watches in its place (`stand_in`), which
-forwards them through a socket, the *channel*. A supervisor may signal both, so one request to
-stop may arrive twice; only a second signal from the same source means "stop at once". After an
-upgrade, this module also makes the supervisor watch the right process.
+A supervisor (systemd, a shell, a container) watches and signals one process, and takes the end of
+that process for the end of the node. An upgrade starts a new process, the *successor*. Signals
+then reach it in one of three ways:
+
+    1.  systemd ---------------------------------------> successor
+    2.  supervisor ---> stand-in ======== channel =====> successor
+    3.  systemd ------> interim stand-in == channel ===> successor    (later as in 1)
+
+1. systemd is told that the successor is its main process, and the old process ends.
+2. Other supervisors cannot be told. So the old process stays as a *stand-in*: it forwards signals
+   through a socket, the *channel*. Once its own work is done, it executes the small program
+   `stand_in`, which ends when the node does. Further upgrades pass the same channel on.
+3. systemd waits only for its own children. A node that a script or a release up to 0.2.0.dev0 has
+   started becomes systemd's child only when its parent ends. Until then, an extra process that runs
+   `stand_in` is the main process: the *interim* stand-in.
+
+A supervisor may signal both a stand-in and the node, so one request to stop may arrive twice. Only
+a second signal from the same source means "stop at once".
 """
 
 import contextlib
@@ -61,7 +75,7 @@ class SuccessorProcess:
     channel: socket.socket
 
     async def follow(self) -> None:
-        """Adopt the later processes of the node as `stand_in` does, until cancelled."""
+        """Track the node's PID through further upgrades, and reap children, until cancelled."""
         stand_in.adopt_orphans()
         while True:
             with trio.move_on_after(REAP_EVERY_S):
@@ -108,10 +122,13 @@ class Supervision:
         self._signals = signals
         self._queue_sender, self.queue = trio.open_memory_channel[int](QUEUED_MAX)
         self._stops_by: Counter[str] = Counter()
+        """How many stop signals each source has delivered."""
         self._distinct_stops = 0
+        """How many requests to stop that makes: the highest count of any source."""
         self._to_stand_in: socket.socket | None = None
         """The channel to the stand-in that the supervisor watches, if there is one."""
         self._listening = trio.CancelScope()
+        """The scope of the task that reads `_to_stand_in`; a handover cancels it."""
         self._nursery: trio.Nursery | None = None
         self._successor: SuccessorProcess | None = None
         """The new process, to which signals are forwarded until this one becomes its stand-in."""
@@ -136,6 +153,7 @@ class Supervision:
                     self._dispatch("this process", number)
 
     def _dispatch(self, source: str, number: int) -> None:
+        """Queue a signal for the node, or forward it if the node has moved to a successor."""
         if number in stand_in.STOPS:
             self._stops_by[source] += 1
             if self._stops_by[source] <= self._distinct_stops:
@@ -170,7 +188,8 @@ class Supervision:
         """Return what the new process needs to receive signals, and this end of a channel to it.
 
         If another process is already watched in place of this one, there is no new channel: the
-        new process gets the existing one.
+        new process gets the existing one. `stays` tells it whether the process at the other end
+        remains as its stand-in.
         """
         self._tell_interim(stand_in.UPGRADE_BEGUN)
         if self._to_stand_in is not None:
@@ -190,10 +209,18 @@ class Supervision:
     ) -> SuccessorProcess | None:
         """Finish the handover to `program`.
 
-        Returns the new process if this one has to stand in for it, and None if this one can end.
+        Args:
+            channel: the result of `begin_handover`; None if there already is a stand-in.
+
+        Returns:
+            The new process if this one has to stand in for it, and None if this one can end.
         """
-        pid, is_main_pid_set = program.pid, False
-        if program.has_launcher and not self.queue.statistics().current_buffer_used:
+        pid = program.pid
+        is_main_pid_set = False
+        has_queued_signals = self.queue.statistics().current_buffer_used > 0
+        if program.has_launcher and not has_queued_signals:
+            # Way 1 of the diagram. The successor's parent is a small launcher, whose end makes the
+            # successor a child of systemd.
             await program.orphan()
             await sd_notify.tell_main_process(pid)
             is_main_pid_set = True
@@ -201,6 +228,7 @@ class Supervision:
         self._tell_interim(stand_in.UPGRADE_DONE)
         queued = self._take_queued_signals()
         if channel is None:
+            # Way 2, with the stand-in of an earlier upgrade.
             if signal.SIGHUP in queued:  # It came during the handover, and not by the stand-in.
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGHUP)
@@ -208,10 +236,12 @@ class Supervision:
         for number in queued:
             channel.send(bytes([number]))
         if not is_main_pid_set and (queued or not has_supervisor()):
-            # After a stop request, systemd no longer accepts another main process.
+            # Way 2, with this process as the stand-in. That includes systemd if signals are queued:
+            # after a stop request, it no longer accepts another main process.
             return SuccessorProcess(pid, channel)
-        if not (is_main_pid_set or _has_message(channel)):
-            # A new process of a release up to 0.2.0.dev0 cannot make itself the main process.
+        if not is_main_pid_set and not _has_message(channel):
+            # Way 3. A successor that has not sent its PID is of a release up to 0.2.0.dev0, and
+            # cannot make itself the main process.
             await _start_interim(pid, fallback_pid=os.getpid())
         channel.close()
         return None
@@ -275,18 +305,20 @@ class Supervision:
         if self._to_stand_in is None:
             return 0
         peer = self._to_stand_in.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
-        return int(_PEER.unpack(peer)[0])
+        pid, _uid, _gid = _PEER.unpack(peer)
+        return int(pid)
 
     def _attach_stand_in(self, channel: socket.socket) -> None:
         assert self._nursery is not None
-        self._to_stand_in, self._listening = channel, trio.CancelScope()
+        self._to_stand_in = channel
+        self._listening = trio.CancelScope()
         self._nursery.start_soon(run_once, _PART, self._listen_to_stand_in, channel)
 
     async def become_main(self, fallback_pid: int) -> None:
         """Make this the main process for systemd once the process that started it has ended.
 
-        Until then a stand-in has that role, and forwards its signals. If this process ends, the PID
-        `fallback_pid` becomes the main process again, unless it is 0.
+        Until then an interim stand-in has that role (way 3 of the diagram). If this process ends,
+        the PID `fallback_pid` becomes the main process again, unless it is 0.
         """
         assert self._nursery is not None
         if has_supervisor():
@@ -321,7 +353,7 @@ async def _start_interim(node: int, *, fallback_pid: int) -> socket.socket:
             )
             return own_end
     with trio.move_on_after(MAIN_PID_S_MAX):
-        await _receive(own_end)
+        await _receive(own_end)  # The stand-in reports that it has told systemd.
     return own_end
 
 
