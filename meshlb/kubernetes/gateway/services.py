@@ -1,8 +1,11 @@
 """Gives each Gateway a Service, which leads from an address of its own to ports of the nodes.
 
 Two Gateways may both want port 443, so each one's Service maps 443 to a different port of the
-nodes. The Service is the only record of that port, so all nodes agree on it. Each round lists the
-Services again, and deletes one only after asking the API server for its Gateway.
+nodes. The Service is the only record of that port, so all nodes agree on it.
+
+These Services are copies of the *model*, the Service that `kubernetes.gateway_service` names. They
+are reconciled in *rounds*. A round lists the Services again, creates or patches one for each
+Gateway, and deletes one only after asking the API server for its Gateway.
 """
 
 import hashlib
@@ -13,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from http import HTTPStatus
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 import trio
@@ -68,45 +71,59 @@ def service_name(model: Name, gateway: Name, uid: str) -> Name:
     return Name(model.namespace, f"{words[:50]}-{digest}")
 
 
+class _RestingPort(NamedTuple):
+    """A released port: the namespace of its last Gateway, and when others may have it."""
+
+    namespace: str
+    free_at: float
+
+
 class PortChooser:
     """Chooses the ports of the nodes for Gateways."""
 
     def __init__(self, ports: range) -> None:
         """Choose among `ports`."""
         self.ports = ports
-        self._resting: dict[int, tuple[str, float]] = {}
-        """Released port -> (its last namespace, when it becomes free), the oldest first."""
+        self._resting: dict[int, _RestingPort] = {}
+        """The released ports by number, the oldest first."""
 
     def release(self, port: int, namespace: str, now: float) -> None:
         """Reserve a port for `PORT_RESTS_S` after a Gateway of `namespace` has stopped using it."""
         self._resting.pop(port, None)
         if port in self.ports:
-            self._resting[port] = namespace, now + PORT_RESTS_S
+            self._resting[port] = _RestingPort(namespace, now + PORT_RESTS_S)
 
     def choose(self, seed: str, namespace: str, taken: Collection[int], now: float) -> int | None:
         """Return a free port, or None.
 
         `seed` spreads the ports, for a node that has just started and knows no resting ones.
         """
-        resting = self._resting = {p: each for p, each in self._resting.items() if each[1] > now}
-        own = [port for port, each in resting.items() if each[0] == namespace and port not in taken]
+        self._resting = {port: rest for port, rest in self._resting.items() if rest.free_at > now}
+        own_resting = [
+            port
+            for port, rest in self._resting.items()
+            if rest.namespace == namespace and port not in taken
+        ]
+        if len(own_resting) >= RESTING_PORTS_MAX:
+            return own_resting[0]
         start = int.from_bytes(hashlib.blake2b(seed.encode()).digest()) % len(self.ports)
         spread = chain(self.ports[start:], self.ports[:start])
-        free = (port for port in spread if port not in taken and port not in resting)
-        return own[0] if len(own) >= RESTING_PORTS_MAX else next(chain(free, own), None)
+        free = (port for port in spread if port not in taken and port not in self._resting)
+        return next(chain(free, own_resting), None)
 
 
 class GatewayServices:
     """Writes the Services of Gateways.
 
     Attributes:
-        fault: what cannot be written, and why; empty if nothing has failed.
+        fault: the errors of the last finished round in one line; empty if there were none.
     """
 
     def __init__(self, mirror: Mirror, settings: Settings) -> None:
         """Start watching the namespace of `gateway_service`, the model for all these Services."""
         assert settings.kubernetes is not None
-        self._mirror, self._settings = mirror, settings.kubernetes
+        self._mirror = mirror
+        self._settings = settings.kubernetes
         assert self._settings.gateway_service is not None
         self._model = Name(*self._settings.gateway_service.split("/"))
         self._path = SERVICES.path(self._model.namespace)
@@ -117,75 +134,110 @@ class GatewayServices:
             (each.bind for each in tables if each), settings.dns.bind if settings.dns else ()
         )
         self._own_ports = {each.port for each in binds if isinstance(each, Address)}
-        self._due_at, self._pause_s = 0.0, ROUND_EVERY_S
-        self._faults: list[str] = []
+        self._next_round_at = 0.0
+        """When a round is due even if no Gateway changes; 0 for as soon as possible."""
+        self._backoff_s = ROUND_EVERY_S
+        """The time from a failed round to the next; it doubles while rounds keep failing."""
+        self._round_errors: list[str] = []
+        """The errors that the round in progress has met so far."""
         self.fault = ""
         mirror.lasting.add((SERVICES, self._model.namespace))
         mirror.follow([(SERVICES, self._model.namespace)])
 
     async def run(self, gateways: Callable[[], Mapping[Name, Gateway] | None]) -> None:
         """Keep the Services current until cancelled; `gateways` is None if another node writes."""
-        seen = None
+        previous_needs = None
         self._mirror.listeners.append(self._note_change)
         try:
             while True:
-                wanted, pause_s = gateways(), 0.0
-                needs = {n: (g.manifest["uid"], g.ports) for n, g in (wanted or {}).items()}
+                wanted = gateways()
+                needs = {
+                    name: (gateway.manifest["uid"], gateway.ports)
+                    for name, gateway in (wanted or {}).items()
+                }
+                retry_after_s = 0.0
                 if wanted is None:
-                    self.fault, self._due_at = "", 0.0
-                elif needs != seen or trio.current_time() >= self._due_at:
-                    pause_s = await self._try_round(wanted)
-                seen = needs
-                await trio.sleep(max(pause_s, ROUND_EVERY_S))
+                    self.fault = ""
+                    self._next_round_at = 0.0
+                elif needs != previous_needs or trio.current_time() >= self._next_round_at:
+                    retry_after_s = await self._try_round(wanted)
+                previous_needs = needs
+                await trio.sleep(max(retry_after_s, ROUND_EVERY_S))
         finally:
             self._mirror.listeners.remove(self._note_change)
 
     def _note_change(self, kind: Kind, name: Name, old: Object | None, new: Object | None) -> None:
-        if kind is SERVICES and name.namespace == self._model.namespace:
-            self._due_at = 0.0
-            if old is not None and "gateway" in old:
-                for port in {*old["targets"].values()} - {*(new or {}).get("targets", {}).values()}:
-                    self._release(port, old["gateway"])
+        """Ask for a round when a Service changes, and release the ports that it has lost."""
+        if kind is not SERVICES or name.namespace != self._model.namespace:
+            return
+        self._next_round_at = 0.0
+        if old is not None and "gateway" in old:
+            new_targets = (new or {}).get("targets", {})
+            for port in set(old["targets"].values()) - set(new_targets.values()):
+                self._release(port, old["gateway"])
 
     def _release(self, port: int, gateway: str) -> None:
         self._chooser.release(port, gateway.partition("/")[0], trio.current_time())
 
     async def _try_round(self, gateways: Mapping[Name, Gateway]) -> float:
-        """Do a round if one is needed, and return the pause that the API server has asked for."""
-        self._due_at, self._faults, asked_s = math.inf, [], 0.0
-        known = (s for n, s in self._mirror.all(SERVICES) if n.namespace == self._model.namespace)
-        if any(each.ports for each in gateways.values()) or any("gateway" in s for s in known):
+        """Do a round if one is needed; return the API server's `Retry-After` in seconds, or 0."""
+        self._next_round_at = math.inf
+        self._round_errors = []
+        was_failing = bool(self.fault)
+        retry_after_s = 0.0
+        if self._needs_round(gateways):
             try:
                 await self._round(gateways)
             except ApiError as error:
-                self._faults.append(f"cannot write the Services of Gateways: {error}")
-                asked_s = error.retry_after_s
-            self._pause_s = min(2 * self._pause_s, ROUND_AFTER_S_MAX) if self.fault else 1.0
-            pause_s = self._pause_s if self._faults else ROUND_AFTER_S_MAX
-            self._due_at = min(self._due_at, trio.current_time() + pause_s)
-        before, self.fault = self.fault, summarize(self._faults)
-        if self.fault and not before:
+                self._round_errors.append(f"cannot write the Services of Gateways: {error}")
+                retry_after_s = error.retry_after_s
+            self._schedule_next_round(was_failing=was_failing)
+        self.fault = summarize(self._round_errors)
+        if self.fault and not was_failing:
             log.warning("cannot write the Services of Gateways", reason=self.fault)
-        return asked_s
+        return retry_after_s
+
+    def _needs_round(self, gateways: Mapping[Name, Gateway]) -> bool:
+        """Return whether any Gateway needs a Service, or a Gateway's Service exists."""
+        if any(gateway.ports for gateway in gateways.values()):
+            return True
+        return any(
+            name.namespace == self._model.namespace and "gateway" in service
+            for name, service in self._mirror.all(SERVICES)
+        )
+
+    def _schedule_next_round(self, *, was_failing: bool) -> None:
+        if was_failing:
+            self._backoff_s = min(2 * self._backoff_s, ROUND_AFTER_S_MAX)
+        else:
+            self._backoff_s = ROUND_EVERY_S
+        delay_s = self._backoff_s if self._round_errors else ROUND_AFTER_S_MAX
+        # A change or a conflict during this round may have asked for the next one already.
+        self._next_round_at = min(self._next_round_at, trio.current_time() + delay_s)
 
     async def _round(self, gateways: Mapping[Name, Gateway]) -> None:
+        """Write a Service for each of `gateways`, and delete those that are no longer used."""
         listed, _ = await self._mirror.api.list(self._path, {}, lambda whole: whole)
         services = {Name.of(each): each for each in listed}
         if (model := services.get(self._model)) is None:
             raise ApiError(f"there is no Service {self._model}; see `kubernetes.gateway_service`")
-        made = {name: owner for name, each in services.items() if (owner := self._owner_of(each))}
         copies = (each for each in listed if _UID_LABEL in each["metadata"].get("labels", {}))
         uses = Counter(port for each in (model, *copies) for port in _targets(each).values())
         uses.update(self._own_ports)
-        wanted = {service_name(self._model, n, g.manifest["uid"]): n for n, g in gateways.items()}
-        counts = Counter(owner.namespace for owner in made.values())
+        # Both map the name of a Service to the name of its Gateway.
+        made = {name: owner for name, each in services.items() if (owner := self._owner_of(each))}
+        wanted = {
+            service_name(self._model, owner, gateway.manifest["uid"]): owner
+            for owner, gateway in gateways.items()
+        }
+        per_namespace = Counter(owner.namespace for owner in made.values())
         for name, owner in wanted.items():
             with self._writing(owner):
                 if not gateways[owner].ports:
                     continue  # It keeps its address while it is refused.
                 if name not in made:
-                    counts[owner.namespace] += 1
-                    if counts[owner.namespace] > self._settings.gateways_per_namespace:
+                    per_namespace[owner.namespace] += 1
+                    if per_namespace[owner.namespace] > self._settings.gateways_per_namespace:
                         raise ApiError("those of its namespace's earlier Gateways still exist", 403)
                 await self._write(owner, gateways[owner], model, services.get(name), uses)
         for name in made.keys() - wanted.keys():
@@ -199,24 +251,27 @@ class GatewayServices:
             yield
         except ApiError as error:
             if error.retry_after_s or not error.status:
-                raise
+                raise  # The API server is overloaded or unreachable, which concerns all Gateways.
             if error.status == HTTPStatus.CONFLICT:
-                self._due_at = 0.0
+                self._next_round_at = 0.0  # The Service has changed since it was listed.
             else:
-                self._faults.append(f"cannot write the Service of the Gateway {gateway}: {error}")
+                self._round_errors.append(
+                    f"cannot write the Service of the Gateway {gateway}: {error}"
+                )
 
     def _owner_of(self, service: Object) -> Name | None:
         """Return the Gateway for which this controller has made a Service, or None."""
         metadata = service["metadata"]
-        owner = Name(
-            *metadata.get("annotations", {}).get(GATEWAY_ANNOTATION, "").partition("/")[::2]
-        )
+        annotation = metadata.get("annotations", {}).get(GATEWAY_ANNOTATION, "")
+        namespace, _, name = annotation.partition("/")
+        owner = Name(namespace, name)
         uid = metadata.get("labels", {}).get(_UID_LABEL, "")
         return owner if Name.of(service) == service_name(self._model, owner, uid) else None
 
     async def _write(
         self, owner: Name, gateway: Gateway, model: Object, old: Object | None, uses: Counter[int]
     ) -> None:
+        """Create or patch a Gateway's Service; `uses` counts the users of each port of a node."""
         before = _targets(old) if old else {}
         ports = {p: self._port_for(owner, gateway, before.get(p), uses) for p in gateway.ports}
         new = _copy_of(model, owner, gateway, ports)
@@ -242,7 +297,8 @@ class GatewayServices:
 
     async def _delete_if_unused(self, owner: Name, service: Object) -> None:
         """Delete a Service if its Gateway is gone, or has moved to another class."""
-        api, metadata = self._mirror.api, service["metadata"]
+        api = self._mirror.api
+        metadata = service["metadata"]
         if "deletionTimestamp" in metadata:
             return
         query = {"fieldSelector": f"metadata.name={owner.name}"}
@@ -259,12 +315,14 @@ class GatewayServices:
 
 
 def _targets(service: Object) -> dict[int, int]:
+    """Return the port of the nodes to which each port of a Service leads."""
     return {each["port"]: each.get("targetPort") for each in service["spec"].get("ports") or ()}
 
 
 def _copy_of(model: Object, owner: Name, gateway: Gateway, ports: Mapping[int, int]) -> Object:
     """Return a Gateway's Service. Its annotations may be what keeps a load balancer internal."""
-    given, uid = model["metadata"], gateway.manifest["uid"]
+    given = model["metadata"]
+    uid = gateway.manifest["uid"]
     copied = {
         k: v
         for k, v in given.get("annotations", {}).items()
@@ -295,7 +353,10 @@ def _copy_of(model: Object, owner: Name, gateway: Gateway, ports: Mapping[int, i
 
 
 def _changes(old: Object, new: Object) -> Object:
-    """Return the merge patch from `old` to `new`, or nothing. What others have added stays."""
+    """Return the merge patch from `old` to `new`, or nothing. What others have added stays.
+
+    In a merge patch, None removes a key. So `dict.fromkeys(earlier) | wanted` replaces a mapping.
+    """
     was, now = old["metadata"], new["metadata"]
     spec = {
         key: new["spec"][key] for key in _COPIED_SPEC if new["spec"][key] != old["spec"].get(key)
