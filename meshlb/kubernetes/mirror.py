@@ -3,6 +3,17 @@
 A collection is one kind of object, in one namespace or in all. A node must keep serving while the
 API server is down. So a failed request changes nothing, a list replaces a collection only once it
 is complete, and the copy is saved on disk so that a node can start from it.
+
+A collection is in one of these states (`CollectionState`):
+
+    state      its objects are                          next state
+    LISTING    none, the saved copy, or the last known  WATCHING once a list is complete
+    WATCHING   current                                  LISTING if the server asks for a new list
+    FAILING    the last known; `fault` says why         WATCHING once the failed request succeeds
+    ABSENT     none: an optional kind gets 403 or 404   WATCHING once a list is complete
+
+It begins in LISTING. A failed request leads from any state to FAILING or ABSENT, unless the failure
+is expected; `Mirror._take_failure` has the rules.
 """
 
 import math
@@ -11,6 +22,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import field
+from enum import Enum, auto
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -81,66 +93,102 @@ log = structlog.get_logger()
 def summarize(faults: Iterable[str]) -> str:
     """Return the different faults in one line; empty if there are none."""
     different = [each for each in dict.fromkeys(faults) if each]
-    hidden = len(different) - FAULTS_SHOWN_MAX
-    return "; ".join([*different[:FAULTS_SHOWN_MAX], *[f"and {hidden} more"] * (hidden > 0)])
+    shown = different[:FAULTS_SHOWN_MAX]
+    if len(different) > len(shown):
+        shown.append(f"and {len(different) - len(shown)} more")
+    return "; ".join(shown)
+
+
+class CollectionState(Enum):
+    """The state of a collection; the module's docstring has the table."""
+
+    LISTING = auto()
+    WATCHING = auto()
+    FAILING = auto()
+    ABSENT = auto()
 
 
 @dataclass(slots=True, eq=False)
 class MirroredCollection:
-    """The objects of one kind, in one namespace or in all.
-
-    Attributes:
-        heard_at: when the objects were last known to be current, in seconds of the wall clock; None
-            if they have never been listed, nor found to be undefined.
-        fault: why the latest request has failed; empty if it has not.
-        version: where the next watch begins; empty if a list has to come first.
-        is_watch_failing: the fault is that of a watch, so a list does not end it.
-        tried: set once a list has succeeded or failed.
-        known: set once there are objects, from a list or a saved copy, or the node does without.
-        saved: its copy on the disk; None if the node has no folder for it.
-        group: the version of the API that has answered the latest list.
-        absence: the 403 or 404 after which an optional kind is treated as having no objects.
-        undefined_at: since when an API server that is otherwise working has not known the kind.
-        watching: ends the watch, so that a list brings an object that could not be read.
-        reread_s: the pause before that list.
-    """
+    """The objects of one kind, in one namespace or in all."""
 
     kind: Kind
     namespace: str
+
+    # Its content
     objects: dict[Name, Object] = field(default_factory=dict)
     heard_at: float | None = None
-    fault: str = ""
-    version: str = ""
-    is_watch_failing: bool = False
-    tried: trio.Event = field(default_factory=trio.Event)
-    known: trio.Event = field(default_factory=trio.Event)
-    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    """When the objects were last known to be current, in seconds of the wall clock; None if they
+    have never been listed, nor found to be undefined."""
     saved: SavedCopy | None = None
+    """Its copy on the disk; None if the node has no folder for it."""
+
+    # For the state WATCHING
+    version: str = ""
+    """The `resourceVersion` at which the next watch begins; empty if a list has to come first."""
     group: str = ""
-    absence: ApiError | None = None
-    undefined_at: float | None = None
-    watching: trio.CancelScope = field(default_factory=trio.CancelScope)
+    """The API group and version that has answered the latest list."""
+    watch_cancel: trio.CancelScope = field(default_factory=trio.CancelScope)
+    """The scope of the watch. It gets a deadline if an object cannot be read, to force a list."""
     reread_s: float = RETRY_S_MIN
+    """The time until that deadline; it doubles while the object stays unreadable."""
+
+    # For the state FAILING
+    fault: str = ""
+    """Why the latest request has failed; empty if it has not."""
+    is_watch_failing: bool = False
+    """Whether the fault is that of a watch, so that a successful list does not end it."""
+
+    # For the state ABSENT
+    absence: ApiError | None = None
+    """The 403 or 404 after which an optional kind is treated as having no objects."""
+    undefined_at: float | None = None
+    """Since when an API server that is otherwise working has not known the kind."""
+
+    # For other tasks
+    tried: trio.Event = field(default_factory=trio.Event)
+    """Set once a list has succeeded or failed."""
+    known: trio.Event = field(default_factory=trio.Event)
+    """Set once there are objects, from a list or a saved copy, or the node does without them."""
+    task_cancel: trio.CancelScope = field(default_factory=trio.CancelScope)
+    """The scope of the task that lists and watches; `Mirror.forget` cancels it."""
 
     def __str__(self) -> str:
         return self.kind.plural + (f" in {self.namespace}" if self.namespace else "")
 
     @property
+    def state(self) -> CollectionState:
+        """The state that follows from the latest requests."""
+        if self.fault:
+            return CollectionState.FAILING
+        if self.version:
+            return CollectionState.WATCHING
+        if self.absence is not None:
+            return CollectionState.ABSENT
+        return CollectionState.LISTING
+
+    @property
     def file_name(self) -> str:
         """The name of its saved copy."""
         stem = "ca-configmaps" if self.kind is CA_CONFIG_MAPS else self.kind.plural
-        return f"{stem}{'_' * bool(self.namespace)}{self.namespace}.json"
+        if self.namespace:
+            return f"{stem}_{self.namespace}.json"
+        return f"{stem}.json"
 
     def reduce(self, whole: Object) -> Object | None:
-        """Return the part of an object to keep; after a bug, its last version until the next list.
+        """Return the part of an object to keep.
 
-        Doing without an object of another kind could open a route, so there the watch fails.
+        If a bug makes a Service, EndpointSlice or Secret unreadable, its last version stays until
+        the next list. Doing without an object of another kind could open a route, so there the
+        exception ends the watch.
         """
         if self.kind not in (SERVICES, SLICES, SECRETS):
             return self.kind.reduce(whole)
         with Contained(_PART):
             return self.kind.reduce(whole)
-        self.watching.deadline = min(self.watching.deadline, trio.current_time() + self.reread_s)
+        # `Contained` has caught an exception.
+        reread_at = trio.current_time() + self.reread_s
+        self.watch_cancel.deadline = min(self.watch_cancel.deadline, reread_at)
         return self.objects.get(Name.of(whole))
 
 
@@ -181,7 +229,8 @@ class Mirror:
 
     def __init__(self, api: Api, folder: Path | None) -> None:
         """Follow nothing yet; copies are saved in `folder`, if there is one."""
-        self.api, self._folder = api, folder
+        self.api = api
+        self._folder = folder
         self.listeners: list[Listener] = []
         self.on_unlisted: Callable[[], None] = lambda: None
         self.lasting: set[WatchScope] = set()
@@ -192,7 +241,9 @@ class Mirror:
         self._unsaved: set[MirroredCollection] = set()
         self._has_unsaved = trio.Event()
         self._nursery: trio.Nursery | None = None
-        self._appeared, self._appeared_at = trio.Event(), -math.inf
+        self._appeared = trio.Event()
+        """Set and replaced when an absent kind appears, so that the others are listed again."""
+        self._appeared_at = -math.inf
         self._has_tls_policies = trio.Event()
 
     @property
@@ -214,7 +265,7 @@ class Mirror:
     def is_current(self, kind: Kind, namespace: str) -> bool:
         """Return whether a collection is being watched, so that a missing object does not exist."""
         collection = self.covering(kind, namespace)
-        return collection is not None and bool(collection.version) and not collection.fault
+        return collection is not None and collection.state is CollectionState.WATCHING
 
     def unlisted(self, kind: Kind) -> set[str]:
         """Return the namespaces whose objects of a kind are unknown; "" stands for all."""
@@ -247,9 +298,8 @@ class Mirror:
         for kind, namespace in scopes:
             collection = self.covering(kind, namespace)
             if collection is None:
-                collection = self._collections[kind, namespace] = MirroredCollection(
-                    kind, namespace
-                )
+                collection = MirroredCollection(kind, namespace)
+                self._collections[kind, namespace] = collection
                 with Contained(_PART):
                     self._load(collection)
                 if self._nursery is not None:
@@ -261,7 +311,7 @@ class Mirror:
         """Stop following these collections, unless they are `lasting`."""
         for scope in set(scopes) - self.lasting:
             if (collection := self._collections.pop(scope, None)) is not None:
-                collection.scope.cancel()
+                collection.task_cancel.cancel()
                 self._replace(collection, {})
                 self._unsaved.discard(collection)
 
@@ -311,36 +361,46 @@ class Mirror:
             raise
 
     async def _list_and_watch(self, collection: MirroredCollection) -> None:
+        """List and then watch a collection, and start again after a failure, with a backoff."""
         if self._collections.get((collection.kind, collection.namespace)) is not collection:
-            return
-        pause_s, collection.version = RETRY_S_MIN, ""
-        with trio.CancelScope() as collection.scope:
+            return  # It was forgotten before this task began.
+        backoff_s = RETRY_S_MIN
+        collection.version = ""
+        with trio.CancelScope() as collection.task_cancel:
             if collection.kind is CA_CONFIG_MAPS:
                 await self._wait_for_tls_policies(collection)
             while True:
-                began_at, asked_s, pause_s_max = trio.current_time(), 0.0, RETRY_S_MAX
+                began_at = trio.current_time()
+                retry_after_s = 0.0
+                backoff_s_max = RETRY_S_MAX
                 try:
-                    collection.watching = trio.CancelScope(deadline=collection.watching.deadline)
+                    # A cancel scope can be entered only once, so a new one takes over the deadline.
+                    reread_at = collection.watch_cancel.deadline
+                    collection.watch_cancel = trio.CancelScope(deadline=reread_at)
                     if not collection.version:
-                        collection.watching.deadline = math.inf
+                        collection.watch_cancel.deadline = math.inf
                         await self._list(collection)
-                        pause_s_max = RELIST_S_MAX
-                    with collection.watching:
+                        backoff_s_max = RELIST_S_MAX
+                    with collection.watch_cancel:
                         await self._watch(collection)
-                    if collection.watching.cancelled_caught:
+                    if collection.watch_cancel.cancelled_caught:
+                        # An object was unreadable, and only a list brings it again.
                         collection.version = ""
                         collection.reread_s = min(2 * collection.reread_s, RELIST_S_MAX)
                         continue
                 except ApiError as error:
-                    is_lasting = pause_s >= RETRY_S_MAX
-                    asked_s = self._take_failure(collection, error, is_lasting=is_lasting)
+                    keeps_failing = backoff_s >= RETRY_S_MAX
+                    retry_after_s = self._take_failure(
+                        collection, error, keeps_failing=keeps_failing
+                    )
                     if collection.absence is error:
-                        await self._pause_while_absent(collection.kind, asked_s)
+                        await self._pause_while_absent(collection.kind, retry_after_s)
                         continue
                 if trio.current_time() > began_at + 2 * RETRY_S_MAX:
-                    pause_s = RETRY_S_MIN
-                await trio.sleep(max(asked_s, min(pause_s, pause_s_max) * random.uniform(0.5, 1)))
-                pause_s = min(2 * pause_s, pause_s_max)
+                    backoff_s = RETRY_S_MIN  # The attempt lasted long, so this is not a tight loop.
+                jittered_s = min(backoff_s, backoff_s_max) * random.uniform(0.5, 1)
+                await trio.sleep(max(retry_after_s, jittered_s))
+                backoff_s = min(2 * backoff_s, backoff_s_max)
 
     async def _wait_for_tls_policies(self, config_maps: MirroredCollection) -> None:
         """Delay listing ConfigMaps until a BackendTLSPolicy exists: there are many large ones."""
@@ -353,8 +413,9 @@ class Mirror:
             config_maps.tried.set()
         await self._has_tls_policies.wait()
 
-    async def _pause_while_absent(self, kind: Kind, asked_s: float) -> None:
-        await trio.sleep(max(asked_s, 2 * RETRY_S_MIN))
+    async def _pause_while_absent(self, kind: Kind, retry_after_s: float) -> None:
+        """Wait until an absent kind should be listed again; see `LOOK_EVERY_S`."""
+        await trio.sleep(max(retry_after_s, 2 * RETRY_S_MIN))
         if trio.current_time() > self._appeared_at + LOOK_EVERY_S:
             is_needed = kind is BACKEND_TLS_POLICIES and any(self.all(GATEWAYS))
             pause_s = LOOK_EVERY_S if kind is GATEWAY_CLASSES or is_needed else WATCH_S
@@ -363,13 +424,17 @@ class Mirror:
 
     async def _list(self, collection: MirroredCollection) -> None:
         """Replace the objects in one step, so that no route is made from half a list."""
-        kind, asked_at = collection.kind, time.time()
+        kind = collection.kind
+        asked_at = time.time()
 
         def keep(whole: Object) -> tuple[Name, Object | None]:
             # Compare while the list streams in, so that the final replacement is quick.
-            name, now = Name.of(whole), collection.reduce(whole)
-            before = collection.objects.get(name)
-            return name, before if before is not None and before == now else now
+            name = Name.of(whole)
+            new = collection.reduce(whole)
+            old = collection.objects.get(name)
+            if old == new:
+                return name, old
+            return name, new
 
         groups = (kind.group, *kind.older_groups)
         for group in groups:
@@ -380,18 +445,26 @@ class Mirror:
             except ApiError as error:
                 if error.status != HTTPStatus.NOT_FOUND or group == groups[-1]:
                     raise
-        collection.group, collection.version, collection.undefined_at = group, version, None
-        if collection.absence is not None:  # CRDs and RBAC rules tend to arrive together.
-            collection.absence = None
-            self._appeared.set()
-            self._appeared, self._appeared_at = trio.Event(), trio.current_time()
-            for each in self._collections.values() if kind is GATEWAY_CLASSES else ():
-                if each.absence is not None:  # It may have appeared too.
-                    self._set_heard_at(each, None)
-        if collection.watching.deadline == math.inf:
+        collection.group = group
+        collection.version = version
+        collection.undefined_at = None
+        if collection.absence is not None:
+            self._end_absence(collection)
+        if collection.watch_cancel.deadline == math.inf:  # All objects were readable.
             collection.reread_s = RETRY_S_MIN
         objects = {name: obj for name, obj in listed if obj is not None}
         self._take_list(collection, objects, asked_at)
+
+    def _end_absence(self, collection: MirroredCollection) -> None:
+        """Have the other absent kinds listed too: CRDs and RBAC rules tend to arrive together."""
+        collection.absence = None
+        self._appeared.set()
+        self._appeared = trio.Event()
+        self._appeared_at = trio.current_time()
+        if collection.kind is GATEWAY_CLASSES:
+            for each in self._collections.values():
+                if each.absence is not None:  # It may have objects by now.
+                    self._set_heard_at(each, None)
 
     def _take_list(
         self, collection: MirroredCollection, listed: Mapping[Name, Object], asked_at: float
@@ -404,25 +477,29 @@ class Mirror:
             self._set_fault(collection, "")
 
     def _set_heard_at(self, collection: MirroredCollection, heard_at: float | None) -> None:
-        before, collection.heard_at = collection.heard_at, heard_at
-        if (before is None) != (heard_at is None):
+        was_unlisted = collection.heard_at is None
+        is_unlisted = heard_at is None
+        collection.heard_at = heard_at
+        if is_unlisted != was_unlisted:
             self._note_unsaved(collection)
             self.on_unlisted()
 
     async def _watch(self, collection: MirroredCollection) -> None:
         """Watch until a request fails, or ends at once as at a server that is shutting down."""
-        kind, hear = collection.kind, partial(self._hear, collection)
+        kind = collection.kind
+        on_event = partial(self._take_event, collection)
         path = kind.path(collection.namespace, collection.group)
-        accepted = partial(self._set_fault, collection, "")
+        on_accepted = partial(self._set_fault, collection, "")
         while True:
-            earliest, version = trio.current_time() + RETRY_S_MIN, collection.version
-            await self.api.watch(path, kind.query, version, hear, accepted)
+            earliest = trio.current_time() + RETRY_S_MIN
+            version = collection.version
+            await self.api.watch(path, kind.query, version, on_event, on_accepted)
             if collection.version == version and trio.current_time() < earliest:
                 return
             await trio.sleep_until(earliest)
 
     def _take_failure(
-        self, collection: MirroredCollection, error: ApiError, *, is_lasting: bool
+        self, collection: MirroredCollection, error: ApiError, *, keeps_failing: bool
     ) -> float:
         """Record a failed request, which changes no object; return the shortest pause after it."""
         was_watch = bool(collection.version)
@@ -440,23 +517,25 @@ class Mirror:
             collection.known.set()
             self._set_fault(collection, "")
             return error.retry_after_s
-        if error.status in _DENIALS and self._is_optional(collection):
+        if error.status in _DENIALS and self._is_denial_expected(collection):
             collection.known.set()
             self._set_fault(collection, "")
-            return WATCH_S if is_lasting else 0.0
-        if error.status in _DENIALS and is_lasting and self._can_start_without(collection):
+            return WATCH_S if keeps_failing else 0.0
+        if error.status in _DENIALS and keeps_failing and self._can_start_without(collection):
             collection.known.set()
-        request = f"cannot {'watch' if was_watch else 'list'} {collection}: "
-        self._set_fault(collection, f"{request if error.status else ''}{error}")
+        if error.status:
+            verb = "watch" if was_watch else "list"
+            self._set_fault(collection, f"cannot {verb} {collection}: {error}")
+        else:  # There was no response, so the fault is not about this collection.
+            self._set_fault(collection, str(error))
         collection.is_watch_failing = was_watch and error.status != 0
         return error.retry_after_s
 
     def _is_absent(self, collection: MirroredCollection, error: ApiError) -> bool:
         """Return whether a refused list means that the node does without an optional kind."""
         now = trio.current_time()
-        if error.status != HTTPStatus.NOT_FOUND or not any(
-            self.is_current(*scope) for scope in self._collections
-        ):
+        is_undefined = error.status == HTTPStatus.NOT_FOUND and self._is_any_current()
+        if not is_undefined:
             collection.undefined_at = None
         elif collection.undefined_at is None:
             collection.undefined_at = now
@@ -464,7 +543,11 @@ class Mirror:
             return True
         return error.status in _DENIALS and not collection.objects
 
-    def _is_optional(self, collection: MirroredCollection) -> bool:
+    def _is_any_current(self) -> bool:
+        """Return whether any watch works, which shows that the API server is up."""
+        return any(self.is_current(*scope) for scope in self._collections)
+
+    def _is_denial_expected(self, collection: MirroredCollection) -> bool:
         """Return whether a refusal is expected: a role for some namespaces cannot read classes."""
         is_unread = collection.kind is INGRESS_CLASSES and not collection.objects
         return is_unread and (INGRESSES, "") not in self._collections
@@ -480,41 +563,47 @@ class Mirror:
             or any(each.kind is kind and each.heard_at for each in self._collections.values())
         )
 
-    def _hear(self, collection: MirroredCollection, event: str, whole: Object) -> None:
-        collection.heard_at, collection.version = time.time(), whole["metadata"]["resourceVersion"]
+    def _take_event(self, collection: MirroredCollection, event: str, whole: Object) -> None:
+        collection.version = whole["metadata"]["resourceVersion"]
+        collection.heard_at = time.time()
         if event != "BOOKMARK":
-            now = None if event == "DELETED" else collection.reduce(whole)
-            self._set(collection, Name.of(whole), now)
+            new = None if event == "DELETED" else collection.reduce(whole)
+            self._set(collection, Name.of(whole), new)
 
     def _replace(self, collection: MirroredCollection, objects: Mapping[Name, Object]) -> None:
         for name in collection.objects.keys() | objects.keys():
             self._set(collection, name, objects.get(name))
 
-    def _set(self, collection: MirroredCollection, name: Name, now: Object | None) -> None:
-        before = collection.objects.get(name)
-        if before is not None and (key := (collection.kind, name)) in self.retained:
-            if (now is None) != (key in self.deleted):
-                self.deleted ^= {key}
+    def _set(self, collection: MirroredCollection, name: Name, new: Object | None) -> None:
+        """Store an object, or remove it if `new` is None, and tell the listeners of a change."""
+        old = collection.objects.get(name)
+        if old is not None and (key := (collection.kind, name)) in self.retained:
+            is_deleted = new is None
+            was_deleted = key in self.deleted
+            if is_deleted != was_deleted:
+                self.deleted ^= {key}  # Add or remove it.
                 for listener in self.listeners:
-                    listener(collection.kind, name, before, before)
-            if now is None:
-                return
-        if now is before or now == before:
+                    listener(collection.kind, name, old, old)
+            if is_deleted:
+                return  # Its last version stays.
+        if new is old or new == old:
             return
         for listener in self.listeners:
-            listener(collection.kind, name, before, now)
-        if now is None:
+            listener(collection.kind, name, old, new)
+        if new is None:
             del collection.objects[name]
         else:
-            collection.objects[name] = now
+            collection.objects[name] = new
         if collection.kind is BACKEND_TLS_POLICIES:
             self._has_tls_policies.set()
         if collection.kind is not SECRETS or name in (self._used_secrets or ()):
             self._note_unsaved(collection)
 
     def _set_fault(self, collection: MirroredCollection, fault: str) -> None:
-        """Log only the first collection that fails, and the last one that recovers."""
-        before, collection.fault, collection.is_watch_failing = self.fault, fault, False
+        """Set or clear a fault; log only the first collection to fail, and the last to recover."""
+        before = self.fault
+        collection.fault = fault
+        collection.is_watch_failing = False
         collection.tried.set()
         if fault:
             self._note_split_copy(collection)
@@ -543,6 +632,7 @@ class Mirror:
             self._has_unsaved.set()
 
     def _note_split_copy(self, collection: MirroredCollection) -> None:
+        """Have a copy saved again if its changes are stored separately; see `_take_unsaved`."""
         if collection.saved is not None and collection.saved.has_changes:
             self._note_unsaved(collection)
 
@@ -551,7 +641,9 @@ class Mirror:
 
         If the node stops or loses the API server, each copy becomes one file, to allow a downgrade.
         """
-        unsaved, self._unsaved, self._has_unsaved = self._unsaved, set(), trio.Event()
+        unsaved = self._unsaved
+        self._unsaved = set()
+        self._has_unsaved = trio.Event()
         used = self._used_secrets
         return [
             Snapshot(
@@ -559,7 +651,7 @@ class Mirror:
                 each.objects.copy(),
                 each.heard_at,
                 only=used if each.kind is SECRETS else None,
-                as_whole=self._nursery is None or bool(each.fault),
+                as_whole=self._nursery is None or each.state is CollectionState.FAILING,
             )
             for each in unsaved
             if each.saved is not None
@@ -582,8 +674,8 @@ class Mirror:
         """Fill a collection from its saved copy, if there is a usable one."""
         if self._folder is None:
             return
-        path, is_secret = self._folder / collection.file_name, collection.kind is SECRETS
-        collection.saved = SavedCopy(path, self.api.url, is_secret=is_secret)
+        path = self._folder / collection.file_name
+        collection.saved = SavedCopy(path, self.api.url, is_secret=collection.kind is SECRETS)
         if (found := collection.saved.load()) is not None:
             objects, heard_at = found
             with suppress(ValueError, LookupError, TypeError):  # An object is damaged.
