@@ -6,58 +6,86 @@ import pytest
 from structlog.testing import capture_logs
 
 from meshlb.cluster.addresses.site_reports import SITE, SITES_FILE, SiteReports
-from meshlb.core.addresses.sites import NO_SITE, SiteReport
+from meshlb.core.addresses.sites import NO_SITE, Site, SiteReport
 from meshlb.wire.versions import Feature, Versions
 from tests.fakes.data_dir import DAMAGES
 from tests.fakes.voting_mesh import VotingMesh
 
+VOTERS = ("a", "b", "c")
+"""The node under test is a."""
 
-def start(folder, *, refuses=False, **near) -> tuple[VotingMesh, SiteReports]:
-    mesh = VotingMesh(*"abc")
-    reports = SiteReports(mesh, folder, lambda since: refuses, 0.0)
-    reports.add_near(["x"])
-    for name, address in near.items():
-        mesh.hear(name, SITE, SITE.pack(SiteReport((address,), False, False)))
-    reports.review("abc", 0.0)
+HERE = "192.0.2.1"
+"""A floating address in the network of a."""
+
+ELSEWHERE = "198.51.100.1"
+
+ONE_SITE = {"b": HERE, "c": HERE}
+TWO_SITES = {"b": HERE, "c": ELSEWHERE}
+"""The floating address that each other member reports to be in its network."""
+
+
+def start(folder, *, hears, refuses=False) -> tuple[VotingMesh, SiteReports]:
+    """Start node a from what is saved in `folder`, and give it the reports in `hears`."""
+    mesh = VotingMesh(*VOTERS)
+    reports = SiteReports(mesh, folder, refuses=lambda since: refuses, now=0.0)
+    reports.add_near([HERE])
+    for name, address in hears.items():
+        report = SiteReport(near=(address,), is_witness=False, is_cut_off=False)
+        mesh.hear(name, SITE, SITE.pack(report))
+    reports.review(VOTERS, now=0.0)
     return mesh, reports
 
 
+def last_report_sent(mesh: VotingMesh) -> SiteReport:
+    _topic, payload, _receiver = mesh.told[-1]
+    return SITE.unpack(payload)
+
+
 def test_a_node_that_starts_in_a_partition_knows_its_site_and_reports_the_cut(tmp_path):
-    start(tmp_path, b="x", c="y")
-    mesh, reports = start(tmp_path)
-    reports.add_near([])
-    for mesh.silent in ("bc", ""):
-        assert reports.review("abc", 1.0) == ({"x": {"b"}}, True, bool(mesh.silent))
-        assert SITE.unpack(mesh.told[-1][1]) == (("x",), False, bool(mesh.silent))
-    assert reports.review("ab", 2.0) == NO_SITE, "a pair has its own rules"
+    start(tmp_path, hears=TWO_SITES)
+    mesh, reports = start(tmp_path, hears={})
+    reports.add_near([])  # Its network has vanished, but it must go on reporting the address.
+    rivals = {HERE: {"b"}}  # Only b could have that address too.
+
+    mesh.silent = ("b", "c")
+    assert reports.review(VOTERS, now=1.0) == Site(rivals, may_keep=True, is_cut_off=True)
+    assert last_report_sent(mesh) == SiteReport(near=(HERE,), is_witness=False, is_cut_off=True)
+
+    mesh.silent = ()
+    assert reports.review(VOTERS, now=1.0) == Site(rivals, may_keep=True, is_cut_off=False)
+    assert last_report_sent(mesh) == SiteReport(near=(HERE,), is_witness=False, is_cut_off=False)
+
+    assert reports.review(("a", "b"), now=2.0) == NO_SITE, "a pair has its own rules"
 
 
 def test_nothing_is_saved_where_all_nodes_share_a_network(tmp_path):
-    start(tmp_path, b="x", c="x")
+    start(tmp_path, hears=ONE_SITE)
     assert not (tmp_path / SITES_FILE).exists()
 
 
 def test_a_site_that_must_refuse_visitors_keeps_nothing():
-    mesh, reports = start(None, refuses=True, b="x", c="y")
-    mesh.silent = "bc"
-    assert not reports.review("abc", 1.0).may_keep
+    mesh, reports = start(None, refuses=True, hears=TWO_SITES)
+    mesh.silent = ("b", "c")
+    assert not reports.review(VOTERS, now=1.0).may_keep
 
 
 @pytest.mark.parametrize("name", ["c", "no-voter"])
 def test_an_older_member_switches_the_rules_off_even_after_a_restart(tmp_path, name):
-    mesh, reports = start(tmp_path, b="x", c="y")
-    mesh.view[2] = replace(mesh.view[2], name=name, versions=Versions(2, 2, Feature.VALUES))
-    assert not reports.review("abc", 1.0).may_keep
-    _, restarted = start(tmp_path)
+    mesh, reports = start(tmp_path, hears=TWO_SITES)
+    without_sites = Versions(lowest=2, highest=2, features=Feature.VALUES)
+    mesh.view[-1] = replace(mesh.view[-1], name=name, versions=without_sites)
+    assert not reports.review(VOTERS, now=1.0).may_keep
+    _, restarted = start(tmp_path, hears={})
     assert not restarted.site.may_keep
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_a_damaged_file_is_logged_and_written_again(tmp_path, damage):
-    start(tmp_path, b="x", c="y")
+    start(tmp_path, hears=TWO_SITES)
     path = tmp_path / SITES_FILE
-    path.write_bytes(DAMAGES[damage](sound := path.read_bytes()))
+    sound = path.read_bytes()
+    path.write_bytes(DAMAGES[damage](sound))
     with capture_logs() as log:
-        start(tmp_path, b="x", c="y")
+        start(tmp_path, hears=TWO_SITES)
     assert [line["event"] for line in log] == ["cannot read the saved sites of members"]
     assert path.read_bytes() == sound
