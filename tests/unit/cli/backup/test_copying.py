@@ -1,4 +1,7 @@
-"""Passes between two stores as time goes by; tests/peers/cli/test_backup.py has real ones."""
+"""Repeated copies between two fake stores, whose keys change, expire and get deleted meanwhile.
+
+A key that a client deletes stands for a logout. tests/peers/cli/test_backup.py has real stores.
+"""
 
 import sqlite3
 from collections.abc import Iterator, Sequence
@@ -14,27 +17,40 @@ from meshlb.cli.backup.tally import Tally
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.wire.backup import WRITTEN, SavedValue, ValueWrite, outcome_of
 
-HOUR = 3_600_000
-GONE = SavedValue(b"\0k")
-FIRST = SavedValue(GONE.key, b"first", HOUR)
+
+def key_in(database: int, name: str) -> bytes:
+    return bytes([database]) + name.encode()
+
+
+HOUR_MS = 3_600_000
+KEY = key_in(database=0, name="k")
+GONE = SavedValue(KEY, content=b"")
+FIRST = SavedValue(KEY, content=b"first", expires_at_ms=HOUR_MS)
 
 
 class OneKey:
+    """A store that holds only `KEY`."""
+
     def __init__(self, name: str, value: SavedValue = GONE) -> None:
-        self.name, self.value, self.fails = name, value, ""
+        self.name = name
+        self.value = value
+        self.fails = ""
+        """Whether the connection breaks "before" or "after" the next write takes effect."""
 
     def count(self) -> int:
         return 1
 
     def scan(self) -> Iterator[Sequence[bytes]]:
-        yield [GONE.key] * bool(self.value.content)
+        yield [KEY] if self.value.content else []
 
     def read(self, keys: Sequence[bytes]) -> Iterator[Sequence[SavedValue]]:
         yield [self.value for _ in keys]
 
     def write(self, writes: Sequence[ValueWrite]) -> Sequence[str]:
-        fails, self.fails = self.fails, ""
-        if (outcome := outcome_of(writes[0], self.value)) in WRITTEN and fails != "before":
+        fails = self.fails
+        self.fails = ""
+        outcome = outcome_of(writes[0], self.value)
+        if outcome in WRITTEN and fails != "before":
             self.value = writes[0].value
         if fails:
             raise ConnectionError
@@ -42,6 +58,7 @@ class OneKey:
 
 
 def copy(source: OneKey, target: OneKey, folder: Path, now_ms: int = 1) -> SavedValue:
+    """Run one pass, which remembers earlier ones in `folder`; return the value at the target."""
     with closing(CopyState(folder / "state", None)) as state:
         CopyPass(source, target, state, lambda: now_ms).run(Tally())
     return target.value
@@ -53,22 +70,23 @@ def test_a_renewed_key_is_copied_again_if_it_expired_but_not_after_a_logout(
 ) -> None:
     old, new = OneKey("old", FIRST), OneKey("new")
     copy(old, new, tmp_path)
-    old.value, new.value = FIRST._replace(expires_at_ms=2 * HOUR), GONE
-    if is_logout:
+    old.value = FIRST._replace(expires_at_ms=2 * HOUR_MS)
+    new.value = GONE
+    if is_logout:  # A pass sees that the key is gone before it was due to expire.
         assert copy(old, new, tmp_path) == GONE
-    old.value = FIRST._replace(expires_at_ms=4 * HOUR)
-    assert copy(old, new, tmp_path, 3 * HOUR) == (GONE if is_logout else old.value)
+    old.value = FIRST._replace(expires_at_ms=4 * HOUR_MS)
+    assert copy(old, new, tmp_path, now_ms=3 * HOUR_MS) == (GONE if is_logout else old.value)
 
 
 def test_a_key_that_expires_at_the_source_or_cannot_be_read_is_not_deleted(tmp_path: Path) -> None:
     old, new = OneKey("old", FIRST), OneKey("new")
     copy(old, new, tmp_path)
-    renewed = new.value = FIRST._replace(expires_at_ms=4 * HOUR)
+    renewed = new.value = FIRST._replace(expires_at_ms=4 * HOUR_MS)
     old.value = GONE._replace(fault="NOPERM")
     assert copy(old, new, tmp_path) == renewed
     old.value = GONE
-    assert copy(old, new, tmp_path, 2 * HOUR) == renewed
-    assert copy(new, old, tmp_path, 2 * HOUR) == renewed
+    assert copy(old, new, tmp_path, now_ms=2 * HOUR_MS) == renewed
+    assert copy(new, old, tmp_path, now_ms=2 * HOUR_MS) == renewed
 
 
 @pytest.mark.parametrize("fails", ["before", "after"])
@@ -85,8 +103,11 @@ def test_a_write_without_an_answer_is_not_taken_for_that_of_a_client(
 
 
 class ManyKeys:
+    """A store whose keys never expire, and which accepts every write."""
+
     def __init__(self, name: str) -> None:
-        self.name, self.contents = name, dict[bytes, bytes]()
+        self.name = name
+        self.contents: dict[bytes, bytes] = {}
         self.before_scan = lambda: None
 
     def count(self) -> int:
@@ -113,22 +134,25 @@ def test_an_emptied_store_is_not_taken_for_logouts(tmp_path: Path, emptied: str)
             one.run(Tally())
 
     old, new = ManyKeys("old"), ManyKeys("new")
-    cache, sessions = [b"\0%d" % n for n in range(50)], [b"\1%d" % n for n in range(5)]
+    cache = [key_in(database=0, name=str(number)) for number in range(50)]
+    sessions = [key_in(database=1, name=str(number)) for number in range(5)]
     old.contents = dict.fromkeys(cache + sessions, b"first")
     checked_copy()
     if emptied == "one database":
         old.contents = dict.fromkeys(cache, b"first")
     else:
         old.contents = dict.fromkeys(cache + sessions, b"second")
-        old.before_scan = (old if "source" in emptied else new).contents.clear
-    for _ in range(2):
+        emptied_store = old if emptied == "source meanwhile" else new
+        old.before_scan = emptied_store.contents.clear
+    for _ in range(2):  # A second try must be refused too.
         with pytest.raises(click.ClickException, match="lacks 100%"):
             checked_copy()
     assert set(new.contents.values()) <= {b"first"}
 
 
 def test_a_database_of_another_program_is_refused_and_not_left_locked(tmp_path: Path) -> None:
-    with closing(sqlite3.connect(path := tmp_path / "state", timeout=0)) as other:
+    path = tmp_path / "state"
+    with closing(sqlite3.connect(path, timeout=0)) as other:
         other.execute("CREATE TABLE first (name)")
         path.chmod(0o600)
         with pytest.raises(CommandUsageError) as refused:
@@ -138,7 +162,8 @@ def test_a_database_of_another_program_is_refused_and_not_left_locked(tmp_path: 
 
 
 def test_a_state_file_is_private_and_for_one_copy_at_a_time(tmp_path: Path) -> None:
-    with closing(CopyState(path := tmp_path / "state", None)):
+    path = tmp_path / "state"
+    with closing(CopyState(path, None)):
         with pytest.raises(sqlite3.OperationalError, match="locked"):
             CopyState(path, None)
         path.chmod(0o644)
@@ -148,7 +173,7 @@ def test_a_state_file_is_private_and_for_one_copy_at_a_time(tmp_path: Path) -> N
 
 def test_keys_are_written_in_their_order_whatever_that_of_the_source_is(tmp_path: Path) -> None:
     old, new = ManyKeys("old"), ManyKeys("new")
-    old.contents = {b"\0%d" % number: b"value" for number in range(1_100)}
+    old.contents = {key_in(database=0, name=str(number)): b"value" for number in range(1_100)}
     with closing(CopyState(tmp_path / "state", None)) as state:
         CopyPass(old, new, state, lambda: 1).run(Tally())
     assert [*new.contents] == sorted(old.contents)
