@@ -1,5 +1,13 @@
+"""A voter catches up by comparing its records with those of others, a range of keys at a time.
+
+It sends a *pull* with the ballots that it has in a range, and gets the newer records back.
+`CopyingVoter(range(3), count=2)` has the keys 0 to 2, each with the value "2"; a higher `count` is
+a newer write.
+"""
+
 import math
 from heapq import heappop, heappush
+from typing import NamedTuple
 
 import pytest
 
@@ -9,9 +17,37 @@ from meshlb.core.consensus.value import Ballot, Value
 from meshlb.model import NodeName
 from meshlb.wire.codec import decode, encode
 from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX, MESSAGE_BYTES_MAX, PACKED_BALLOTS_MAX
-from meshlb.wire.values import KeyRecord, Prepare, Records, ValueKey
+from meshlb.wire.values import KeyRecord, Prepare, Records, RecordsPull, ValueKey
 from tests.unit.core.consensus.copying_voter import A, B, C, CopyingVoter
 from tests.vectors.files import MESSAGES
+
+OLD_BALLOT = Ballot(counter=1 << COUNT_BITS, proposer=7)
+NEW_BALLOT = Ballot(counter=1 << COUNT_BITS | 9, proposer=7)
+"""Ballots below and above those of all records that the voters here begin with."""
+
+
+class RoundTrip(NamedTuple):
+    """How many ballots a pull had, and how many records its answer."""
+
+    ballots: int
+    records: int
+
+
+def key_of(number: int) -> ValueKey:
+    """Return the key that `CopyingVoter` makes of a number."""
+    return ValueKey(b"%05d" % number)
+
+
+def sent_pull(voter: CopyingVoter) -> RecordsPull:
+    """Return the first pull that `voter` has sent since the last look."""
+    _peer, pull = voter.asks()[0]
+    return pull
+
+
+def promise(voter: CopyingVoter, key: bytes, ballot: Ballot) -> None:
+    """Let `voter` promise a ballot for `key`, without accepting a value."""
+    prepare = Prepare(request=1, voters=1, key=ValueKey(key), ballot=ballot, known=ballot)
+    voter.acceptor.prepare(prepare, 0.0)
 
 
 def copy(to: CopyingVoter, voter: NodeName, source: CopyingVoter) -> None:
@@ -31,10 +67,11 @@ def test_an_empty_member_gets_everything_and_is_whole_with_a_majority() -> None:
 
 
 def test_each_side_gets_the_others_newer_records_and_keeps_the_rest() -> None:
-    one, other = CopyingVoter(range(1_000), 1), CopyingVoter(range(500, 1_500), 2)
+    one = CopyingVoter(range(1_000), count=1)
+    other = CopyingVoter(range(500, 1_500), count=2)
     copy(one, B, other)
-    assert set(one.contents()) == {b"%05d" % number for number in range(1_500)}
-    assert one.contents()[b"00600"] == Value(b"2")
+    assert set(one.contents()) == {key_of(number) for number in range(1_500)}
+    assert one.contents()[key_of(600)] == Value(b"2")
     copy(other, A, one)
     assert other.contents() == one.contents()
 
@@ -51,20 +88,26 @@ def test_a_silent_voter_is_skipped_and_a_lost_stream_ends_the_pull() -> None:
 def test_a_comparison_continues_after_late_answers_but_not_on_a_new_stream() -> None:
     member, full = CopyingVoter(range(0)), CopyingVoter(range(300))
     member.copying.pull_next([B, C], 0.0)
-    first = full.copying.answer(member.asks()[0][1])
+    first = full.copying.answer(sent_pull(member))
     member.copying.receive(B, first, 0.0, is_hurried=True)
     for now in (SILENCE_S, 2 * SILENCE_S):
         member.copying.pull_next([B, C], now)
     member.copying.lost(B)
     member.copying.pull_next([B, C], now)
     asked = [(peer, pull.after) for peer, pull in member.asks()]
-    assert asked == [(B, b"00255"), (C, None), (B, b"00255"), (B, None)]
+    end_of_first_range = key_of(255)
+    assert asked == [
+        (B, end_of_first_range),
+        (C, None),  # B is late, so C is asked, from the first key on.
+        (B, end_of_first_range),  # C is late too, and B continues where it was.
+        (B, None),  # The stream to B was lost.
+    ]
 
 
 def test_an_answer_to_an_earlier_request_is_ignored() -> None:
     member, full = CopyingVoter(range(0)), CopyingVoter(range(5))
     member.copying.pull_next([B], 0.0)
-    late = full.copying.answer(member.asks()[0][1])
+    late = full.copying.answer(sent_pull(member))
     member.copying.lost(B)
     member.copying.pull_next([B], 0.0)
     member.copying.receive(B, late, 0.0, is_hurried=True)
@@ -72,29 +115,32 @@ def test_an_answer_to_an_earlier_request_is_ignored() -> None:
 
 
 def test_an_unhurried_member_requests_one_range_per_call() -> None:
-    member, other, ranges = CopyingVoter(range(1_000)), CopyingVoter(range(1_000)), 0
+    member, other = CopyingVoter(range(1_000)), CopyingVoter(range(1_000))
+    ranges = 0
     member.copying.pull_next([B], 0.0)
     while pulls := member.asks():
         ranges += 1
-        member.copying.receive(B, other.copying.answer(pulls[0][1]), 0.0, is_hurried=False)
+        _peer, pull = pulls[0]
+        member.copying.receive(B, other.copying.answer(pull), 0.0, is_hurried=False)
         assert not member.asks()
         member.copying.pull_next([B], 0.0)
-    assert ranges == -(-1_000 // KEYS_AT_LEISURE)
+    assert ranges == math.ceil(1_000 / KEYS_AT_LEISURE)
     assert member.copying.is_whole()
 
 
 def test_a_hurried_pull_lists_no_more_keys_than_a_message_takes() -> None:
     member = CopyingVoter(range(2 * KEY_BALLOTS_PER_MESSAGE_MAX + 1))
     member.copying.pull_next([B], 0.0)
-    member.copying.receive(B, member.copying.answer(member.asks()[0][1]), 0.0, is_hurried=True)
-    assert len(member.asks()[0][1].known) == KEY_BALLOTS_PER_MESSAGE_MAX
+    member.copying.receive(B, member.copying.answer(sent_pull(member)), 0.0, is_hurried=True)
+    assert len(sent_pull(member).known) == KEY_BALLOTS_PER_MESSAGE_MAX
 
 
 @pytest.mark.parametrize("answers_s", [[2.5], [2.5, 2.5], [7.0, 9.0], [math.inf, math.inf, 0.1]])
 def test_a_comparison_ends_although_voters_are_slow_or_silent(answers_s: list[float]) -> None:
     member, other = CopyingVoter(range(1_500)), CopyingVoter(range(1_500))
     takes_s = dict(zip("bcd", answers_s, strict=False))
-    free_at, under_way = dict.fromkeys(takes_s, 0.0), []
+    free_at = dict.fromkeys(takes_s, 0.0)
+    under_way = []  # A heap of (when it is answered, when it was sent, peer, pull).
     for now in (step / 2 for step in range(300)):
         member.copying.pull_next(takes_s, now)
         for peer, pull in member.asks():  # A repeated request takes as long as the first one.
@@ -114,24 +160,27 @@ def test_a_long_comparison_stays_with_a_late_voter(
 ) -> None:
     member = CopyingVoter(range(0))
     member.copying.pull_next([B, C], 0.0)
-    for number, now in enumerate([0] * (ranges - 1) + [taken_s]):
-        told = Records(member.asks()[0][1].request, ValueKey(b"%05d" % number), ())
-        member.copying.receive(B, told, now, is_hurried=True)
-    for silent_s, asked in (waits_s - 0.1, B), (waits_s + 0.1, C), (waits_s + 2 * SILENCE_S, B):
+    answered_at = [0] * (ranges - 1) + [taken_s]  # B answers all but the last range at once.
+    for number, now in enumerate(answered_at):
+        answer = Records(sent_pull(member).request, upto=key_of(number), records=())
+        member.copying.receive(B, answer, now, is_hurried=True)
+    asked_after_silence = {waits_s - 0.1: B, waits_s + 0.1: C, waits_s + 2 * SILENCE_S: B}
+    for silent_s, asked in asked_after_silence.items():
         member.copying.pull_next([B, C], taken_s + silent_s)
         assert [peer for peer, _ in member.asks()] == [asked]
 
 
-def copy_packed(to: CopyingVoter, source: CopyingVoter) -> list[tuple[int, int]]:
-    """Compare through the codec; return the numbers of ballots and records of each round trip."""
+def copy_packed(to: CopyingVoter, source: CopyingVoter) -> list[RoundTrip]:
+    """Compare with packed ballots, and pass each message through the codec."""
     to.copying.stream_changed(B, knows_packed=True)
     to.copying.pull_next([B], 0.0)
     trips = []
     while pulls := to.asks():
-        (pull,) = decode(encode([pulls[0][1]]))
-        (told,) = decode(encode([source.copying.answer(pull)]))
-        trips.append((len(pull.packed), len(told.records)))
-        to.copying.receive(B, told, 0.0, is_hurried=True)
+        _peer, sent = pulls[0]
+        (pull,) = decode(encode([sent]))
+        (answer,) = decode(encode([source.copying.answer(pull)]))
+        trips.append(RoundTrip(ballots=len(pull.packed), records=len(answer.records)))
+        to.copying.receive(B, answer, 0.0, is_hurried=True)
     assert to.copying.is_whole()
     return trips
 
@@ -139,26 +188,32 @@ def copy_packed(to: CopyingVoter, source: CopyingVoter) -> list[tuple[int, int]]
 def test_a_packed_ballot_is_that_of_the_vector() -> None:
     vectors = {each["name"]: decode(bytes.fromhex(each["hex"])) for each in MESSAGES["valid"]}
     acceptor = CopyingVoter(range(0)).acceptor
-    acceptor.learn(KeyRecord(*vectors["records-pull of a range"][0].known[0], None, ()))
+    plain = vectors["records-pull of a range"][0]
+    key, ballot = plain.known[0]
+    acceptor.learn(KeyRecord(key, ballot, value=None, earlier=()))
     (vector,) = vectors["records-pull of a range, packed"]
-    assert acceptor.packed_pull(1, None, 9).packed == vector.packed
+    assert acceptor.packed_pull(request=1, after=None, limit=9).packed == vector.packed
 
 
 def test_scattered_missed_writes_take_few_requests_and_only_they_are_sent() -> None:
     member, other = CopyingVoter(range(6_100)), CopyingVoter(range(6_100))
-    other.learn(range(0, 7_000, 100), 2)
-    for key in (b"00001", b"new"):  # A promise is not a difference.
-        ballot = Ballot(1 << COUNT_BITS | 9, 7)
-        other.acceptor.prepare(Prepare(1, 1, ValueKey(key), ballot, ballot), 0.0)
-    ballots, records = zip(*copy_packed(member, other), strict=True)
+    missed = range(0, 7_000, 100)
+    other.learn(missed, count=2)
+    for key in (key_of(1), b"new"):  # A promise is not a difference.
+        promise(other, key, NEW_BALLOT)
+    trips = copy_packed(member, other)
     assert member.contents() | {b"new": None} == other.contents()
-    assert (len(ballots), max(ballots), sum(records)) == (7, PACKED_BALLOTS_MAX, 70)
+    assert len(trips) == 7
+    assert max(trip.ballots for trip in trips) == PACKED_BALLOTS_MAX
+    assert sum(trip.records for trip in trips) == len(missed)
 
 
 def test_requests_shrink_where_most_records_differ() -> None:
     member, other = CopyingVoter(range(2_000)), CopyingVoter(range(2_000))
-    other.learn(range(900, 2_000), 2)
-    assert copy_packed(member, other)[3:5] == [(1_024, 256), (256, 256)]
+    other.learn(range(900, 2_000), count=2)
+    trips = copy_packed(member, other)
+    assert trips[3] == RoundTrip(ballots=1_024, records=256)
+    assert trips[4] == RoundTrip(ballots=256, records=256)
     assert member.contents() == other.contents()
 
 
@@ -167,19 +222,19 @@ def test_a_request_with_long_keys_fits_a_message_and_says_where_it_ends(key_byte
     acceptor = CopyingVoter(range(0)).acceptor
     for number in range(PACKED_BALLOTS_MAX - 1):
         key = ValueKey(number.to_bytes(key_bytes))
-        acceptor.learn(KeyRecord(key, Ballot(1 << COUNT_BITS, 7), None, ()))
-    pull = acceptor.packed_pull(1, ValueKey(bytes(key_bytes)), PACKED_BALLOTS_MAX)
+        acceptor.learn(KeyRecord(key, OLD_BALLOT, value=None, earlier=()))
+    first_key = ValueKey(bytes(key_bytes))
+    pull = acceptor.packed_pull(request=1, after=first_key, limit=PACKED_BALLOTS_MAX)
     assert len(encode([pull])) <= MESSAGE_BYTES_MAX
-    assert pull.upto == pull.packed[-1][-key_bytes:] < key
+    last_key_sent = pull.packed[-1][-key_bytes:]  # A packed ballot ends with its key.
+    assert pull.upto == last_key_sent
+    assert last_key_sent < key, "not all keys fit"
 
 
 def test_many_bare_promises_do_not_hide_a_value_behind_them() -> None:
-    member, other, ballot = (
-        CopyingVoter(range(1)),
-        CopyingVoter(range(2)),
-        Ballot(1 << COUNT_BITS, 7),
-    )
+    member, other = CopyingVoter(range(1)), CopyingVoter(range(2))
     for number in range(300):
-        other.acceptor.prepare(Prepare(1, 1, ValueKey(b"00000%d" % number), ballot, ballot), 0.0)
+        between_0_and_1 = key_of(0) + b"%d" % number
+        promise(other, between_0_and_1, OLD_BALLOT)
     copy_packed(member, other)
-    assert set(member.contents()) == {b"00000", b"00001"}
+    assert set(member.contents()) == {key_of(0), key_of(1)}
