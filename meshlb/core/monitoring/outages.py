@@ -2,16 +2,20 @@
 
 A scanner's 404s must raise no alarm, but a deployment that turns every page into a 404 must. Counts
 arrive every few seconds (a *step*), from all nodes, for each combination of node, listener, route,
-pool and backend (a *place*, or `TrafficScope`). They are added to each wider scope too: its pool,
-its backend, its route and so on. A scope has three detectors:
+pool and backend (a *place*). They are added to each wider *scope* too: its pool, its backend, its
+route and so on. Both are a `TrafficScope`. Three detectors watch the scopes. Each records a run of
+trouble as an `Episode`, and decides when that is an outage:
 
-* Failures that are the fault of the node or a backend begin an `Episode`. It becomes an outage if
-  they go on, and is forgotten if clients are served.
-* Refusals, such as 404 or a failed handshake, are what scanners get all day. They are an outage
-  only if they have taken the place of clients that were served regularly, or are proven to hit
-  what was served before. Redirects, waits and brief connections that are new count as refusals.
-  Where nobody was served yet, a steady run of `MISMATCHED` clients is enough for a warning.
-* While others are served, refusals are an outage if their share is surely above the usual one.
+* `_FailureDetector`: *failures* are the fault of the node or a backend. They become an outage if
+  they go on, and are forgotten if clients are served.
+* `_RefusalDetector`: *refusals*, such as 404 or a failed handshake, are what scanners get all day.
+  They are an outage only if they have taken the place of clients that were served regularly, or are
+  *proven* to hit what was served before. Redirects, waits and brief connections that are new count
+  as refusals. Where nobody was served yet, a steady run of `MISMATCHED` clients is a warning.
+* `_PartialRefusalDetector`: while others are served, refusals are an outage if their share is
+  surely above the usual one.
+
+`OutageDetector` feeds all three, ends their episodes, and reports one `Outage` for each service.
 
 A listener whose clients have never had an answer, as with syslog, is *one-way*. Its failures end
 once they have stopped and its clients' data reaches a backend again.
@@ -148,7 +152,11 @@ PLACES_MAX: Final = 32
 
 
 class TrafficScope(NamedTuple):
-    """Where clients were served or failed; a name is empty if they did not get that far."""
+    """Where clients were served or failed.
+
+    In a place, a name is empty if the clients did not get that far. In a wider scope, an empty name
+    matches everything: `TrafficScope(pool="shop")` is that pool on all nodes and routes.
+    """
 
     node: str = ""
     listener: str = ""
@@ -159,15 +167,20 @@ class TrafficScope(NamedTuple):
     @property
     def service(self) -> "TrafficScope":
         """The pool, or else the route or listener. A service has one outage at a time."""
-        return (
-            TrafficScope(pool=self.pool)
-            if self.pool
-            else TrafficScope("", self.listener, self.route)
-        )
+        if self.pool:
+            return TrafficScope(pool=self.pool)
+        return self.whole_route
 
+    @property
+    def is_service(self) -> bool:
+        """Whether this is a whole service, rather than one of its nodes, routes or backends."""
+        return self == self.service
 
-Scope = tuple[str, ...]
-"""The fields of a `TrafficScope`, of which the empty ones match everything."""
+    @property
+    def whole_route(self) -> "TrafficScope":
+        """The scope of its route, on all nodes."""
+        return TrafficScope(listener=self.listener, route=self.route)
+
 
 EVERY_ROUTE: Final = "\0"
 """The route of the scope that has all failures of a listener, including those of its pools."""
@@ -202,13 +215,26 @@ class Outage(NamedTuple):
     """Whether the usual clients may still get what they came for."""
 
 
+class _Unserved(NamedTuple):
+    """The clients of one place that failed, or were refused, for one reason during one step."""
+
+    place: TrafficScope
+    reason: str
+    clients: int
+
+
+_UnservedByScope = dict[TrafficScope, list[_Unserved]]
+
+
 @dataclass(slots=True)
 class Episode:
-    """A run of failures in one scope."""
+    """A run of failures, or of refusals, in one scope. `_packed` relies on the order of fields."""
 
     first: float
     last: float
+    """The times of the first and the latest step with failures."""
     gap_s: float = 0.0
+    """The longest recent gap between such steps."""
     steps: int = 0
     failed: int = 0
     peak: int = 0
@@ -216,21 +242,21 @@ class Episode:
     served: int = 0
     """The clients that were served between the first failure and the last."""
     served_since: int = 0
+    """The clients that were served after the last failure."""
     share: float = 1.0
     """The part of the clients that failed in the latest steps."""
     is_outage: bool = False
     reasons: dict[str, float] = field(default_factory=dict)
     places: dict[TrafficScope, float] = field(default_factory=dict)
 
-    def add(
-        self, failures: Iterable[tuple[TrafficScope, str, int]], served: int, now: float
-    ) -> None:
+    def add(self, failures: Iterable[_Unserved], served: int, now: float) -> None:
         """Add a step with failures."""
         reasons, places = Counter[str](), Counter[TrafficScope]()
         for place, reason, count in failures:
             reasons[reason] += count
             places[place] += count
-        self.reasons, self.places = _decayed(self.reasons, reasons), _decayed(self.places, places)
+        self.reasons = _decayed(self.reasons, reasons)
+        self.places = _decayed(self.places, places)
         if self.steps:  # Those of the first step may have been served before it began.
             served += self.served_since
             self.served += served
@@ -240,7 +266,8 @@ class Episode:
         self.failed += reasons.total()
         self.peak = max(self.peak, reasons.total())
         self.steps += 1
-        self.last, self.served_since = now, 0
+        self.last = now
+        self.served_since = 0
 
     @property
     def is_sustained(self) -> bool:
@@ -261,11 +288,17 @@ class Episode:
             is_past = quiet_s >= SUSPICION_S and self.served_since >= max(expected, STRAYS_MAX)
             return is_rare or is_past or quiet_s >= FORGET_S
         is_partial = self.served > SHARE_MIN * self.failed
+        overdue_s = OVERDUE_GAPS * self.gap_s
         if self.served_since >= expected:
-            return quiet_s >= max(RECOVERY_S, OVERDUE_GAPS * self.gap_s * is_partial)
+            if is_partial:  # Some were served all along, so the next failure must be overdue too.
+                return quiet_s >= max(RECOVERY_S, overdue_s)
+            return quiet_s >= RECOVERY_S
         if not self.served_since:
             return quiet_s >= unvisited_s
-        return quiet_s >= (FORGET_S if is_partial else max(HOLD_S, OVERDUE_GAPS * self.gap_s))
+        # Too few clients were served to prove a repair, so wait longer.
+        if is_partial:
+            return quiet_s >= FORGET_S
+        return quiet_s >= max(HOLD_S, overdue_s)
 
 
 def _decayed(past: Mapping[Any, float], more: Mapping[Any, float]) -> dict[Any, float]:
@@ -275,17 +308,20 @@ def _decayed(past: Mapping[Any, float], more: Mapping[Any, float]) -> dict[Any, 
 
 
 def _common(weights: Mapping[Any, float]) -> tuple[Any, ...]:
+    """Return the keys whose weight is not negligible next to the largest."""
     least = SHARE_MIN * max(weights.values())
     return tuple(key for key, weight in weights.items() if weight >= least)
 
 
 @dataclass(slots=True)
 class _Baseline:
-    """How the clients of one scope are usually served."""
+    """How the clients of one scope are usually served. `_packed` relies on the order of fields."""
 
     served_at: float
     steps: int = 1
+    """The number of steps with served clients; 0 if the scope has only had refusals."""
     gap_s: float = 0.0
+    """The longest recent gap between such steps."""
     period_s: float = 0.0
     refused: dict[str, float] = field(default_factory=dict)
     """The refusals by reason during `period_s`, while others were served; both decay alike."""
@@ -311,12 +347,14 @@ class _Baseline:
         self, refusals: Episode, proven: Collection[str], *, reloaded_at: float, started_at: float
     ) -> list[str]:
         """Return the reasons for which new refusals have taken the place of served clients."""
-        overdue_s, silent_s = self.overdue_s, refusals.last - self.served_at
+        overdue_s = self.overdue_s
+        silent_s = refusals.last - self.served_at
+        # An untried scope has served no client since the node started.
         is_untried = not self.steps or self.served_at == started_at
         is_mass_refusal = is_untried and proven and refusals.failed >= MASS_REFUSALS_MIN
         if not is_mass_refusal and (not refusals.is_sustained or silent_s < overdue_s):
             return []
-        return_s = max(overdue_s, RETURN_S * is_untried)
+        return_s = max(overdue_s, RETURN_S) if is_untried else overdue_s
         follows_served_clients = (
             self.steps > 0
             and refusals.first - self.served_at <= return_s
@@ -325,8 +363,10 @@ class _Baseline:
         changed_at = max(reloaded_at, started_at)
         follows_reload = self.served_at - LAG_S <= changed_at <= refusals.first + LAG_S
         is_regular = self.steps >= STEPS_MIN or follows_reload
+        # Unless the settings have just changed, the clients that they refuse were never served.
         never_served = () if reloaded_at >= self.served_at - LINGER_S else BY_SETTINGS
-        counts, periods = _by_reason(refusals), silent_s / (self.period_s or 1.0)
+        counts = _by_reason(refusals)
+        periods = silent_s / (self.period_s or 1.0)
         ended = refusals.failed - counts.get(WAITING, 0)
         is_steady = refusals.steps >= STEADY_STEPS and refusals.gap_s <= SILENCE_S
         conclusive = NEVER_ROUTINE
@@ -394,12 +434,14 @@ class _RefusalRate(NamedTuple):
 
     def is_exceeded_by(self, episode: Episode, *, is_proven: bool) -> bool:
         """Return whether refusals have surely become more common, at the cost of served clients."""
-        span_s, clients = episode.last - episode.first, episode.failed + episode.served
+        span_s = episode.last - episode.first
+        clients = episode.failed + episode.served
         if span_s < PARTIAL_S or min(episode.steps, episode.served, self.served) < STEPS_MIN:
             return False
         # A scanner adds to the clients, whereas an outage turns served ones into refused ones.
         scale = span_s / (self.period_s or span_s)
-        missing, added = scale * self.served - episode.served, episode.failed - scale * self.refused
+        missing = scale * self.served - episode.served
+        added = episode.failed - scale * self.refused
         is_missed = missing >= max(2 * math.sqrt(scale * self.served), NEAR_RATIO * added)
         return (
             (is_proven or (is_missed and added >= NEAR_RATIO * missing))
@@ -409,111 +451,356 @@ class _RefusalRate(NamedTuple):
 
 
 def _by_reason(episode: Episode) -> dict[str, float]:
+    """Return the failures of an episode, divided among its reasons by their weights."""
     scale = episode.failed / sum(episode.reasons.values())
     return {reason: weight * scale for reason, weight in episode.reasons.items()}
 
 
-def _scopes_of_failure(place: TrafficScope) -> set[Scope]:
+def _every_route_of(listener: str) -> TrafficScope:
+    return TrafficScope(listener=listener, route=EVERY_ROUTE)
+
+
+def _scopes_of_failure(place: TrafficScope) -> set[TrafficScope]:
     """Return the scopes against which a failure at `place` is counted."""
     node, listener, route, pool, backend = place
     if not pool:
-        return {("", listener, route, "", ""), (node, listener, route, "", "")}
+        return {
+            TrafficScope(listener=listener, route=route),
+            TrafficScope(node=node, listener=listener, route=route),
+        }
     return {
-        ("", "", "", pool, ""),
-        ("", "", "", pool, backend),
-        ("", listener, route, pool, ""),
-        (node, "", "", pool, ""),
+        TrafficScope(pool=pool),
+        TrafficScope(pool=pool, backend=backend),
+        TrafficScope(listener=listener, route=route, pool=pool),
+        TrafficScope(node=node, pool=pool),
     }
 
 
-def _scopes_of_success(place: TrafficScope) -> set[Scope]:
+def _scopes_of_success(place: TrafficScope) -> set[TrafficScope]:
     """Return the scopes that a served client has passed."""
     node, listener, route, _, _ = place
     return _scopes_of_failure(place) | {
-        ("", listener, route, "", ""),
-        (node, listener, route, "", ""),
-        ("", listener, "", "", ""),
-        (node, listener, "", "", ""),
-        ("", listener, EVERY_ROUTE, "", ""),
+        TrafficScope(listener=listener, route=route),
+        TrafficScope(node=node, listener=listener, route=route),
+        TrafficScope(listener=listener),
+        TrafficScope(node=node, listener=listener),
+        _every_route_of(listener),
     }
 
 
-Failures = dict[Scope, list[tuple[TrafficScope, str, int]]]
+class _History:
+    """The past against which refusals are judged: served clients, proofs, reloads and the start."""
+
+    def __init__(self) -> None:
+        self.baselines: dict[TrafficScope, _Baseline] = {}
+        self.reloaded_at = -math.inf
+        self.started_at = -math.inf
+        self._proofs: dict[tuple[TrafficScope, str], list[float]] = {}
+        """The times of the latest proofs, by service and reason; see `ClientCounts.proofs`."""
+
+    def is_served_after(self, scope: TrafficScope, time: float) -> bool:
+        baseline = self.baselines.get(scope)
+        return baseline is not None and baseline.steps > 0 and baseline.served_at > time
+
+    def was_never_open(self, place: TrafficScope) -> bool:
+        """Return whether a route has served nobody, and has not just got the clients of another."""
+        listener = self.baselines.get(TrafficScope(listener=place.listener))
+        return (
+            listener is not None
+            and listener.steps > 0
+            and place.whole_route not in self.baselines
+            and self.reloaded_at < listener.served_at - LINGER_S
+        )
+
+    def scopes_of_refusal(self, place: TrafficScope) -> set[TrafficScope]:
+        """Return the scopes of `place`; for a new pool or route, those of its route or listener."""
+        at_route = TrafficScope(place.node, place.listener, place.route)
+        at_listener = TrafficScope(place.node, place.listener)
+        for each in (place, at_route, at_listener):
+            if each.service in self.baselines:
+                return _scopes_of_failure(each)
+        return set()
+
+    def add_proof(self, service: TrafficScope, reason: str, weight: int, now: float) -> None:
+        """Record `weight` proofs that the clients refused for `reason` are not at fault."""
+        if weight and service in self.baselines:
+            times = self._proofs.get((service, reason), []) + [now] * weight
+            self._proofs[service, reason] = times[-STEPS_MIN:]
+
+    def proven(self, scope: TrafficScope, episode: Episode, needed: int = STEPS_MIN) -> set[str]:
+        """Return the reasons of `episode` for which its clients are known not to be at fault."""
+        service = scope.service
+        since = max(episode.first, episode.last - PROOF_S)
+        return {
+            reason
+            for reason in episode.reasons
+            if sum(at >= since for at in self._proofs.get((service, reason), ())) >= needed
+        }
+
+    def forget_old_proofs(self, now: float) -> None:
+        self._proofs = {key: at for key, at in self._proofs.items() if now - at[-1] < PROOF_S}
+
+
+class _FailureDetector:
+    """Finds failures of a node or backend that are sustained and frequent."""
+
+    def __init__(self) -> None:
+        self.episodes: dict[TrafficScope, Episode] = {}
+
+    def step(self, served: Counter[TrafficScope], failed: _UnservedByScope, now: float) -> None:
+        """Begin or continue an episode in each scope with enough failures."""
+        failing = set()
+        for scope, failures in failed.items():
+            # Half the share keeps an outage going, so that one near the threshold does not flap.
+            if sum(each.clients for each in failures) < SHARE_MIN / 2 * served[scope]:
+                continue
+            if scope in self.episodes or len(self.episodes) < SCOPES_MAX:
+                failing.add(scope)
+                episode = self.episodes.setdefault(scope, Episode(now, now))
+                episode.add(failures, served[scope], now)
+                if episode.is_sustained and episode.is_frequent:
+                    episode.is_outage = True
+        for scope, episode in self.episodes.items():
+            if scope not in failing:
+                episode.served_since += served[scope]
+
+
+class _RefusalDetector:
+    """Finds refusals that have taken the place of all served clients of a scope."""
+
+    def __init__(self, history: _History) -> None:
+        self._history = history
+        self.episodes: dict[TrafficScope, Episode] = {}
+        """The refusals of each scope since it last served a client."""
+
+    def has_outage(self, scope: TrafficScope) -> bool:
+        return scope in self.episodes and self.episodes[scope].is_outage
+
+    def step(self, served: Counter[TrafficScope], refused: _UnservedByScope, now: float) -> None:
+        """Update the baselines and end the episodes where clients were served; judge refusals."""
+        baselines = self._history.baselines
+        for scope in served:
+            if (baseline := baselines.get(scope)) is not None:
+                baseline.add(self.episodes.pop(scope, None), now)
+            elif len(baselines) < SCOPES_MAX:
+                baselines[scope] = _Baseline(now)
+        for scope, refusals in refused.items():
+            if scope in baselines:
+                self._add(scope, refusals, now)
+        for scope, episode in self.episodes.items():
+            baseline = baselines.get(scope)
+            if baseline is not None and baseline.is_stuck(episode, now) and scope.is_service:
+                episode.is_outage = True
+
+    def _add(self, scope: TrafficScope, refusals: Sequence[_Unserved], now: float) -> None:
+        episode = self.episodes.setdefault(scope, Episode(now, now))
+        if episode.is_outage:  # The usual scanners neither explain nor prolong it.
+            if similar := [each for each in refusals if each.reason in episode.reasons]:
+                episode.add(similar, served=0, now=now)
+            return
+        episode.add(refusals, served=0, now=now)
+        history = self._history
+        baseline = history.baselines[scope]
+        reasons = baseline.alarming_reasons(
+            episode,
+            history.proven(scope, episode),
+            reloaded_at=history.reloaded_at,
+            started_at=history.started_at,
+        )
+        if reasons:
+            episode.is_outage = True
+            episode.reasons = {reason: episode.reasons[reason] for reason in reasons}
+        elif scope.is_service:
+            proven = history.proven(scope, episode, needed=STEPS_MIN - 1)
+            episode.is_outage = baseline.has_lost_pages(episode, proven)
+
+
+class _PartialRefusalDetector:
+    """Finds services that still serve clients, but refuse a larger share of them than usual."""
+
+    def __init__(self, history: _History, total: _RefusalDetector) -> None:
+        """Leave the services that refuse all their clients to `total`."""
+        self._history = history
+        self._total = total
+        self.episodes: dict[TrafficScope, Episode] = {}
+        self.rates: dict[TrafficScope, _RefusalRate] = {}
+        """The usual rate of each service, which omits outages."""
+        self.rates_before: dict[TrafficScope, _RefusalRate] = {}
+        """The rate with which each episode has begun."""
+
+    def step(self, served: Counter[TrafficScope], refused: _UnservedByScope, now: float) -> None:
+        """Compare each service's share of refusals with its usual rate."""
+        for scope in served.keys() | refused.keys():
+            is_part_of_service = scope.node or scope.backend or (scope.listener and scope.pool)
+            if not is_part_of_service and scope in self._history.baselines:
+                # Waiting clients are counted when their wait ends.
+                refusals = [each for each in refused.get(scope, ()) if each.reason != WAITING]
+                self._add(scope, served[scope], refusals, now)
+
+    def _add(
+        self, service: TrafficScope, served: int, refusals: Sequence[_Unserved], now: float
+    ) -> None:
+        refused = sum(each.clients for each in refusals)
+        rate = self.rates.get(service) or _RefusalRate(self._history.baselines[service].served_at)
+        episode = self.episodes.get(service)
+        before = self.rates_before[service] if episode else rate
+        if self._total.has_outage(service) and not (episode and episode.is_outage):
+            # The other detector has found this outage first.
+            self.episodes.pop(service, None)
+            self.rates[service] = before._replace(at=now)
+            return
+        self.rates[service] = rate.plus(served, refused, now)
+        if not before.allows(served, refused, REFUSED_MARGIN / 2):
+            episode = self.episodes.setdefault(service, Episode(now, now))
+            self.rates_before[service] = before
+            episode.add(refusals, served, now)
+            commonest_reason = next(iter(episode.reasons))
+            is_proven = commonest_reason in self._history.proven(service, episode) & UNPROVOKED
+            if before.is_exceeded_by(episode, is_proven=is_proven):
+                episode.is_outage = True
+        elif episode:
+            episode.served_since += served
+        if episode and episode.is_outage:
+            self.rates[service] = before._replace(at=now)  # An outage must not become usual.
+        elif episode and (episode.steps > PARTIAL_STEPS_MAX or before.served < STEPS_MIN):
+            del self.episodes[service]  # Its refusals stay in the usual rate.
+
+    def forget_unused_rates(self) -> None:
+        baselines = self._history.baselines
+        self.rates = {scope: rate for scope, rate in self.rates.items() if scope in baselines}
+        self.rates_before = {scope: self.rates_before[scope] for scope in self.episodes}
 
 
 class OutageDetector:
     """Follows the counts of a cluster; a step costs nothing for places without clients."""
 
     def __init__(self) -> None:
-        self._baselines: dict[Scope, _Baseline] = {}
-        self._failures: dict[Scope, Episode] = {}
-        self._refusals: dict[Scope, Episode] = {}
-        self._partial: dict[Scope, Episode] = {}
-        self._rates: dict[Scope, _RefusalRate] = {}
-        self._rates_before: dict[Scope, _RefusalRate] = {}
-        """The rate with which each episode in `_partial` has begun."""
-        self._proofs: dict[tuple[TrafficScope, str], list[float]] = {}
+        self._history = _History()
+        self._failures = _FailureDetector()
+        self._refusals = _RefusalDetector(self._history)
+        self._partial = _PartialRefusalDetector(self._history, self._refusals)
         self._delivered_at: dict[str, float] = {}
         """When each one-way listener last passed data to a backend."""
-        self._reloaded_at = self._started_at = -math.inf
+
+    def _episode_tables(self) -> dict[str, dict[TrafficScope, Episode]]:
+        """Return the episodes of each detector, by the name under which `pack` stores them."""
+        return {
+            "failures": self._failures.episodes,
+            "refusals": self._refusals.episodes,
+            "partial": self._partial.episodes,
+        }
 
     def note_reload(self, now: float) -> None:
         """Note a reload: refusals that begin with it are unlikely to be a scanner's."""
-        self._reloaded_at = now
+        self._history.reloaded_at = now
 
     def are_settings_tried(self) -> bool:
         """Return whether each listener that had clients has served some since the last reload."""
         return not self.outages() and all(
-            baseline.served_at - LINGER_S > self._reloaded_at
-            for scope, baseline in self._baselines.items()
-            if scope[2] == EVERY_ROUTE
+            baseline.served_at - LINGER_S > self._history.reloaded_at
+            for scope, baseline in self._history.baselines.items()
+            if scope.route == EVERY_ROUTE
         )
+
+    # Feeding the detectors
 
     def step(self, counts: Iterable[ClientCounts], now: float) -> None:
         """Add the counts since the previous step."""
-        served = Counter[Scope]()
-        failed: Failures = {}
-        refused: Failures = {}
+        served = Counter[TrafficScope]()
+        failed: _UnservedByScope = {}
+        with_refusals = []
+        for each in counts:
+            place = each.place
+            if each.served:
+                for scope in _scopes_of_success(place):
+                    served[scope] += each.served
+            for reason, count in each.failed.items():
+                failure = _Unserved(place, reason, count)
+                for scope in (*_scopes_of_failure(place), _every_route_of(place.listener)):
+                    failed.setdefault(scope, []).append(failure)
+            if each.refused:
+                with_refusals.append(each)
+        refused = self._take_refusals(with_refusals, now)
+
+        tables = self._episode_tables().values()
+        totals_before = [_total_outages(episodes) for episodes in tables]
+        # The first detector reads baselines and episodes before the second one updates them.
+        self._partial.step(served, refused, now)
+        self._refusals.step(served, refused, now)
+        self._failures.step(served, failed, now)
+        for episodes, total in zip(tables, totals_before, strict=True):
+            self._end(episodes, total, now)
+
+    def _take_refusals(self, counts: Iterable[ClientCounts], now: float) -> _UnservedByScope:
+        """Return the refusals that may matter, by scope, and record their proofs."""
+        history = self._history
+        refused: _UnservedByScope = {}
         proofs = Counter[tuple[TrafficScope, str]]()
         for each in counts:
             place = each.place
-            for scope in _scopes_of_success(place) if each.served else ():
-                served[scope] += each.served
             if place.backend and Reason.UNANSWERED.label in each.refused:
                 self._note_unanswered(place.listener, now)
-            for reason, count in each.failed.items():
-                whole = ("", place.listener, EVERY_ROUTE, "", "")
-                for scope in (*_scopes_of_failure(place), whole):
-                    failed.setdefault(scope, []).append((place, reason, count))
             for reason, count in each.refused.items():
                 is_conclusive = each.proofs or reason in NEVER_ROUTINE
-                if not is_conclusive and self._was_never_open(place):
+                if not is_conclusive and history.was_never_open(place):
                     continue
-                is_first = reason in MISMATCHED and not self._scopes_of_refusal(place)
-                needs_baseline = is_conclusive or is_first or not any(place[2:])
-                if needs_baseline and len(self._baselines) < SCOPES_MAX:
-                    self._baselines.setdefault(place.service, _Baseline(now, steps=0))
+                # Only scopes with a baseline are watched. These refusals matter even where nobody
+                # was served yet, so they get an empty baseline.
+                is_first_mismatch = reason in MISMATCHED and not history.scopes_of_refusal(place)
+                is_at_listener = not (place.route or place.pool or place.backend)
+                needs_baseline = is_conclusive or is_first_mismatch or is_at_listener
+                if needs_baseline and len(history.baselines) < SCOPES_MAX:
+                    history.baselines.setdefault(place.service, _Baseline(now, steps=0))
                 proofs[place.service, reason] = max(proofs[place.service, reason], each.proofs)
-                for scope in self._scopes_of_refusal(place):
-                    refused.setdefault(scope, []).append((place, reason, count))
-        for key, weight in proofs.items():
-            if weight and key[0] in self._baselines:
-                self._proofs[key] = [*self._proofs.get(key, ()), *[now] * weight][-STEPS_MIN:]
-        tables = self._failures, self._refusals, self._partial
-        before = [_total_outages(episodes) for episodes in tables]
-        for scope in served.keys() | refused.keys():
-            node, listener, _, pool, backend = scope
-            is_service = not (node or backend or (listener and pool))
-            if is_service and scope in self._baselines:
-                self._detect_partial_outage(scope, served[scope], refused.get(scope, ()), now)
-        self._add_refusals(served, refused, now)
-        self._add_failures(served, failed, now)
-        for episodes, total in zip(tables, before, strict=True):
-            self._end(episodes, total, now)
+                refusal = _Unserved(place, reason, count)
+                for scope in history.scopes_of_refusal(place):
+                    refused.setdefault(scope, []).append(refusal)
+        for (service, reason), weight in proofs.items():
+            history.add_proof(service, reason, weight, now)
+        return refused
 
     def _note_unanswered(self, listener: str, now: float) -> None:
-        if ("", listener, EVERY_ROUTE, "", "") not in self._baselines:
+        is_one_way = _every_route_of(listener) not in self._history.baselines
+        if is_one_way:
             self._delivered_at[listener] = now
+
+    # Ending episodes
+
+    def _end(
+        self, episodes: dict[TrafficScope, Episode], total: dict[TrafficScope, Episode], now: float
+    ) -> None:
+        """Drop the episodes that are over; `total` are the total outages before this step."""
+        for scope, episode in list(episodes.items()):
+            unvisited_s = UNVISITED_S if scope.is_service else FORGET_S
+            if (
+                episode.is_over(now, unvisited_s)
+                or self._is_bypassed(episode, now)
+                or self._delivers_again(episode, now)
+            ):
+                del episodes[scope]
+        # When a whole service is back, do not wait for clients to try each node, route and backend.
+        ended = {scope: each for scope, each in total.items() if episodes.get(scope) is not each}
+        if not ended:
+            return
+        for scope, episode in list(episodes.items()):
+            whole = ended.get(scope.service)
+            if whole is not None and episode.last <= whole.last:
+                del episodes[scope]
+
+    def _is_bypassed(self, episode: Episode, now: float) -> bool:
+        """Return whether the clients of a failing scope are now served elsewhere on their route."""
+        # A canary gets its clients at random, so its gaps vary much more than an agent's.
+        overdue_s = max(SUSPICION_S, 2 * OVERDUE_GAPS * episode.gap_s)
+        quiet_s = now - episode.last
+        if not episode.is_outage or episode.served_since or quiet_s < overdue_s:
+            return False
+        places = _common(episode.places)
+        if self._history.reloaded_at >= episode.last - LAG_S and quiet_s >= HOLD_S:
+            # A reload may have removed the route, so that only its listener can show a repair.
+            scopes = [TrafficScope(listener=place.listener) for place in places]
+        else:
+            scopes = [place.whole_route for place in places]
+        return all(self._history.is_served_after(scope, episode.last) for scope in scopes)
 
     def _delivers_again(self, episode: Episode, now: float) -> bool:
         """Return whether the failures were at one-way listeners, which have recovered since."""
@@ -524,167 +811,41 @@ class OutageDetector:
             for place in _common(episode.places)
         )
 
-    def _was_never_open(self, place: TrafficScope) -> bool:
-        """Return whether a route has served nobody, and has not just got the clients of another."""
-        listener = self._baselines.get(("", place.listener, "", "", ""))
-        return (
-            listener is not None
-            and listener.steps > 0
-            and ("", place.listener, place.route, "", "") not in self._baselines
-            and self._reloaded_at < listener.served_at - LINGER_S
-        )
-
-    def _proven(self, scope: Scope, episode: Episode, needed: int = STEPS_MIN) -> set[str]:
-        """Return the reasons of `episode` for which its clients are known not to be at fault."""
-        service, since = TrafficScope(*scope).service, max(episode.first, episode.last - PROOF_S)
-        return {
-            reason
-            for reason in episode.reasons
-            if sum(at >= since for at in self._proofs.get((service, reason), ())) >= needed
-        }
-
-    def _detect_partial_outage(
-        self,
-        service: Scope,
-        served: int,
-        refusals: Iterable[tuple[TrafficScope, str, int]],
-        now: float,
-    ) -> None:
-        """Compare a step's share of refusals with the service's baseline, which omits outages."""
-        refusals = [each for each in refusals if each[1] != WAITING]  # Counted when they end.
-        refused = sum(count for _, _, count in refusals)
-        rate = self._rates.get(service) or _RefusalRate(self._baselines[service].served_at)
-        episode, total = self._partial.get(service), self._refusals.get(service)
-        before = self._rates_before[service] if episode else rate
-        if total and total.is_outage and not (episode and episode.is_outage):
-            self._partial.pop(service, None)
-            self._rates[service] = before._replace(at=now)
-            return
-        self._rates[service] = rate.plus(served, refused, now)
-        if not before.allows(served, refused, REFUSED_MARGIN / 2):
-            episode = self._partial.setdefault(service, Episode(now, now))
-            self._rates_before[service] = before
-            episode.add(refusals, served, now)
-            is_proven = next(iter(episode.reasons)) in self._proven(service, episode) & UNPROVOKED
-            episode.is_outage |= before.is_exceeded_by(episode, is_proven=is_proven)
-        elif episode:
-            episode.served_since += served
-        if episode and episode.is_outage:
-            self._rates[service] = before._replace(at=now)
-        elif episode and (episode.steps > PARTIAL_STEPS_MAX or before.served < STEPS_MIN):
-            del self._partial[service]
-
-    def _scopes_of_refusal(self, place: TrafficScope) -> set[Scope]:
-        """Return the scopes of `place`; for a new pool or route, those of its route or listener."""
-        for each in (place, TrafficScope(*place[:3]), TrafficScope(*place[:2])):
-            if each.service in self._baselines:
-                return _scopes_of_failure(each)
-        return set()
-
-    def _add_refusals(self, served: Counter[Scope], refused: Failures, now: float) -> None:
-        for scope in served:
-            if (baseline := self._baselines.get(scope)) is not None:
-                baseline.add(self._refusals.pop(scope, None), now)
-            elif len(self._baselines) < SCOPES_MAX:
-                self._baselines[scope] = _Baseline(now)
-        for scope, refusals in refused.items():
-            if (baseline := self._baselines.get(scope)) is not None:
-                episode = self._refusals.setdefault(scope, Episode(now, now))
-                if episode.is_outage:  # The usual scanners neither explain nor prolong it.
-                    if similar := [each for each in refusals if each[1] in episode.reasons]:
-                        episode.add(similar, 0, now)
-                    continue
-                episode.add(refusals, 0, now)
-                if reasons := baseline.alarming_reasons(
-                    episode,
-                    self._proven(scope, episode),
-                    reloaded_at=self._reloaded_at,
-                    started_at=self._started_at,
-                ):
-                    episode.is_outage = True
-                    episode.reasons = {reason: episode.reasons[reason] for reason in reasons}
-                elif scope == TrafficScope(*scope).service:
-                    proven = self._proven(scope, episode, STEPS_MIN - 1)
-                    episode.is_outage = baseline.has_lost_pages(episode, proven)
-        for scope, episode in self._refusals.items():
-            if (baseline := self._baselines.get(scope)) and baseline.is_stuck(episode, now):
-                episode.is_outage |= scope == TrafficScope(*scope).service
-
-    def _add_failures(self, served: Counter[Scope], failed: Failures, now: float) -> None:
-        for scope, failures in failed.items():
-            # Half the share keeps an outage going, so that one near the threshold does not flap.
-            if sum(count for _, _, count in failures) < SHARE_MIN / 2 * served[scope]:
-                continue
-            if scope in self._failures or len(self._failures) < SCOPES_MAX:
-                episode = self._failures.setdefault(scope, Episode(now, now))
-                episode.add(failures, served.pop(scope, 0), now)
-                episode.is_outage |= episode.is_sustained and episode.is_frequent
-        for scope, episode in self._failures.items():
-            episode.served_since += served[scope]
-
-    def _end(self, episodes: dict[Scope, Episode], total: dict[Scope, Episode], now: float) -> None:
-        """Drop the episodes that are over; `total` are the total outages before this step."""
-        for scope, episode in list(episodes.items()):
-            unvisited_s = UNVISITED_S if scope == TrafficScope(*scope).service else FORGET_S
-            if (
-                episode.is_over(now, unvisited_s)
-                or self._is_bypassed(episode, now)
-                or self._delivers_again(episode, now)
-            ):
-                del episodes[scope]
-        # When a whole service is back, do not wait for clients to try each node, route and backend.
-        ended = {scope: each for scope, each in total.items() if episodes.get(scope) is not each}
-        for scope, episode in list(episodes.items()) if ended else ():
-            whole = ended.get(TrafficScope(*scope).service)
-            if whole is not None and episode.last <= whole.last:
-                del episodes[scope]
-
-    def _is_bypassed(self, episode: Episode, now: float) -> bool:
-        """Return whether the clients of a failing scope are now served elsewhere on their route."""
-        # A canary gets its clients at random, so its gaps vary much more than an agent's.
-        overdue_s = max(SUSPICION_S, 2 * OVERDUE_GAPS * episode.gap_s)
-        if not episode.is_outage or episode.served_since or now - episode.last < overdue_s:
-            return False
-        # A reload may have removed the route, so that only its listener can show a repair.
-        is_kept = self._reloaded_at < episode.last - LAG_S or now - episode.last < HOLD_S
-        routes = (("", at.listener, at.route * is_kept, "", "") for at in _common(episode.places))
-        return all(self._is_served_after(route, episode.last) for route in routes)
-
-    def _is_served_after(self, scope: Scope, time: float) -> bool:
-        baseline = self._baselines.get(scope)
-        return baseline is not None and baseline.steps > 0 and baseline.served_at > time
-
     def forget_idle(self, now: float) -> None:
         """Forget the scopes that have had no clients for long."""
-        self._baselines = {
+        self._history.baselines = {
             scope: baseline
-            for scope, baseline in self._baselines.items()
+            for scope, baseline in self._history.baselines.items()
             if now - baseline.served_at < FORGET_S
-            or (scope in self._refusals and self._refusals[scope].is_outage)
-            or scope in self._partial
-            or (scope[2] == EVERY_ROUTE and scope in self._failures)  # It is not one-way.
+            or self._refusals.has_outage(scope)
+            or scope in self._partial.episodes
+            # Without its baseline, a failing listener would be taken for one-way.
+            or (scope.route == EVERY_ROUTE and scope in self._failures.episodes)
         }
         self._delivered_at = {
             listener: at for listener, at in self._delivered_at.items() if now - at < FORGET_S
         }
-        self._rates = {scope: it for scope, it in self._rates.items() if scope in self._baselines}
-        self._rates_before = {scope: self._rates_before[scope] for scope in self._partial}
-        self._proofs = {key: at for key, at in self._proofs.items() if now - at[-1] < PROOF_S}
+        self._partial.forget_unused_rates()
+        self._history.forget_old_proofs(now)
+
+    # Reporting
 
     def suspects(self) -> set[TrafficScope]:
         """Return the services whose verdict depends on prompt counts of served clients."""
-        return {TrafficScope(*scope).service for scope in (*self._failures, *self._refusals)}
+        return {scope.service for scope in (*self._failures.episodes, *self._refusals.episodes)}
 
-    def _is_minor(self, scope: Scope, episode: Episode) -> bool:
+    def _is_minor(self, scope: TrafficScope, episode: Episode) -> bool:
         """Return whether the usual clients may still get what they came for, despite an outage."""
-        service, reasons = TrafficScope(*scope).service, set(_common(episode.reasons))
+        service = scope.service
+        reasons = set(_common(episode.reasons))
         if reasons <= MISSING:
             return episode.steps < STEPS_MIN and episode.failed < MASS_REFUSALS_MIN
-        baseline, rate = self._baselines.get(service), self._rates.get(service)
+        baseline = self._history.baselines.get(service)
+        rate = self._partial.rates.get(service)
         if baseline and reasons <= MISMATCHED:
             is_late = episode.first - baseline.served_at > max(RETURN_S, baseline.overdue_s)
             if not baseline.steps or is_late:  # It may be one persistent scanner.
-                return not self._proven(scope, episode)
+                return not self._history.proven(scope, episode)
         if not (baseline and rate) or episode.last - baseline.served_at >= baseline.overdue_s:
             return False
         if reasons <= IGNORED and scope != service:
@@ -697,12 +858,12 @@ class OutageDetector:
         """Return one outage for each service whose clients fail."""
         by_service: dict[TrafficScope, list[tuple[TrafficScope, Episode]]] = {}
         serious = set()
-        for episodes in (self._failures, self._refusals, self._partial):
+        for episodes in self._episode_tables().values():
             for scope, episode in episodes.items():
                 if not episode.is_outage:
                     continue
-                service = TrafficScope(*scope).service
-                by_service.setdefault(service, []).append((TrafficScope(*scope), episode))
+                service = scope.service
+                by_service.setdefault(service, []).append((scope, episode))
                 if not self._is_minor(scope, episode):
                     serious.add(service)
                 # One node or backend may only be the first to reach a threshold.
@@ -715,72 +876,77 @@ class OutageDetector:
         ]
         return list(_joined_by_listener(found))
 
+    # Upgrades (`pack`, `restore`) and restarts (`habits`, `resume`)
+
     def pack(self) -> dict[str, Any]:
         """Return the state as plain values, for another process with the same clock."""
-        tables: dict[str, Mapping[Scope, Any]] = {
-            "habits": self._baselines,
-            "failures": self._failures,
-            "refusals": self._refusals,
-            "partial": self._partial,
-        }
-        return {
-            name: [[scope, *_packed(each)] for scope, each in table.items()]
-            for name, table in tables.items()
-        } | {"mixes": [[scope, *self._rates_before[scope]] for scope in self._partial]}
+        packed = {"habits": _packed_table(self._history.baselines)}
+        for name, episodes in self._episode_tables().items():
+            packed[name] = _packed_table(episodes)
+        rates_before = self._partial.rates_before
+        packed["mixes"] = [[scope, *rates_before[scope]] for scope in self._partial.episodes]
+        return packed
 
     def restore(self, packed: Mapping[str, Any]) -> None:
         """Load the result of `pack`. A table whose format changes needs a new name there."""
         for scope, *plain, refused in packed.get("habits", ()):
-            baseline = self._baselines[tuple(scope)] = _Baseline(*plain)
+            baseline = self._history.baselines[TrafficScope(*scope)] = _Baseline(*plain)
             baseline.refused = dict(refused)
-        self._rates_before |= {
-            tuple(scope): _RefusalRate(*rate) for scope, *rate in packed.get("mixes", ())
-        }
-        tables = {"failures": self._failures, "refusals": self._refusals, "partial": self._partial}
-        for name, table in tables.items():
+        for scope, *rate in packed.get("mixes", ()):
+            self._partial.rates_before[TrafficScope(*scope)] = _RefusalRate(*rate)
+        for name, episodes in self._episode_tables().items():
             for scope, *plain, reasons, places in packed.get(name, ()):
-                episode = table[tuple(scope)] = Episode(*plain)
+                episode = episodes[TrafficScope(*scope)] = Episode(*plain)
                 episode.reasons = dict(reasons)
                 episode.places = {TrafficScope(*place): weight for place, weight in places}
 
     def habits(self) -> list[Any]:
         """Return how services and routes are usually served, for a process with another clock."""
-        wide = (it for it in self._baselines.items() if it[0] == TrafficScope(*it[0]).service)
-        return [
-            [scope, *_packed(baseline)[1:], *self._rates.get(scope, _RefusalRate(0))[1:]]
-            for scope, baseline in islice(wide, BASELINES_SAVED_MAX)
-        ]
+        baselines = self._history.baselines
+        services = (scope for scope in baselines if scope.is_service)
+        rows: list[Any] = []
+        for service in islice(services, BASELINES_SAVED_MAX):
+            _served_at, *baseline = _packed(baselines[service])
+            rate = self._partial.rates.get(service, _RefusalRate(0))
+            rows.append([service, *baseline, rate.period_s, rate.served, rate.refused])
+        return rows
 
     def resume(self, habits: Iterable[Any], now: float, *, has_same_settings: bool = False) -> None:
         """Load the baselines saved by `habits` before a start, perhaps under other settings."""
-        if is_restart := not self._baselines:  # An upgrade has handed over newer baselines.
-            self._started_at = now
+        baselines = self._history.baselines
+        is_restart = not baselines  # An upgrade would have handed over newer baselines.
+        if is_restart:
+            self._history.started_at = now
         for scope, steps, gap_s, period_s, refused, *rate in habits:
-            self._rates.setdefault(tuple(scope), _RefusalRate(now, *rate))
+            service = TrafficScope(*scope)
+            self._partial.rates.setdefault(service, _RefusalRate(now, *rate))
             if is_restart:
-                self._baselines[tuple(scope)] = _Baseline(
-                    now, steps, gap_s, period_s, dict(refused)
-                )
-        if self._baselines and not has_same_settings:
+                baselines[service] = _Baseline(now, steps, gap_s, period_s, dict(refused))
+        if baselines and not has_same_settings:
             self.note_reload(now)
 
 
-def _total_outages(episodes: Mapping[Scope, Episode]) -> dict[Scope, Episode]:
+def _total_outages(episodes: Mapping[TrafficScope, Episode]) -> dict[TrafficScope, Episode]:
+    """Return the outages in which most clients of a whole service fail."""
     return {
         scope: episode
         for scope, episode in episodes.items()
-        if episode.is_outage
-        and episode.share >= NEAR_RATIO
-        and scope == TrafficScope(*scope).service
+        if episode.is_outage and episode.share >= NEAR_RATIO and scope.is_service
     }
 
 
+def _packed_table(table: Mapping[TrafficScope, Any]) -> list[Any]:
+    return [[scope, *_packed(record)] for scope, record in table.items()]
+
+
 def _packed(record: Any) -> list[Any]:
+    """Return the fields of a dataclass in their order, with each dict as a list of pairs."""
     values = (getattr(record, each.name) for each in fields(record))
     return [list(value.items()) if isinstance(value, dict) else value for value in values]
 
 
 def _narrowness(scope: TrafficScope) -> tuple[bool, ...]:
+    """Return a key that sorts the scopes of a pool: all of it, a backend, a route, a node."""
     return bool(scope.node), bool(scope.listener), bool(scope.backend)
 
 
