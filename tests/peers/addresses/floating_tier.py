@@ -107,9 +107,9 @@ class Shop(Quiet, BaseHTTPRequestHandler):
 class FloatingTier:
     """Three nodes, a client, and somebody who looks at all kernels all the time."""
 
-    def __init__(self, network: Network, folder: Path) -> None:
+    def __init__(self, network: Network, folder: Path, *, size: int = 3) -> None:
         self.network = network
-        hosts = [network.host() for _ in range(3)]
+        hosts = [network.host() for _ in range(size)]
         self.client = network.host()
         self.machines = [NodeHost(host, folder / f"lb-{n}") for n, host in enumerate(hosts, 1)]
         self.facts = {

@@ -33,8 +33,20 @@ def test_a_push_takes_no_address_of_another_machine(tmp_path: Path) -> None:
             assert refusal.count("answers for") == len(used), refusal
         assert (first.folder / "node.toml").read_text() == text
         assert "answers for" not in command(*push, "--dry-run", "--take-addresses").stderr
-        command(*push, "--for-upgrade", "--take-addresses")
-        assert "answers for" not in command(*push, "--dry-run").stderr
+
+
+def test_an_address_that_waits_for_an_upgrade_blocks_no_later_push(tmp_path: Path) -> None:
+    with Network() as network, FloatingTier(network, tmp_path, size=1) as tier:
+        (node,) = tier.machines
+        tier.wait_all_answer("the site is up")
+        text = (node.folder / "node.toml").read_text()
+        file = tmp_path / "new.toml"
+        file.write_text(text.replace("addresses = [", f'addresses = ["{tier.client.address}", '))
+        push = "push", str(file), "--for-upgrade", "--admin", f"unix:{node.folder}/admin"
+        assert "answers for" in command(*push).stderr
+        for flags in (["--take-addresses"], []):
+            done = command(*push, *flags)
+            assert done.returncode == 0, done.stderr
 
 
 def test_a_port_that_never_answers_is_named_until_a_client_arrives(tmp_path: Path) -> None:
