@@ -21,6 +21,7 @@ from meshlb.cluster.membership.seeds import SeedResolver
 from meshlb.cluster.options import ClusterOptions
 from meshlb.cluster.transport.link_handshake import HandshakeChannel
 from meshlb.core.consensus.electorate import VOTERS_MAX
+from meshlb.core.majorities import majority_of
 from meshlb.errors import SealError, WireError
 from meshlb.model import Address, BootId, NodeName
 from meshlb.wire.codec import decode
@@ -59,7 +60,7 @@ def why_incomplete(me: NodeName, copies: Collection[PeerCopy], *, needs_votes: b
         for each in copies
         if each.voting.is_whole and Voter(each.name, each.voting.store) in latest.voters
     }
-    if not holders or (needs_votes and 2 * len(names - holders) > len(names)):
+    if not holders or (needs_votes and len(names - holders) >= majority_of(len(names))):
         return f"these voters are away, empty or behind: {', '.join(sorted(names - holders))}"
     return "" if any(each.has_pins for each in copies) else "no other node is in sync yet"
 

@@ -6,6 +6,7 @@ A pool of one backend or a single node never had redundancy, so it may still be 
 from collections.abc import Iterable, Iterator, Sequence
 
 from meshlb.cli.rollout.cluster import is_failing, order_of
+from meshlb.core.majorities import majority_of
 from meshlb.monitoring.findings.earlier_releases import with_facts
 from meshlb.views import BackendView, MemberView, PoolView, StatusView
 
@@ -30,6 +31,6 @@ def lost_redundancy(
     live = {each.name for each in members if each.state in ("alive", "suspect")}
     voters = set(status.voters)
     gone = sorted({each.name for each in members if each.state == "dead"} | voters - live)
-    has_no_spare_voter = voters - live and len(voters & live) <= len(voters) // 2 + 1
+    has_no_spare_voter = voters - live and len(voters & live) <= majority_of(len(voters))
     if has_no_spare_voter or (gone and len(live.difference(status.witnesses)) == 1):
         yield f"the cluster cannot spare another node, without {', '.join(gone)}"

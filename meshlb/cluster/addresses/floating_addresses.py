@@ -33,6 +33,7 @@ from meshlb.core.addresses.leases import AddressLeases, LeaseRequest, read_snaps
 from meshlb.core.addresses.network_vote import VOTERS
 from meshlb.core.consensus.value import VotersList
 from meshlb.core.fitness.checks import Duty
+from meshlb.core.majorities import majority_of
 from meshlb.model import MemberState, NodeName
 from meshlb.net.addresses.interfaces import (
     InterfaceAddress,
@@ -310,7 +311,8 @@ class FloatingAddresses:
         if near and near <= unheard and address not in self._places:
             return True
         heard, voters = {self._mesh.name, *(m.name for m in alive)} - unheard, self._voters()
-        is_enough = voters.may_lease and 2 * len(heard & {*voters.names}) > len(voters.names)
+        votes = len(heard & {*voters.names})
+        is_enough = voters.may_lease and votes >= majority_of(len(voters.names))
         return bool(unheard) and is_enough and address in self._able(may_serve=self._may_serve())
 
     def others_at(self, own: InterfaceAddress, *, only_gateway: bool = False) -> list[str]:

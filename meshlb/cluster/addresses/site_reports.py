@@ -16,6 +16,7 @@ import structlog
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.addresses.network_vote import VOTERS
 from meshlb.core.addresses.sites import NO_SITE, Site, SiteReport, Sites
+from meshlb.core.majorities import majority_of
 from meshlb.errors import StoreError
 from meshlb.model import NodeName
 from meshlb.store.files import NO_CLUSTER, ClusterFile
@@ -77,7 +78,7 @@ class SiteReports:
             self.site = NO_SITE
             return self.site
         answering = mesh.membership.proven_voters.intersection(voters).difference(mesh.silent)
-        self._own = self._own._replace(is_cut_off=2 * len(answering) <= len(voters))
+        self._own = self._own._replace(is_cut_off=len(answering) < majority_of(len(voters)))
         if self._own.is_cut_off or self._own != self._told:
             self._told = self._own
             self._post()

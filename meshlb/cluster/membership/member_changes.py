@@ -19,6 +19,7 @@ from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.cluster.transport.broadcasts import Broadcasts
 from meshlb.cluster.transport.datagrams import REACHABILITY_CHECK, DatagramPort
 from meshlb.cluster.transport.links import Links
+from meshlb.core.majorities import majority_of
 from meshlb.core.membership.members import MEMBERS_MAX, Member
 from meshlb.core.membership.membership import Membership
 from meshlb.core.pins.events import SuspectsChanged
@@ -213,7 +214,7 @@ def cost_of_leaving(membership: Membership) -> str:
     """Return what the other members cannot do without this node at present; empty for nothing."""
     voters, me = membership.voters, membership.me.name
     there = {member.name for member in membership.members() if member.is_live} & voters
-    needed = len(voters) // 2 + 1
+    needed = majority_of(len(voters))
     if there <= {me} or not len(there) >= needed > len(there - {me}):
         return ""
     away = _called(membership, voters - there)

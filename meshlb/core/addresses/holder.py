@@ -23,6 +23,7 @@ from meshlb.core.addresses.network_vote import NETWORK, VOTERS, NetworkVote
 from meshlb.core.addresses.sites import NO_SITE, Site
 from meshlb.core.addresses.spread import fittest, surplus, takers
 from meshlb.core.consensus.value import VotersList
+from meshlb.core.majorities import majority_of
 from meshlb.core.membership.members import MEMBERS_MAX
 from meshlb.model import NodeName
 from meshlb.records import dataclass
@@ -519,7 +520,7 @@ class Holder:
         is_new = address in self._site.rivals and address not in self._leased_at
         if is_new and self._me not in answers and asked.at < self._lends_until:
             return False
-        return 2 * len(answers.intersection(names)) > len(names)
+        return len(answers.intersection(names)) >= majority_of(len(names))
 
     def _has_network(self, asked: _Asked, address: str, now: float) -> bool:
         """Return whether the network's vote makes up for the missing majority."""

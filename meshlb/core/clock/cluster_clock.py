@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from meshlb.core.clock.expiries import ClockStep, SavedClock, StepCause, StoredTime, TimeFrame
 from meshlb.core.clock.restart import DRIFT_MS, resumed_ms
+from meshlb.core.majorities import majority_of
 from meshlb.model import NodeName
 
 DISPUTE_S: Final = 5.0
@@ -209,11 +210,11 @@ class ClusterClock:
         readings = {n: e if related[n] else e.wall_only() for n, e in fresh.items() if n in related}
         if self.is_former:
             present = sum(name == self._me or related.get(name, False) for name in voters)
-            self._switch(readings.values(), now, has_majority=present > len(voters) // 2)
+            self._switch(readings.values(), now, has_majority=present >= majority_of(len(voters)))
             return
         own = readings[self._me] = _Reading(self.report(now, wall_ms), now)
         votes = [readings[name] for name in sorted(voters) if name in readings]
-        quorum, is_sole = len(voters) // 2 + 1, tuple(voters) == (self._me,)
+        quorum, is_sole = majority_of(len(voters)), tuple(voters) == (self._me,)
         for name, each in readings.items():
             is_trusted = each.report.known.generation or name in voters
             if each is not own and each.report.name and is_trusted:
@@ -225,7 +226,7 @@ class ClusterClock:
         if self._id:
             if len(voters) == 1:  # The others are about to become voters.
                 votes = [readings[name] for name in sorted(readings)]
-                quorum = len(readings) // 2 + 1
+                quorum = majority_of(len(readings))
             self._correct_date(votes, quorum, now)
             return
         if not is_sole and abs(own.clock_ms(now) - self._clock_ms(now)) > DRIFT_MS:

@@ -58,6 +58,7 @@ from meshlb.core.consensus.state import (
     StrayState,
 )
 from meshlb.core.consensus.value import Change, Value
+from meshlb.core.majorities import majority_of
 from meshlb.model import NodeName
 from meshlb.records import dataclass
 from meshlb.wire.values import ValueKey, Voter, VotersState
@@ -216,7 +217,7 @@ class Electorate:
         names = tuple(voter.name for voter in now.voters)
         stores = {voter.store: voter.name for voter in now.voters}
         self._member.quorum = (
-            Quorum(now.number, names, len(names) // 2 + 1, stores) if names else NO_QUORUM
+            Quorum(now.number, names, majority_of(len(names)), stores) if names else NO_QUORUM
         )
         self._acceptor.is_voter = self._is_voter() and not now.stray
 
@@ -229,9 +230,9 @@ class Electorate:
                 for voter in self._member.state.voters
                 if voter.name not in self._given_up
             }
-            return Quorum(self.number, tuple(sorted(left or {self._name})), len(left) // 2 + 1)
+            return Quorum(self.number, tuple(sorted(left or {self._name})), majority_of(len(left)))
         names = tuple(sorted({self._name, *self._members.live}))
-        return Quorum(0, names, self._members.founders // 2 + 1)
+        return Quorum(0, names, majority_of(self._members.founders))
 
     @property
     def is_full(self) -> bool:

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 
 from meshlb.bounded import keep_newest
 from meshlb.core.fitness.checks import Check, Reading
+from meshlb.core.majorities import majority_of
 from meshlb.core.membership.members import MEMBERS_MAX, Member
 from meshlb.core.membership.timings import Timings
 from meshlb.model import MemberState, NodeName
@@ -251,7 +252,7 @@ class LineSensor:
             self.tests[peer] = _LineTest(now)
 
     def _are_most_late(self) -> bool:
-        return 2 * sum(self._was_late.values()) > len(self._was_late)
+        return sum(self._was_late.values()) >= majority_of(len(self._was_late))
 
     def next_round(self, is_linked: Callable[[NodeName], bool], now: float) -> Sequence[LinePing]:
         """Judge the links, and return the pings to send; call it about twice a second."""

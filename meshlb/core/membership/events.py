@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Collection
 from typing import Final
 
+from meshlb.core.majorities import majority_of
 from meshlb.core.membership.members import Member
 from meshlb.model import Address, BootId, MemberState, NodeName
 from meshlb.records import dataclass
@@ -157,7 +158,7 @@ def _is_spare(name: NodeName, members: Collection[Member], voters: Collection[No
     """Return whether the others are a majority; if not, `name` could make two sides quorate."""
     counted = voters or [m.name for m in members if m.state is not MemberState.LEFT]
     present = {m.name for m in members if m.is_live and (m.synced or m.is_witness)} - {name}
-    return 2 * len(present.intersection(counted)) > len(counted)
+    return len(present.intersection(counted)) >= majority_of(len(counted))
 
 
 @dataclass(frozen=True, slots=True)

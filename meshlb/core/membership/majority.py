@@ -19,6 +19,7 @@ from typing import Final
 
 from meshlb.bounded import keep_newest
 from meshlb.core.clock.ticks import next_tick
+from meshlb.core.majorities import majority_of
 from meshlb.core.membership.gossip import Outbox
 from meshlb.model import NodeName
 from meshlb.wire.messages import Ping
@@ -76,7 +77,7 @@ class Majority:
 
     @property
     def needed(self) -> int:
-        return len(self.voters) // 2 + 1
+        return majority_of(len(self.voters))
 
     @property
     def proven(self) -> frozenset[NodeName]:

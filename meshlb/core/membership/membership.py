@@ -24,6 +24,7 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
+from meshlb.core.majorities import majority_of
 from meshlb.core.membership.events import (
     Contact,
     DatagramReceived,
@@ -610,7 +611,7 @@ class Membership:
             if member.is_live and (member.synced or member.is_witness or was_quorate)
         }
         if not self._majority.voters or self._are_voters_of_an_earlier_release():
-            return 2 * len(present) > self.count
+            return len(present) >= majority_of(self.count)
         is_known = len(present & self._majority.confirmed(now)) >= self._majority.needed
         return self._majority.is_held and (was_quorate or is_known)
 

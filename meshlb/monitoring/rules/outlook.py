@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from meshlb.core.majorities import majority_of
 from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, WARNING, Finding, Trouble
 from meshlb.monitoring.rules.evidence import Evidence
 
@@ -135,7 +136,7 @@ def of_voters(
     voting = voters.intersection(live, proven)
     for name in sorted(voters & live - voting):
         yield (NOT_CONNECTED if name in unconnected else NOT_VOTING)(member=name, after_s=after_s)
-    missing, spare = sorted(voters - voting), len(voting) - (len(voters) // 2 + 1)
+    missing, spare = sorted(voters - voting), len(voting) - majority_of(len(voters))
     if missing and spare <= 0:
         trouble, after_s = (TOO_FEW_VOTERS, ONLY_IF_OPEN) if spare else (NO_SPARE_VOTER, after_s)
         yield trouble(voting=len(voting), voters=len(voters), missing=missing, after_s=after_s)

@@ -34,6 +34,7 @@ from meshlb.config.loader import load
 from meshlb.core.configuration import common_file
 from meshlb.core.configuration.common_file import AgreedFile, PushedFile
 from meshlb.core.consensus.value import Value
+from meshlb.core.majorities import majority_of
 from meshlb.errors import ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import NodeName
@@ -642,7 +643,7 @@ class CommonFile:
             return False
         before, self._faults = self.running, (NOT_RUN,)
         proxies = self._mesh.proxies()
-        is_majority = 2 * others.count(own) > sum(it.name != self.name for it in proxies)
+        is_majority = others.count(own) >= majority_of(sum(it.name != self.name for it in proxies))
         have_all_reported = all(it.is_live for it in proxies) and not self._lacks_reports
         if is_majority or (is_edited and own in others and have_all_reported):
             # Record the push as handled: the members that know it is outdated may all be gone
