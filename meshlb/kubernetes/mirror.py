@@ -12,6 +12,8 @@ A collection is in one of these states (`CollectionState`):
     FAILING    the last known; `fault` says why         WATCHING once the failed request succeeds
     ABSENT     none: an optional kind gets 403 or 404   WATCHING once a list is complete
 
+A kind that has objects becomes ABSENT only after `UNDEFINED_S_MIN` of 404s.
+
 It begins in LISTING. A failed request leads from any state to FAILING or ABSENT, unless the failure
 is expected; `Mirror._take_failure` has the rules.
 """
@@ -526,7 +528,7 @@ class Mirror:
         if error.status:
             verb = "watch" if was_watch else "list"
             self._set_fault(collection, f"cannot {verb} {collection}: {error}")
-        else:  # There was no response, so the fault is not about this collection.
+        else:  # There was no usable response, so the fault is not about this collection.
             self._set_fault(collection, str(error))
         collection.is_watch_failing = was_watch and error.status != 0
         return error.retry_after_s

@@ -724,7 +724,7 @@ class OutageDetector:
 
         tables = self._episode_tables().values()
         totals_before = [_total_outages(episodes) for episodes in tables]
-        # The first detector reads baselines and episodes before the second one updates them.
+        # `_partial` must run before `_refusals`, which updates the baselines that it reads.
         self._partial.step(served, refused, now)
         self._refusals.step(served, refused, now)
         self._failures.step(served, failed, now)

@@ -251,7 +251,7 @@ class GatewayServices:
             yield
         except ApiError as error:
             if error.retry_after_s or not error.status:
-                raise  # The API server is overloaded or unreachable, which concerns all Gateways.
+                raise  # The API server is overloaded or unusable, which concerns all Gateways.
             if error.status == HTTPStatus.CONFLICT:
                 self._next_round_at = 0.0  # The Service has changed since it was listed.
             else:

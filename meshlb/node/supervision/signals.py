@@ -240,8 +240,8 @@ class Supervision:
             # after a stop request, it no longer accepts another main process.
             return SuccessorProcess(pid, channel)
         if not is_main_pid_set and not _has_message(channel):
-            # Way 3. A successor that has not sent its PID is of a release up to 0.2.0.dev0, and
-            # cannot make itself the main process.
+            # Like way 3, but without a channel. A successor that has not sent its PID is of a
+            # release up to 0.2.0.dev0, and cannot make itself the main process.
             await _start_interim(pid, fallback_pid=os.getpid())
         channel.close()
         return None
