@@ -70,10 +70,10 @@ _AS_PATTERN: Final = {
 
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9_*-]+(?:\.[A-Za-z0-9_*-]+)*", re.ASCII)
 
-_SAME_HOST: Final = frozenset({"lower", "host_only", "field(1,:)", "word(1,:)"})
+SAME_HOST: Final = frozenset({"lower", "host_only", "field(1,:)", "word(1,:)"})
 """Converters of a host that make no difference, because routes ignore its case and port."""
 
-_SAME_PATH: Final = frozenset({"lower", "url_dec", "url_dec(0)"})
+SAME_PATH: Final = frozenset({"lower", "url_dec", "url_dec(0)"})
 """Converters of a path that make no difference: `refuse` also catches other spellings of it."""
 
 _ROOT: Final = ("/", "/*", "/**")
@@ -319,13 +319,13 @@ def _of_text(
     if "sni" in what and client.bias:
         return None  # A client may send another name in its request.
     if "sni" in what or (what == "hdr" and name == "host"):
-        is_same = _SAME_HOST.issuperset(converters)
+        is_same = SAME_HOST.issuperset(converters)
         found = _hosts(method, values, is_exact=is_exact) if is_same else None
         has_port = {*converters} <= {"lower"}
         if not (has_port and (client.bias < 0 or (client.bias and found is None))):
             return found
     if what == "path" or (what == "url" and (method == "beg" or (method == "str" and client.bias))):
-        if not _SAME_PATH.issuperset(converters):
+        if not SAME_PATH.issuperset(converters):
             return None
         if not is_exact:
             return _paths(method, values, ignores_case=ignores_case)

@@ -13,13 +13,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from meshlb.foreign_config.haproxy.access import action_of, in_turn
-from meshlb.foreign_config.haproxy.conditions import acls_of, tests_in
+from meshlb.foreign_config.haproxy.access import action_of, changed_by, in_turn
+from meshlb.foreign_config.haproxy.conditions import SAME_HOST, SAME_PATH, acls_of, tests_in
 from meshlb.foreign_config.haproxy.syntax import Line, Section, last_line
 
 _NAME: Final = r"(?P<name>(?:txn|req)\.[\w.]+)"
+_CONVERTER: Final = "|".join(map(re.escape, sorted(SAME_HOST | SAME_PATH)))
+"""Other converters could add the client's identity, so that a test decides about access."""
+
 _COPY: Final = re.compile(
-    rf"http-request set-var\({_NAME}\) (?P<sample>(?:path|(?:req\.)?hdr\((?i:host)\))(?:,\S+)?)"
+    rf"http-request set-var\({_NAME}\) "
+    rf"(?P<sample>(?:path|(?:req\.)?hdr\((?i:host)\))(?:,(?:{_CONVERTER}))*)"
 )
 _READ: Final = re.compile(rf"(?<![\w-])var\({_NAME}\)")
 
@@ -44,10 +48,15 @@ def _copied_samples(section: Section, lines: Sequence[Line]) -> dict[str, str]:
     acls = acls_of(lines)
     tested: set[str] = set()
     samples: dict[str, str] = {}
+    edits: list[str] = []
     for rule in in_turn(lines):
         if rule.words[0] == "http-request" and action_of(rule) == "allow":
             break  # Some requests skip the later rules.
         copy = copies.get(rule)
+        if edit := changed_by(rule):
+            edits.append(edit)
+        if copy and any(re.search(each, copy["sample"].lower()) for each in edits):
+            continue  # Routes test the request as it has arrived.
         if copy and writes[copy["name"]] == 1 and copy["name"] not in tested:
             samples[copy["name"]] = copy["sample"]
         for test in tests_in([rule], acls):

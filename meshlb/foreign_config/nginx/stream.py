@@ -136,8 +136,10 @@ class _Stream:
         for address in found:
             protocol = "udp" if "udp" in flags else "tcp"
             if (address, protocol) in self.served:
-                others = [self.served[address, protocol]] * refuses(scope.blocks[0])
-                self._close(listen, _SHARED, *others)
+                if refuses(scope.blocks[0]):
+                    self._close(listen, _SHARED, self.served[address, protocol])
+                else:
+                    self.draft.notes.loses_route(listen, _SHARED)
                 continue
             name = f"{protocol}-{address.port}" + ("-ipv6" if ":" in address.host else "")
             listener = self.draft.add_listener(listen.place, name, address, f"listen {address}")

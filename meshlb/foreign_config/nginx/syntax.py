@@ -31,6 +31,9 @@ DEPTH_MAX: Final = 50
 INSTALLED: Final = "/etc/nginx/"
 """The usual folder. When a copy is imported, paths below it are looked up next to that copy."""
 
+_SITE_FOLDERS: Final = ("conf.d", "http.d", "servers", "stream.d", "vhost", "vhosts", "vhosts.d")
+"""The folders in which distributions and control panels keep `server` blocks."""
+
 _NOTHING_TO_IMPORT: Final = (
     "mime.types",
     "fastcgi.conf",
@@ -255,7 +258,7 @@ class Files:
             is_pattern = glob.has_magic(words[1])
             is_missing = not (is_pattern and self._is_empty(words[1]))
             may_refuse = _names_rules(words[1]) if is_pattern else not _is_well_known(words[1])
-            has_sites = not in_server and (_is_site(words[1]) or named.parent.name == "conf.d")
+            has_sites = not in_server and (_is_site(words[1]) or named.parent.name in _SITE_FOLDERS)
             label = ROUTE_LOST if has_sites else ""
             if is_missing and may_refuse and (in_server or not _is_site(words[1])):
                 yield Directive(place, "include", (words[1],))  # Its block decides what is lost.

@@ -44,3 +44,12 @@ def test_a_backend_can_refuse_by_its_own_copy() -> None:
 def test_a_variable_that_may_have_another_value_admits_nobody(rules: tuple[str, ...]) -> None:
     found = imported(HAPROXY % "\n".join(rules))
     assert http_answer(served(found), "a.test", "/public") == "403"
+
+
+def test_a_copy_that_adds_the_clients_address_admits_nobody() -> None:
+    rules = (
+        "http-request set-var(txn.ip) src",
+        "http-request set-var(txn.k) hdr(host),concat(@,txn.ip)",
+        "http-request redirect location /sorry unless { var(txn.k) -m str a.test@10.0.0.1 }",
+    )
+    assert http_answer(served(imported(HAPROXY % "\n".join(rules))), "a.test", "/") == "403"
