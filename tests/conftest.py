@@ -1,9 +1,11 @@
 """Settings of all tests."""
 
 import gc
+import stat
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -208,6 +210,26 @@ def _no_contained_bugs(request: pytest.FixtureRequest) -> Iterator[None]:
     yield
     if (found := contained_bugs.take()) and not request.node.get_closest_marker("plants_bug"):
         pytest.fail("\n".join(["meshlb has contained a bug", *found]), pytrace=False)
+
+
+def _files_being_read(folder: Path) -> list[str]:
+    """Return the files below `folder` that this process has open, and not for writing."""
+    found = []
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):  # A thread has closed it meanwhile.
+            if link.readlink().is_relative_to(folder) and not link.lstat().st_mode & stat.S_IWUSR:
+                found.append(str(link.readlink()))
+    return found
+
+
+@pytest.fixture(autouse=True)
+def _no_leaked_files(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fail a test of the proxy that leaves a file open. Logs are closed later, by their threads."""
+    is_of_proxy = request.node.nodeid.startswith(("tests/runtime/proxy/", "tests/unit/proxy/"))
+    has_folder = is_of_proxy and "tmp_path" in request.fixturenames
+    folder = request.getfixturevalue("tmp_path") if has_folder else None
+    yield
+    assert folder is None or _files_being_read(folder) == []
 
 
 @pytest.fixture

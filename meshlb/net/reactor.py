@@ -2,7 +2,7 @@
 
 Handlers are synchronous and must not block.
 
-Usually the reactor *leads*: it blocks in epoll for the whole process, and yields to trio mainly when
+Usually the reactor *leads*: it blocks in epoll for the whole process, and yields to trio when
 trio has work (see `direct_poll`). It then also runs the *alarms*, the timers of periodic work. A
 reactor that cannot lead, as under a test's clock, sleeps in trio like any other task.
 

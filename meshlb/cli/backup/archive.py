@@ -185,6 +185,7 @@ def replacing(path: Path) -> Iterator[IO[bytes]]:
     try:
         with open(descriptor, "wb") as file:
             yield file
+            file.flush()
             os.fsync(descriptor)
         os.replace(partial, path)
     finally:

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from meshlb.cluster.mesh import NO_PORT
 from meshlb.core.fitness.checks import NO_DUTY, Duty
-from meshlb.core.load.rate_limits import Limits
+from meshlb.core.load.rate_limits import REPORT_EVERY_S, Limits
 from meshlb.core.membership.members import Member
 from meshlb.model import BootId, MemberState, NodeName
 from meshlb.node.rate_limits import ADMITTED, AWAY_S, TOTALS, ClusterLimits
@@ -253,3 +253,12 @@ async def test_the_majority_has_the_whole_limit_after_a_minute(autojump_clock: M
         node.sharing._tick()
         parts.append(node.part)
     assert parts == pytest.approx([2 / 3, 2 / 3, 1])
+
+
+async def test_only_a_node_without_shared_limits_reports_less_often() -> None:
+    node = Node()
+    node.accepting_processes = 1
+    for has_limits in (True, False):
+        node.has_shared_limits = has_limits
+        periods_s = [node.sharing._tick() for _ in range(3)]
+        assert (periods_s[-1] == REPORT_EVERY_S) == has_limits

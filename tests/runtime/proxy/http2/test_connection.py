@@ -415,6 +415,15 @@ async def test_an_idle_client_is_closed_with_a_goaway_without_an_error(tmp_path,
         assert client.goodbye == ErrorCodes.NO_ERROR
 
 
+async def test_an_upgrade_closes_an_idle_client(rig: Rig):
+    rig.record()
+    client = await Http2Client.at(rig)
+    await client.get()
+    rig.plane.stream_listeners[0].clients.park()
+    await client.until(lambda: client.has_ended)
+    assert client.goodbye == ErrorCodes.NO_ERROR
+
+
 async def test_a_client_that_ignores_the_goaway_is_closed_all_the_same(rig: Rig, unhurried):
     client = await Http2Client.at(rig)
     await client.until(lambda: client.h2.remote_settings.max_concurrent_streams == STREAMS_MAX)

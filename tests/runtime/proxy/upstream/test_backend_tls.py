@@ -275,6 +275,7 @@ async def test_a_connection_has_the_host_of_its_requests_as_its_server_name(tmp_
             await client.say(f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
             if host == "unknown.test":  # That is not the backend's fault, so it stays up.
                 assert (await client.message()).status == 502
+                assert rig.plane.counters.redispatches == 0
                 client = await rig.client()
                 continue
             name = host.lower().partition(":")[0]

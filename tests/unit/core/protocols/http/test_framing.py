@@ -1,6 +1,7 @@
 """Chunked bodies: what passes, what ends them, what breaks them."""
 
 import sys
+from itertools import combinations
 
 import pytest
 
@@ -236,3 +237,23 @@ def test_the_size_line_is_limited_also_if_its_chunk_arrives_whole(is_response, m
 def test_a_long_extension_of_a_response_is_dropped_also_if_it_arrives_in_pieces() -> None:
     pieces = [b"1;" + b"a" * CHUNK_LINE_BYTES_MAX, b"\r\nx\r\n0\r\n\r\n"]
     assert b"".join(forwarded(pieces)) == b"1\r\nx\r\n0\r\n\r\n"
+
+
+LOOK_ALIKE = b"hello\r\n1\r\nx\r\n0\r\n\r\nend"
+"""Content that looks like chunks; so does the end of its size, which is 15 in hexadecimal."""
+
+
+def test_content_that_looks_like_chunks_is_content_wherever_the_reads_end() -> None:
+    body = b"%x\r\n%b\r\n0\r\n\r\n" % (len(LOOK_ALIKE), LOOK_ALIKE)
+    for first, second in combinations(range(len(body)), 2):
+        reader = ChunkedReader(decode=True)
+        ends = [reader.feed(it)[1] for it in (body[:first], body[first:second], body[second:])]
+        assert (ends, reader.payload()) == ([False, False, True], LOOK_ALIKE)
+
+
+@pytest.mark.parametrize("body", [b"0\r\n1\r\nx\r\n\r\n", b"1\r\na1\r\nx\r\n\r\n0\r\n\r\n"])
+def test_a_chunk_in_place_of_a_trailer_or_a_line_end_is_refused_wherever_a_read_ends(body) -> None:
+    for at in range(len(body)):
+        reader = ChunkedReader()
+        with pytest.raises(BodyError):
+            list(map(reader.feed, (body[:at], body[at:])))
