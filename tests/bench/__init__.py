@@ -11,6 +11,8 @@ run, unless another peer is named. `frame` says what a bench is.
   with 100,000 sessions, and with two workers, 1.0. A request with one option takes 1.8 of one
   without it, unless it has to compress, read a file or ask a service (`options`).
 - Whole visits at three nodes (`visits`): CPU of each kind 1.0, of HAProxy, nginx or Squid.
+- 10,000 devices that send by UDP (`datagrams`): CPU of a datagram 0.7 of nginx, and at least its
+  rate without loss, also with `transparent`.
 - With buffers, another request waits 1.0 of its time behind nginx (`slow_clients`).
 - WebSockets: added round trip and CPU of a message 1.0; bulk for a second of CPU 2; memory of an
   idle one with a pin 1,000 bytes.
@@ -43,6 +45,7 @@ requests in Python; CPU, bulk and memory of WebSockets; the delay of new pins; i
 goals for CPU, and the memory of an empty node; memory after upgrades; and in some runs the latency
 under half of the load, the waits in `slow_clients`, and the rate with two workers.
 So are, in `scale`, the CPU of a write with its background work, and of a read just after a start.
+In `datagrams`, the CPU narrowly misses its goal at 50,000 a second, and in some runs at 2,000.
 A client also waits longer than the intended 250 ms during the restore of a million sessions.
 
 The figures are those of these commands, on a quiet machine, with Debian's Python

@@ -20,7 +20,7 @@ from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.upstream.backend import Backend
 
 WAITING_BYTES_MAX: Final = 4 << 20
-"""The size of a listener's buffer: about 20,000 log lines."""
+"""The size of a listener's buffer: about 20,000 log lines of 120 bytes."""
 
 OVERHEAD_BYTES: Final = 80
 """The memory that a datagram takes in addition to its bytes; it limits empty ones too."""

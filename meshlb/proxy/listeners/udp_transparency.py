@@ -57,7 +57,7 @@ class TransparentSender:
         return ""
 
     def close(self) -> None:
-        """Close the socket for good."""
+        """Close the socket permanently."""
         self._is_closed = True
         if self.sock is not None:
             self.sock.close()

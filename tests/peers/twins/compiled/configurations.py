@@ -40,6 +40,7 @@ LEFT_OUT = {
     r"listener\.(allow|users_file|parent\w*)": "Python carries all requests of a forward proxy",
     r"listener\.(access|request_limit|direct)": "only for a forward proxy",
     r"listener\.split": "only for TCP and UDP",
+    r"pool\.transparent": "only for UDP",
     r"listener\.sni": "Python reads the server name, and the rest is a tunnel like any other",
     r"listener\.ingress|listener\.tls\.acme": "needs another server, and only makes other options",
     r"listener\.routes\.status_page": "shows times",
