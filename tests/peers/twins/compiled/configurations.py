@@ -146,6 +146,7 @@ VALUES: Mapping[str, tuple[Any, ...]] = {
     r".*\.cookie": ({"beta": "yes"}, {"sid": "*"}),
     r".*\.query": ({"lang": "de"}, {"sid": "a*"}),
     r".*\.sticky\.name": ("sid", "X-Session"),
+    r".*\.sticky\.learn": ("id",),
     r".*\.sticky\.regex": ("^/([^/]+)", "[a-z]+"),
     r".*\.answer\.text": ("fixed", "long " * 400),
     r".*\.answer\.type": ("application/json",),
