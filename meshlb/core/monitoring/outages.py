@@ -679,8 +679,8 @@ class OutageDetector:
         self._failures = _FailureDetector()
         self._refusals = _RefusalDetector(self._history)
         self._partial = _PartialRefusalDetector(self._history, self._refusals)
-        self._delivered_at: dict[str, float] = {}
-        """When each one-way listener last passed data to a backend."""
+        self._delivered_at: dict[tuple[str, str], float] = {}
+        """When each one-way listener last passed data to a backend, by node and listener."""
 
     def _episode_tables(self) -> dict[str, dict[TrafficScope, Episode]]:
         """Return the episodes of each detector, by the name under which `pack` stores them."""
@@ -739,7 +739,7 @@ class OutageDetector:
         for each in counts:
             place = each.place
             if place.backend and Reason.UNANSWERED.label in each.refused:
-                self._note_unanswered(place.listener, now)
+                self._note_unanswered(place.node, place.listener, now)
             for reason, count in each.refused.items():
                 is_conclusive = each.proofs or reason in NEVER_ROUTINE
                 if not is_conclusive and history.was_never_open(place):
@@ -759,10 +759,10 @@ class OutageDetector:
             history.add_proof(service, reason, weight, now)
         return refused
 
-    def _note_unanswered(self, listener: str, now: float) -> None:
+    def _note_unanswered(self, node: str, listener: str, now: float) -> None:
         is_one_way = _every_route_of(listener) not in self._history.baselines
         if is_one_way:
-            self._delivered_at[listener] = now
+            self._delivered_at[node, listener] = now
 
     # Ending episodes
 
@@ -807,7 +807,7 @@ class OutageDetector:
         if now - episode.last < max(SUSPICION_S, OVERDUE_GAPS * episode.gap_s):
             return False
         return all(
-            self._delivered_at.get(place.listener, -math.inf) > episode.last + LAG_S
+            self._delivered_at.get((place.node, place.listener), -math.inf) > episode.last + LAG_S
             for place in _common(episode.places)
         )
 
@@ -823,7 +823,7 @@ class OutageDetector:
             or (scope.route == EVERY_ROUTE and scope in self._failures.episodes)
         }
         self._delivered_at = {
-            listener: at for listener, at in self._delivered_at.items() if now - at < FORGET_S
+            place: at for place, at in self._delivered_at.items() if now - at < FORGET_S
         }
         self._partial.forget_unused_rates()
         self._history.forget_old_proofs(now)

@@ -259,3 +259,8 @@ def test_silence_does_not_end_the_outage_of_a_listener_that_had_answers(outage_s
     scene.run(outage_s, every(4, failed()))
     scene.detector.forget_idle(scene.now)
     assert all(scene.run(120, every(4, refused(9, reason="unanswered"))))
+
+
+def test_deliveries_at_another_node_do_not_hide_the_rare_failures_of_a_one_way_listener() -> None:
+    delivered = every(4, refused(9, APP._replace(node="another", backend="s1"), "unanswered"))
+    assert ClockedDetector().run(240, delivered, every(60, failed()))[-1]
