@@ -165,15 +165,19 @@ def _keep_tcp_checks(server: Directive, pool: PoolDraft, draft: Draft) -> None:
     """Probe the backends of a UDP server by TCP if keepalived probes all of them so."""
     if "health" not in pool.options:
         return
-    if all(real.last("HTTP_GET") or real.last("TCP_CHECK") for real in server.all("real_server")):
+    checks = [real.last("HTTP_GET") or real.last("TCP_CHECK") for real in server.all("real_server")]
+    kinds = {check.name if check and not check.last("connect_ip") else None for check in checks}
+    if len(kinds) == 1 and None not in kinds:
         pool.options["health"]["protocol"] = "tcp"
         for sorry in server.all("sorry_server"):
             draft.notes.about(sorry, "meshlb probes it by TCP too, so it must accept connections")
         return
     for backend in pool.backends:
         backend.options.pop("health", None)
-    instead = "a pool has one kind of check, so all its backends are probed by UDP"
-    draft.notes.add(server.place, "TCP checks of only some servers", instead)
+    for option in ("path", "host", "status"):
+        pool.options["health"].pop(option, None)
+    instead = "a pool has one kind of check, at its backends' addresses; all are probed by UDP"
+    draft.notes.add(server.place, "TCP checks of only some servers, or of other addresses", instead)
 
 
 def _addresses_of(server: Directive, groups: dict[str, Directive]) -> Iterator[Address]:

@@ -175,7 +175,13 @@ def test_an_include_that_names_no_file_gets_a_note(pattern: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("second", "protocol", "own"), [("TCP_CHECK {\n}", "tcp", {"port": 601}), ("", "udp", None)]
+    ("second", "protocol", "own"),
+    [
+        ("TCP_CHECK {\n}", "tcp", {"port": 601}),
+        ("", "udp", None),
+        ("HTTP_GET {\nurl {\npath /up\n}\n}", "udp", None),
+        ("TCP_CHECK {\nconnect_ip 10.0.2.2\n}", "udp", None),
+    ],
 )
 def test_a_udp_server_keeps_a_tcp_check_that_all_its_backends_have(second, protocol, own) -> None:
     text = (
