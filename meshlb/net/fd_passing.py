@@ -152,8 +152,9 @@ class ParcelService:
         """Return this many bytes; the descriptors that come with them are added to `fds`."""
         received = b""
         while len(received) < size_bytes:
+            # A helper process that starts meanwhile would keep inherited connections open.
             piece, ancillary, _, _ = await self._sock.recvmsg(
-                size_bytes - len(received), _ANCILLARY_BYTES
+                size_bytes - len(received), _ANCILLARY_BYTES, socket.MSG_CMSG_CLOEXEC
             )
             for level, kind, content in ancillary:
                 if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):

@@ -3,7 +3,7 @@
 import os
 import socket
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 
 import pytest
 import trio
@@ -97,3 +97,29 @@ async def test_descriptors_for_three_messages_all_arrive() -> None:
         await here.send(Parcel("many", None, [sock] * count))
         with closing(await there.receive()) as received:
             assert len(received.sockets) == count
+
+
+async def test_a_helper_that_starts_while_a_parcel_arrives_inherits_no_socket() -> None:
+    def inheritable() -> set[int]:
+        found = set()
+        for fd in map(int, os.listdir("/proc/self/fd")):
+            with suppress(OSError):  # The listing's own descriptor is closed.
+                if os.get_inheritable(fd):
+                    found.add(fd)
+        return found
+
+    before = inheritable()
+    seen = set(before)
+
+    async def watch() -> None:
+        while True:
+            seen.update(inheritable())
+            await trio.lowlevel.checkpoint()
+
+    with both() as (here, there), socket.socket() as sock:
+        await here.send(Parcel("one", None, [sock]))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            (await there.receive()).close()
+            nursery.cancel_scope.cancel()
+    assert seen == before
