@@ -6,6 +6,9 @@ datagram, as in a health check, so that no client's datagram is lost or arrives 
 Tries begin when a client's datagram is refused, and end when the port is open or the backend is
 down. A backend that passes a check by TCP stays up, so only its UDP flows go elsewhere. Those that
 are pinned move only after a new refusal, and never away from a port that has opened meanwhile.
+
+Other closed ports of the machine may take all its refusals for `DOUBT_S_MAX`. The flows of a
+backend that has never answered then move, as nobody would repeat their datagrams; others stay.
 """
 
 import contextlib
@@ -42,10 +45,9 @@ async def opens_again(backend: Backend, waiting: Sized, divert: Callable[[], Non
         with await connect_udp(backend.address) as sock:
             while True:
                 await _pause(backend, waiting)
-                tried_at = own_time.current_time()
                 if not await _is_refused(backend, sock):
                     return backend.takes_pinned
-                if tried_at >= until:
+                if own_time.current_time() >= until:
                     port.stays_closed = True
                     divert()
     except UpstreamError:
@@ -84,6 +86,9 @@ async def _is_refused(backend: Backend, sock: socket.socket) -> bool:
             break
         except BlockingIOError:
             silent = 0 if port.is_in_doubt(sent_at) else silent + 1
+            is_unproven = silent and port.may_withhold_refusal(sent_at)
+            if is_unproven and port.is_one_way and not port.stays_closed:
+                return True
         except ConnectionRefusedError:
             port.note_refusal(sock.getpeername()[0])
             return True

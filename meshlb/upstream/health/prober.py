@@ -841,6 +841,8 @@ async def _probe_by_datagrams(address: Address, conversation: Conversation) -> N
         try:
             await conversation.hold(sock)
         except OSError as error:
+            if isinstance(error, ConnectionRefusedError):
+                UdpPort().note_refusal(sock.getpeername()[0])  # Other ports now get none.
             raise connect_failure(address, error) from error
 
 

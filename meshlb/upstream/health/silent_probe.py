@@ -1,6 +1,7 @@
 """Probes a UDP port with an empty datagram, which few services answer: only ICMP shows a fault.
 
-Silence passes, unless it follows a fault so closely that it proves nothing; see `udp_port`.
+Silence passes, unless it follows a fault so closely that it proves nothing; see `udp_port`. It
+fails if the port has just refused, and its machine goes on refusing other datagrams.
 
 "Host unreachable" comes only when ARP gives up, which is three seconds later and so usually after
 the probe's time-out. The socket therefore stays open, and a later probe reports its error.
@@ -106,13 +107,20 @@ class SilentProbe:
 
     def _judge_silence(self, sent_at: float) -> None:
         is_in_doubt = self._port.is_in_doubt(sent_at)
-        if is_in_doubt and self._port.stays_closed and self._port.refused_at > sent_at:
+        if is_in_doubt and self._seems_closed(sent_at):
             raise OSError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
         may_be_unreachable = (
             self._port_of_flows.answered_at < self._unreachable_at
             and sent_at < self._unreachable_at + UNREACHABLE_S
         )
         self.is_inconclusive = is_in_doubt or may_be_unreachable
+
+    def _seems_closed(self, sent_at: float) -> bool:
+        """Return whether another datagram has probably got the refusal that this probe lacks."""
+        port = self._port
+        if self._port_of_flows.is_one_way:  # Nobody repeats what is lost while probes hesitate.
+            return port.may_withhold_refusal(sent_at + port.refusal_gap_s / 2)
+        return port.stays_closed and port.refused_at > sent_at
 
     def close(self) -> None:
         """Stop waiting for the late error of an earlier probe."""

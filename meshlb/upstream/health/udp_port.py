@@ -15,9 +15,9 @@ import trio
 REFUSAL_GAP_S: Final = 1.0
 """The time between two refusals of a machine: the default of net.ipv4.icmp_ratelimit."""
 
-DOUBT_S_MAX: Final = 5.0
-"""This long after a port's own refusal, silence means that it is open. Otherwise, other ports that
-stay closed could keep it out of service for ever."""
+DOUBT_S_MAX: Final = 6.0
+"""How long a port stays in doubt after its own refusal. Without this limit, other ports that stay
+closed could keep it out of service for ever."""
 
 
 class _Machine:
@@ -62,14 +62,21 @@ class UdpPort:
         self.refused_at = self._machine.refused_at = trio.current_time()
 
     @property
+    def is_one_way(self) -> bool:
+        """Whether no flow has had a reply from it."""
+        return self.answered_at == -math.inf
+
+    @property
     def refusal_gap_s(self) -> float:
         """How long its machine may stay silent after a refusal."""
         return 0.0 if self._machine is None else self._machine.gap_s
 
-    def is_in_doubt(self, sent_at: float) -> bool:
-        """Return whether it may be closed, although a datagram of that time was not refused."""
+    def may_withhold_refusal(self, sent_at: float) -> bool:
+        """Return whether its machine may have had no refusal left for a datagram of that time."""
         if self._machine is None or not self._machine.gap_s:
             return False
-        if sent_at >= self.refused_at + DOUBT_S_MAX:
-            return False
         return sent_at < self._machine.refused_at + self._machine.gap_s
+
+    def is_in_doubt(self, sent_at: float) -> bool:
+        """Return whether it may be closed, although a datagram of that time was not refused."""
+        return self.may_withhold_refusal(sent_at) and sent_at < self.refused_at + DOUBT_S_MAX

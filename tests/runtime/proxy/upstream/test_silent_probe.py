@@ -5,8 +5,11 @@ from contextlib import closing
 import pytest
 import trio
 
+from meshlb.config.schema import BackendSettings
 from meshlb.errors import UpstreamError
 from meshlb.model import Address
+from meshlb.upstream.backend import Backend
+from meshlb.upstream.health.closed_port import opens_again
 from meshlb.upstream.health.silent_probe import UNREACHABLE_S, SilentProbe
 from meshlb.upstream.health.udp_port import DOUBT_S_MAX, REFUSAL_GAP_S, UdpPort
 from tests.peers.harness.network import Network
@@ -56,6 +59,16 @@ async def test_silence_passes_only_a_while_after_host_unreachable(far, mock_cloc
         assert await result(probe, far.address) == "passed"
 
 
+@pytest.mark.parametrize(("has_answered", "word"), [(False, "refused"), (True, "inconclusive")])
+async def test_silence_among_refusals_fails_only_one_way_ports(far, mock_clock, has_answered, word):
+    port = UdpPort()
+    if has_answered:
+        port.answered_at = trio.current_time()
+    port.note_refusal(far.address)
+    with closing(SilentProbe(port, port)) as probe:
+        assert word in await result(probe, far.address)
+
+
 async def test_a_closed_port_never_passes_although_its_machine_stops_refusing(far):
     with closing(SilentProbe(UdpPort(), UdpPort())) as probe:
         assert "refused" in await result(probe, far.address, timeout_s=30)
@@ -72,3 +85,26 @@ async def test_refusals_of_the_same_machine_leave_a_port_in_doubt(mock_clock, ot
     mock_clock.jump(DOUBT_S_MAX)
     UdpPort().note_refusal(other)
     assert not port.is_in_doubt(trio.current_time())
+
+
+@pytest.mark.parametrize("has_answered", [False, True])
+async def test_only_one_way_flows_move_if_other_ports_take_all_refusals(
+    far, autojump_clock, nursery, has_answered
+):
+    async def refuse_at_another_port() -> None:
+        for _ in range(100):
+            UdpPort().note_refusal(far.address)
+            await trio.sleep(REFUSAL_GAP_S / 2)
+
+    settings = BackendSettings.model_validate({"name": "c1", "address": f"{far.address}:514"})
+    backend = Backend(settings)
+    if has_answered:
+        backend.udp_port.answered_at = trio.current_time()
+    backend.udp_port.note_refusal(far.address)
+    nursery.start_soon(refuse_at_another_port)
+    with far.entered():
+        silent = Port(far.address, 514)
+    diverted = trio.Event()
+    with closing(silent):
+        assert await opens_again(backend, (), diverted.set)
+    assert diverted.is_set() != has_answered
