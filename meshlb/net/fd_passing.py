@@ -184,7 +184,6 @@ def _read(content: bytes) -> tuple[object, Any]:
 
 
 def _adopted(fd: int) -> socket.socket:
-    os.set_inheritable(fd, False)
     sock = socket.socket(fileno=fd)
     with contextlib.suppress(OSError):
         sock.setblocking(False)

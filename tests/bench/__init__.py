@@ -20,6 +20,8 @@ run, unless another peer is named. `frame` says what a bench is.
   a client that stayed 1.0.
 - With floating addresses, no real client goes unserved for more than 15 s; without them, the drill
   names the dead address (`clients`).
+- A collector without power costs its devices 10 s of syslog, and a stopped one 2 s, or 10 s with
+  `transparent` (`collectors`).
 - No event splits a room, and no planned event loses an edit (`rooms`, `editors`).
 - At 3 and 10 times its capacity, a node serves 80 and 50 % of it, and answers `/readyz` within 1 s
   (`overload`).
@@ -56,6 +58,7 @@ The figures are those of these commands, on a quiet machine, with Debian's Pytho
     make bench BENCH=deployed                 # and with --sessions 100000, and with --workers 2
     make bench BENCH=storm BENCH_ARGS="--rounds 3"
     make bench BENCH=rooms                    # and with --proxies meshlb --workers 2
+    make bench BENCH=collectors BENCH_ARGS="--otlp /path/to/its/venv"
     make bench BENCH=https BENCH_ARGS="--rounds 3 --seconds 0.7"
     make bench BENCH=latency BENCH_ARGS="--rounds 4 --seconds 3"
     make bench BENCH=bodies BENCH_ARGS="--rounds 5 --seconds 1"

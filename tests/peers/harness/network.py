@@ -130,17 +130,20 @@ class Network:
     def host(self, switch: str = "switch") -> Host:
         """Plug in one more host."""
         new = Host(next(self._numbers))
+        self._connect(new, switch)
+        for other in self.hosts:
+            other.send_to([new], lose=False)
+        new.send_to(self.hosts, lose=False)
+        self.hosts.append(new)
+        return new
+
+    def _connect(self, new: Host, switch: str) -> None:
         self._switch.ip(
             f"link add {new.port} type veth peer name eth0 address {new.hardware_address}"
             f" netns /proc/{os.getpid()}/fd/{new.descriptor}",
             f"link set {new.port} master {switch} up",
         )
         new.ip("link set lo up", f"address add {new.address}/24 dev eth0", "link set eth0 up")
-        for other in self.hosts:
-            other.send_to([new], lose=False)
-        new.send_to(self.hosts, lose=False)
-        self.hosts.append(new)
-        return new
 
     def cut(self, *sides: Iterable[Host]) -> None:
         """Lose all packets between hosts of different sides."""
