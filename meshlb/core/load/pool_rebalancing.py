@@ -4,13 +4,16 @@ Suppose three equal backends have 6, 3 and 0 sessions. Their *changes* are then 
 sessions of the first move to the last, and no other session moves.
 """
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
 
 from meshlb.core.affinity.rule_order import rules_handed_out
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import Pin
-from meshlb.model import BackendName, StickyBy
+from meshlb.model import BackendName, KeySource, StickyBy
+
+DELIVERY_S_MAX: Final = 10.0
+"""By how much a pin may outlive its ttl, since each delivery to a node adds its own time."""
 
 
 def changes_for(
@@ -55,14 +58,21 @@ class IssuedIds:
         """Take the rules of all pools that share sessions."""
         issued = [rule for rules in of_pools for rule in _issuing(rules, hashes=hashes)]
         others = [rule for rules in of_pools for rule in rules if rule not in issued]
-        self._ttls_s = {rule.kind.recorded_as: 0.0 for rule in others}
-        """For each source that has other keys too: the longest lifetime of an issued id."""
-        for rule in issued:
-            if (source := rule.kind.recorded_as) in self._ttls_s:
-                self._ttls_s[source] = max(self._ttls_s[source], rule.ttl_s)
+        self._issued_ttls_s = _longest_ttls_s(issued)
+        self._other_ttls_s = _longest_ttls_s(others)
 
     def may_include(self, pin: Pin, now: float) -> bool:
-        return pin.expires_at - now <= self._ttls_s.get(pin.by, math.inf)
+        if pin.by not in self._other_ttls_s:
+            return True
+        if pin.by not in self._issued_ttls_s:
+            return False
+        # A pin that outlives all rules is from before a reload, and may belong to any of them.
+        lifetime_s = pin.expires_at - now - DELIVERY_S_MAX
+        return not self._issued_ttls_s[pin.by] < lifetime_s <= self._other_ttls_s[pin.by]
+
+
+def _longest_ttls_s(rules: Sequence[KeyRule]) -> dict[KeySource, float]:
+    return {rule.kind.recorded_as: rule.ttl_s for rule in sorted(rules, key=lambda it: it.ttl_s)}
 
 
 def _issuing(rules: Sequence[KeyRule], *, hashes: bool) -> Iterator[KeyRule]:

@@ -53,3 +53,9 @@ def test_ids_that_a_server_may_have_issued_stay(rules, hashes, movable):
     ids = IssuedIds([rules], hashes=hashes)
     pins = [a_pin("s1", by=rule.kind.recorded_as, expires_at=rule.ttl_s) for rule in rules]
     assert {pin.by for pin in pins if not ids.may_include(pin, 0.0)} == movable
+
+
+@pytest.mark.parametrize("beyond_ttl_s", [0.5, 86_400])
+def test_an_id_stays_after_a_slow_delivery_or_a_lowered_ttl(beyond_ttl_s):
+    pin = a_pin("s1", by=HEADER.kind.recorded_as, expires_at=COOKIE.ttl_s + beyond_ttl_s)
+    assert IssuedIds([[replace(HEADER, ttl_s=3_600), COOKIE]], hashes=False).may_include(pin, 0.0)
