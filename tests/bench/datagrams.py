@@ -204,6 +204,8 @@ def highest_rate(steps: int, seconds: float, site: Site) -> list[float]:
     rate = most / 2
     for step in range(steps):
         run = site.send(rate, int(rate * seconds))
+        if run.lost:  # One disturbance must not cap the whole search.
+            run = site.send(rate, int(rate * seconds))
         change = most / 2 ** (step + 2)
         if run.lost:
             rate -= change
@@ -223,6 +225,8 @@ def bench(
     seconds: float = 5.0,
     steps: int = 6,
 ) -> None:
+    if int(Path("/proc/sys/net/core/rmem_max").read_text()) < 4 << 20:
+        raise SystemExit("nginx needs the same buffer; run `sysctl net.core.rmem_max=4194304`")
     https_load.build(root, ("datagram_devices",))
     commands = chosen(proxies, {"nginx": nginx, "meshlb": meshlb})
     for row, is_transparent in chosen(rows, {"plain": False, "transparent": True}).items():
