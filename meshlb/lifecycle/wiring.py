@@ -440,7 +440,8 @@ class Node:
             is_taking_over=lambda: self.is_taking_over,
         )
         self.redis.floating = addresses.addresses.keys()
-        addresses.recall(self.parts.state.addresses, is_away=self.parts.state.is_drained)
+        state = self.parts.state
+        addresses.recall(state.addresses, state.used_addresses, is_away=state.is_drained)
         return addresses
 
     def _watch_networks(self) -> None:
@@ -815,8 +816,8 @@ class Node:
 
     async def _pause(self, successor: Successor) -> None:
         """Start nothing new, and share everything that this node knows with the cluster."""
+        await self.addresses.prepare_rest()
         self.mesh.fitness.freeze_for_upgrade()
-        self.addresses.prepare_rest()
         self.names.rest()
         parts, abilities = self.parts, successor.redis_abilities
         parts.redis_clients = await self.redis.rest(abilities, timeout_s=REDIS_S_MAX)
@@ -836,6 +837,7 @@ class Node:
         state = NodeState(
             members=alive,
             addresses=self.addresses.kept(),
+            used_addresses=self.addresses.used(),
             is_drained=self.addresses.is_away,
             pinged=[*self._sensors.pings.worked],
             backends=self.serving.plane.backend_watch.pack(),

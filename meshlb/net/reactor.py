@@ -32,7 +32,7 @@ import math
 import select
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import trio
 
@@ -159,6 +159,10 @@ class FastPath(Protocol):
         /,
     ) -> None:
         """Own a tunnel whose sockets are both watched for `READ`; see `tunnel.owned_tunnels`."""
+        ...
+
+    def route_of(self, flow: OwnedClient, /) -> tuple[Any, Any] | None:
+        """Return the backend and the decision of a UDP flow; None if it is no longer owned."""
         ...
 
     def client_fd_of(self, tunnel: OwnedClient, /) -> int:

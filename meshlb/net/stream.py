@@ -358,6 +358,11 @@ class ReactorStream:
     def drain(self) -> None:
         """Close now if nothing is in progress, as the node is leaving."""
 
+    def drain_for_move(self) -> None:
+        """Like `drain`, as the local address is about to move; the caller repeats this."""
+        if not self.closed:
+            self.drain()
+
     def detach(self) -> None:
         """Receive no more events, but keep the socket open: another process may take it over."""
         self.closed = True

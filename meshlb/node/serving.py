@@ -515,7 +515,7 @@ class Serving:
 
     async def count_lasting(self) -> Counter[str]:
         """Return the number of tunnels and long requests at each IP address of this machine."""
-        counts = self.plane.clients.count_lasting(LONG_S)
+        counts = await self.plane.clients.count_lasting(LONG_S)
         for of_worker in await self._workers.count_lasting(timeout_s=FIND_S_MAX):
             counts.update(of_worker)
         await self.earlier.ask("long", timeout_s=0, hosts=[], for_s=LONG_S, counts=True)

@@ -20,9 +20,10 @@ import trio
 from meshlb.core.protocols.http.websocket import CloseCode
 from meshlb.model import POSITIONS, SessionKey, position_of
 from meshlb.net.containment import end_failed
+from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import ends_of
-from meshlb.tunnel.registry import Tunnels
+from meshlb.tunnel.registry import Tunnels, tunnel_of
 from meshlb.tunnel.surplus_closing import LOOKS_MAX
 from meshlb.tunnel.tunnel import Tunnel
 from meshlb.tunnel.websocket_closing import QUIET_LATE_S, QUIET_S, SWEEP_S, WebSocketClosing
@@ -72,7 +73,7 @@ class BackendClosing:
         """Close the tunnels to `backend` with a position below `upto`, or with one of `keys`."""
 
         def is_leaving(key: SessionKey | None, connection: object) -> bool:
-            return key in keys or position(key, connection) < upto
+            return key in keys or (upto > 0 and position(key, connection) < upto)
 
         quiet_s = QUIET_S if upto < POSITIONS else QUIET_LATE_S
         now = trio.current_time()
@@ -80,9 +81,22 @@ class BackendClosing:
         times = _ClosingTimes(quiet_s, now + INTERRUPT_S, now + CUT_S, lapses_at)
         self._reactor.catch_up()
         self._end_streams(backend, is_leaving)
-        for tunnel in self._tunnels.to(backend):
-            if is_leaving(tunnel.key, tunnel):
+
+        def order_if_leaving(found: Tunnel | OwnedClient) -> None:
+            tunnel = tunnel_of(found)
+            if tunnel is not None and is_leaving(tunnel.key, tunnel):
                 self._order(tunnel, times)
+
+        in_c = []
+        for found in self._tunnels.to(backend):
+            if isinstance(found, Tunnel):
+                order_if_leaving(found)
+                continue
+            key = self._tunnels.owned.key_of(found)
+            # Without a key, only the Python object has a position.
+            if (key is None and upto > 0) or is_leaving(key, found):
+                in_c.append(found)
+        self._reactor.in_turns(in_c, order_if_leaving)
 
     def close_quickly(self, tunnel: Tunnel) -> None:
         """Close a tunnel of a room that has moved, without waiting for a pause."""

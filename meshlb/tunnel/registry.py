@@ -154,10 +154,15 @@ class Tunnels:
         return [*(each for each in self._open if applies(each.terms)), *self.owned.where(applies)]
 
     def local_host_of(self, tunnel: Tunnel | OwnedClient) -> str:
-        """Return the IP address that the client of an open tunnel has connected to, if known."""
+        """Return the IP address that the client of a tunnel has connected to; empty once closed."""
         if not isinstance(tunnel, Tunnel):
             assert self._reactor.fast_path is not None
-            return local_host(self._reactor.fast_path.client_fd_of(tunnel))
+            if (fd := self._reactor.fast_path.client_fd_of(tunnel)) >= 0:
+                return local_host(fd)
+            converted = tunnel_of(tunnel)
+            return "" if converted is None else self.local_host_of(converted)
+        if tunnel.closed:
+            return ""
         if (carrier := self.carriers.get(tunnel)) is not None:
             return "" if carrier.closed else local_host(carrier.fd)
         return local_host(tunnel.client_fd)
@@ -176,10 +181,10 @@ class Tunnels:
                 counts[plan.host] += len(plan.tunnels)
         return counts
 
-    def to(self, backend: Backend) -> list[Tunnel]:
-        """Return the tunnels to `backend`, also to a predecessor that a reload has replaced."""
+    def to(self, backend: Backend) -> list[Tunnel | OwnedClient]:
+        """Find the tunnels to `backend`, also to a predecessor that a reload has replaced."""
         same = {backend, *_retired(self._per_backend()).get((backend.name, backend.address), ())}
-        return list(self.where(lambda terms: terms.backend in same))
+        return self.find(lambda terms: terms.backend in same)
 
     def counts(self, pools: Iterable[Pool]) -> Counter[str]:
         """Return the tunnels of each backend that has any, such as `{"app/web1": 3}`; see `to`."""

@@ -112,7 +112,7 @@ async def carry_out(plane: DataPlane, command: Command, lines: Sequence[ParcelSe
     """
     match command:
         case FindLongRequests(hosts, so_long_s):
-            is_busy = plane.clients.has_requests_for(so_long_s, hosts)
+            is_busy = await plane.clients.has_requests_for(so_long_s, hosts)
             return "a long request is under way" if is_busy else ""
         case DrainAddresses(hosts, timeout_s):
             await address_draining.drain_addresses(plane, hosts, timeout_s=timeout_s)

@@ -213,8 +213,7 @@ async def obey(
             await turns.enter_async_context(slot.turn)
         asked = [slot for slot in commands if slot.channel is not None]
         for slot in asked:
-            slot.fault, slot.obeyed = "", trio.Event()
-            slot.send(*commands[slot])
+            slot.send_command(*commands[slot])
         with own_time.move_on_after(timeout_s + GRACE_S):
             for slot in asked:
                 await slot.obeyed.wait()

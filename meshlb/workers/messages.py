@@ -144,6 +144,7 @@ class CountLasting(NamedTuple):
 class LastingClients(NamedTuple):
     """The number of a worker's tunnels and long requests at each local IP address."""
 
+    number: int
     counts: dict[str, int]
 
 
@@ -344,9 +345,19 @@ class Applied(NamedTuple):
     serial: int
 
 
+class CommandNumber(NamedTuple):
+    """The number of the next command, which its answer repeats.
+
+    The member may stop waiting for a command, and must not take the late answer for another one's.
+    """
+
+    number: int
+
+
 class Done(NamedTuple):
     """The worker has carried out a command that is answered, such as `Pause`."""
 
+    number: int
     fault: str
     """The error message; empty if the command succeeded."""
 
@@ -425,6 +436,7 @@ Message = (
     | ConnectFailed
     | IdentifyBackend
     | Applied
+    | CommandNumber
     | Done
     | Admitted
     | CounterReport

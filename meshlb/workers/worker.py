@@ -166,6 +166,7 @@ class Worker:
         self._may_listen = trio.Event()
         self._earlier: EarlierProcess | None = None
         self._lingers = False
+        self._command_number = 0
         self._is_to_open = False
         """True while clients must wait until all messages that the member has already sent are
         handled."""
@@ -312,12 +313,16 @@ class Worker:
                     run_once, "upgrade", handover.receive_connections, self._plane, line
                 )
             case messages.CountLasting():
-                self._report_lasting()
+                self._nursery.start_soon(self._report_lasting, self._command_number)
+            case messages.CommandNumber(number):
+                self._command_number = number
             case _ if isinstance(message, control.Notice):
                 control.apply(self._plane, message)
             case _ if isinstance(message, control.Command):
                 lines = message.lines if isinstance(message, messages.SendConnections) else 0
-                self._nursery.start_soon(self._obey, message, self._take_lines(lines))
+                self._nursery.start_soon(
+                    self._obey, self._command_number, message, self._take_lines(lines)
+                )
             case _:
                 raise WorkerError(
                     f"unexpected message from the main process: {type(message).__name__}"
@@ -365,24 +370,26 @@ class Worker:
             self._apply_states(found.backends)
         self._channel.put(messages.Applied(found.serial))
 
-    def _report_lasting(self) -> None:
+    async def _report_lasting(self, number: int) -> None:
         counts: dict[str, int] = {}
         with Contained("workers"):
-            counts.update(self._plane.clients.count_lasting(LONG_S))
-        self._channel.put(messages.LastingClients(counts))
+            counts.update(await self._plane.clients.count_lasting(LONG_S))
+        self._channel.put(messages.LastingClients(number, counts))
 
-    async def _obey(self, command: control.Command, lines: list[ParcelService]) -> None:
+    async def _obey(
+        self, number: int, command: control.Command, lines: list[ParcelService]
+    ) -> None:
         fault = "internal error in a worker"
         with Contained("workers"):
             fault = await control.carry_out(self._plane, command, lines)
-        self._channel.put(messages.Done(fault))
+        self._channel.put(messages.Done(number, fault))
 
     def _take_lines(self, count: int) -> list[ParcelService]:
         return [ParcelService(_socket_of(fd)) for fd in self._channel.take_fds(count)]
 
     def _pause(self, line: socket.socket | None) -> None:
         self._earlier = pause(self._plane, line, self._own_counters, self._nursery)
-        self._channel.put(messages.Done(""))
+        self._channel.put(messages.Done(self._command_number, ""))
 
     def _own_counters(self) -> WorkerCounters:
         self._counters.proxy = self._plane.counters

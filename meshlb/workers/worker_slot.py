@@ -59,7 +59,7 @@ class WorkerSlot:
         restarts: the number of workers that have ended in this slot.
         fault: the error of the worker's last command; empty if it succeeded.
         obeyed: set once the worker has carried out a command, or has ended.
-        turn: allows one command at a time, because `Done` does not name its command.
+        turn: allows one caller at a time to wait for `obeyed`.
         tried: set once the first worker is ready or has ended.
         vacant: set once the slot is empty and will not be filled again.
     """
@@ -79,6 +79,7 @@ class WorkerSlot:
         self.lag = LoopLag()
         self.restarts = 0
         self._silent_ticks = self._disk_ticks = 0
+        self._command_number = 0
         self.fault = ""
         self.lasting_clients: dict[str, int] = {}
         self.obeyed = trio.Event()
@@ -168,12 +169,8 @@ class WorkerSlot:
                     bugs.add(bug._replace(last_at=time.monotonic()))
             case messages.Applied(serial):
                 self.seen = serial
-            case messages.Done(fault):
-                self.fault = fault
-                self.obeyed.set()
-            case messages.LastingClients(counts):
-                self.lasting_clients = counts
-                self.obeyed.set()
+            case messages.Done() | messages.LastingClients():
+                self._note_answer(message)
             case messages.Ready():
                 self.is_ready = True
                 self.tried.set()
@@ -184,6 +181,23 @@ class WorkerSlot:
                 self._on_news(self, message)
             case _:
                 raise WorkerError(f"unexpected message from a worker: {type(message).__name__}")
+
+    def _note_answer(self, answer: messages.Done | messages.LastingClients) -> None:
+        if answer.number != self._command_number:
+            return
+        if isinstance(answer, messages.Done):
+            self.fault = answer.fault
+        else:
+            self.lasting_clients = answer.counts
+        self.obeyed.set()
+
+    def send_command(self, command: messages.Message, fds: Sequence[int]) -> None:
+        """Send a command whose answer sets `obeyed`; ignore the answers to earlier commands."""
+        self.fault = ""
+        self.obeyed = trio.Event()
+        self._command_number += 1
+        self.send(messages.CommandNumber(self._command_number))
+        self.send(command, fds)
 
     def send(self, message: messages.Message, fds: Sequence[int] = ()) -> None:
         """Send a message to the worker, if there is one; kill a worker that does not read."""

@@ -15,7 +15,7 @@ import math
 import random
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -116,11 +116,17 @@ class AddressClients(Protocol):
     async def least_used(self, hosts: Sequence[str]) -> str:
         """Return the address whose move would cut the fewest clients."""
 
-    def drained(self, hosts: Collection[str]) -> AbstractAsyncContextManager[None]:
-        """Return a context in which `hosts` have no clients, and new connections there wait."""
+    async def wait_for_long_requests(self, hosts: Collection[str]) -> None:
+        """Wait a limited time for long requests at `hosts`; clients notice nothing of it."""
 
-    def cut(self, hosts: Collection[str]) -> AbstractAsyncContextManager[None]:
-        """Like `drained`, but give the clients no time to finish."""
+    def drained(self, hosts: Collection[str]) -> AbstractAsyncContextManager[None]:
+        """Like `newcomers_waiting`, but first give the clients a few seconds to leave."""
+
+    def newcomers_waiting(self, hosts: Collection[str]) -> AbstractContextManager[None]:
+        """Return a context in which new connections to `hosts` wait."""
+
+    async def cut(self, hosts: Collection[str]) -> None:
+        """End the connections to `hosts`, and wait briefly until their clients know that."""
 
     async def close_stranded(self, hosts: Collection[str]) -> None:
         """Close the connections and flows at addresses that another member has taken."""
@@ -244,6 +250,10 @@ class FloatingAddresses:
     def _prepare_moves(self) -> None:
         """Create the state for addresses that pass to another member or process."""
         self._moving = trio.Lock()
+        self._due: tuple[str, ...] = ()
+        """The addresses that another member should have, as of the last step."""
+        self._long_wait = trio.CancelScope()
+        """The scope in which a move waits for long requests."""
         self._is_free = trio.Event()
         """Set when a step is due early, for instance as another member has released an address."""
         self._inherited = frozenset[str]()
@@ -330,10 +340,20 @@ class FloatingAddresses:
         """Return since when and why this member holds each address, for its next process."""
         return {**self._holder.history}
 
-    def recall(self, kept: Mapping[str, tuple[float, str]], *, is_away: bool = False) -> None:
-        """Restore the values that `kept` and `is_away` had in the previous process."""
+    def used(self) -> list[str]:
+        """Return the addresses at which this node may have connections, held or not."""
+        return sorted(self._used)
+
+    def recall(
+        self,
+        kept: Mapping[str, tuple[float, str]],
+        used: Iterable[str] = (),
+        *,
+        is_away: bool = False,
+    ) -> None:
+        """Restore the values that `kept`, `used` and `is_away` had in the previous process."""
         self._is_away = is_away
-        self._used.update(kept)
+        self._used.update(kept, used)
         self._inherited = frozenset(kept)
         self._holder.recall({address: Acquired(*taken) for address, taken in kept.items()})
 
@@ -424,6 +444,10 @@ class FloatingAddresses:
         for address, reply in replies.items():
             if not self._is_resting:
                 self._follow(address, reply, number)
+        if len(self._voters().names) == VOTERS:  # At a site, a switch may answer for this machine.
+            taken = [a for a, reply in replies.items() if reply.other and reply.other.has_it]
+            if stranded := self._take_stranded(taken):
+                await self._clients.close_stranded(stranded)
 
     def _follow(self, address: str, reply: ProbeReply, number: int) -> None:
         """Keep, take or release an address, depending on the neighbours' answers."""
@@ -501,7 +525,8 @@ class FloatingAddresses:
                     await keep_running(_PART, self._hold, nursery)
                     nursery.cancel_scope.cancel()
         finally:
-            if not self._is_resting:
+            # If this process ends before it has served, the previous one resumes.
+            if not self._is_resting and not self._inherited:
                 with Contained(_PART):
                     self.give_up()
             self._revoke_cleanup()
@@ -517,7 +542,8 @@ class FloatingAddresses:
             step = self._step(may_serve=self._may_serve())
             if not self._inherited:
                 self._start_move(step, nursery)
-                self._close_stranded(nursery)
+            if stranded := self._take_stranded(self._holder.holders(self._now())):
+                nursery.start_soon(run_once, _PART, self._clients.close_stranded, stranded)
             for index in {self._places[address] for address in step.probed}:
                 probed = [address for address in step.probed if self._places[address] == index]
                 nursery.start_soon(
@@ -539,33 +565,36 @@ class FloatingAddresses:
         elif step.surplus:
             nursery.start_soon(run_once, _PART, self._rebalance, step.surplus)
 
-    def _close_stranded(self, nursery: trio.Nursery) -> None:
-        """Close the connections at former addresses of this member that another one has now."""
+    def _take_stranded(self, taken: Iterable[str]) -> set[str]:
+        """Return, once, the former addresses of this member that are among those `taken` now."""
         self._used.update(self._holder.history)
-        former = self._used.difference(self._holder.history)
-        if not former or self._clients.are_changing_process:
-            return
-        if moved := former.intersection(self._holder.holders(self._now())):
-            self._used -= moved
-            nursery.start_soon(run_once, _PART, self._clients.close_stranded, moved)
+        if self._inherited or self._is_hasty or self._clients.are_changing_process:
+            return set()
+        stranded = self._used.intersection(taken).difference(self._holder.history)
+        self._used -= stranded
+        return stranded
 
     async def _wait_for_clients(self, timeout_s: float) -> None:
         """Wait until this process serves; after that, it has addresses only while it does."""
-        try:
-            with trio.move_on_after(timeout_s):
-                while not self._may_serve():  # noqa: ASYNC110 - it depends on many things
-                    await trio.sleep(READY_POLL_S)
-        finally:
-            self._inherited = frozenset()
+        with Contained(_PART), trio.move_on_after(timeout_s):
+            while not self._may_serve():  # noqa: ASYNC110 - it depends on many things
+                await trio.sleep(READY_POLL_S)
+        self._inherited = frozenset()
 
     def _ask_new_peer(self, peer: NodeName) -> None:
         if self._inherited and peer in self._voters().names:
             self._is_free.set()
 
-    def prepare_rest(self) -> None:
-        """Renew the addresses now and often, so that they last until the next process asks."""
+    async def prepare_rest(self) -> None:
+        """Renew the addresses often, so that they last until the next process asks.
+
+        A move that clients have noticed, or that an operator has ordered, is completed first. Any
+        other move is left to the next process.
+        """
         self._is_hasty = True
         self._is_free.set()
+        self._long_wait.cancel()
+        await self._moving.acquire()  # It is never released, so no further move begins.
 
     def rest(self) -> None:
         """Stop renewing the addresses, but leave them on the interfaces for the next process."""
@@ -581,7 +610,8 @@ class FloatingAddresses:
     async def cut_and_give_up(self) -> None:
         """Release the addresses that `stay_away` had no time for, after cutting their clients."""
         if here := [*self._holder.history]:
-            async with self._clients.cut(here):
+            with self._clients.newcomers_waiting(here):
+                await self._clients.cut(here)
                 self.give_up()
 
     async def stay_away(self) -> None:
@@ -612,11 +642,23 @@ class FloatingAddresses:
     async def _drain_and_release(
         self, addresses: Collection[str], reason: str, *, for_good: bool
     ) -> None:
-        here = [address for address in addresses if address in self._holder.history]
+        def still_due(among: Collection[str]) -> list[str]:
+            held = [address for address in among if address in self._holder.history]
+            return [address for address in held if for_good or address in self._due]
+
+        if (here := still_due(addresses)) and not self._is_hasty:
+            with trio.CancelScope() as self._long_wait:
+                await self._clients.wait_for_long_requests(here)
+        if self._is_hasty and not for_good:
+            return
+        here = still_due(addresses)
         async with self._clients.drained(here) if here else contextlib.nullcontext():
+            if not for_good:  # The receiver may have gone meanwhile.
+                here = still_due(here)
+            if here:
+                await run_once("draining", self._clients.cut, here)
             self._is_away |= for_good
-            there = [address for address in here if address in self._holder.history]
-            self._release(there, reason)
+            self._release([address for address in here if address in self._holder.history], reason)
             if self.addresses and not self._is_resting:
                 self._step(may_serve=self._may_serve())
 
@@ -642,12 +684,12 @@ class FloatingAddresses:
         able, voters = self._able(may_serve=may_serve), self._voters()
         alive = [m.name for m in self._mesh.members() if m.state is MemberState.ALIVE]
         unfit = {name for name in alive if Duty.ADDRESS in self._mesh.fitness.given_up(name)}
-        if not self._inherited:  # A process that is still joining would report a partition.
-            self._sites.review(voters.names, now)
+        self._sites.review(voters.names, now, is_joining=bool(self._inherited))
         slow, site = self._mesh.fitness.strained(), self._sites.site
         step = self._holder.step(
             now, able=able, alive=alive, voters=voters, unfit=unfit, slow=slow, site=site
         )
+        self._due = (*step.surplus, *step.for_fitter)
         for address in step.given_up:
             self._remove(address)
             if address in able:

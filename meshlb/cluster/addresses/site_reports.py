@@ -71,23 +71,24 @@ class SiteReports:
         """Report these addresses from now on; a network that vanishes may be back at any time."""
         self._own = self._own._replace(near=tuple(sorted({*addresses, *self._own.near})))
 
-    def review(self, voters: Collection[NodeName], now: float) -> Site:
-        """Report whether this member is cut off; return the terms for its local addresses."""
+    def review(self, voters: Collection[NodeName], now: float, *, is_joining: bool = False) -> Site:
+        """Report whether this member is cut off; return the terms for its local addresses.
+
+        A process that `is_joining` only seems to be cut off, so it reports and saves nothing.
+        """
         mesh = self._mesh
         if len(voters) <= VOTERS:
             self.site = NO_SITE
             return self.site
         answering = mesh.membership.proven_voters.intersection(voters).difference(mesh.silent)
-        self._own = self._own._replace(is_cut_off=len(answering) < majority_of(len(voters)))
-        if self._own.is_cut_off or self._own != self._told:
-            self._told = self._own
+        own = self._own._replace(is_cut_off=len(answering) < majority_of(len(voters)))
+        if not is_joining and (own.is_cut_off or own != self._told):
+            self._own = self._told = own
             self._post()
         others = {*voters, *(member.name for member in mesh.members())} - {mesh.name}
         older = [m.name for m in mesh.members() if Feature.SITES not in m.versions.features]
-        self.site = self.sites.review(
-            self._own, now, others=others, live=mesh.others(), older=older
-        )
-        if self._own.near:
+        self.site = self.sites.review(own, now, others=others, live=mesh.others(), older=older)
+        if own.near and not is_joining:
             # The next process may never hear of a member that is older, or has not reported.
             self._save(dict(self.sites.reports) if self.site.rivals and self.site.may_keep else {})
         if self.site.rivals and self.site.is_cut_off and self._refuses(self.sites.majority_at):

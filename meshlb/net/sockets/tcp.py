@@ -14,12 +14,15 @@ import struct
 import sys
 import termios
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
 from meshlb.errors import ListenError
 from meshlb.model import Address
+
+if TYPE_CHECKING:
+    from _typeshed import HasFileno
 
 RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 """For `SO_LINGER`: `close` sends a reset instead of a FIN, so the peer sees a broken transfer."""
@@ -343,7 +346,7 @@ def is_receive_queue_empty(fd: int) -> bool:
     return not unread_bytes(fd)
 
 
-def unacked_bytes(sock: socket.socket) -> int:
+def unacked_bytes(sock: "HasFileno") -> int:
     """Return how many bytes TCP has taken that the peer has not acknowledged yet.
 
     Call it after `acked_bytes`, so that the sum of both is never too large.

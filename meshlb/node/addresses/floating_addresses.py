@@ -7,7 +7,6 @@ rest.
 
 import contextlib
 import time
-from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
 from functools import partial
@@ -30,13 +29,12 @@ from meshlb.net.addresses.interfaces import (
     namespace_id,
 )
 from meshlb.net.addresses.neighbours import Neighbours
-from meshlb.net.containment import run_once
 from meshlb.net.sockets.newcomers import newcomers_waiting
 from meshlb.net.sockets.tcp import address_of
 from meshlb.net.sockets.tcp_connections import is_ending_at
 from meshlb.node.redis_service import RedisService
 from meshlb.node.serving import Serving
-from meshlb.proxy.data_plane.address_draining import udp_flows
+from meshlb.proxy.data_plane.address_draining import count_flows, end_flows
 from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 
@@ -133,48 +131,49 @@ class _NodeClients:
     async def least_used(self, hosts: Sequence[str]) -> str:
         cuts = await self.serving.count_lasting()
         cuts.update(client.host for client in self.redis.clients_at(hosts))
-        flows = Counter(host for host, _ in udp_flows(self.serving.plane))
+        flows = await count_flows(self.serving.plane)
         # UDP flows only break a tie, because they continue at the next holder.
         return min(hosts, key=lambda host: (cuts[host], flows[host]))
+
+    async def wait_for_long_requests(self, hosts: Collection[str]) -> None:
+        long_s = max(0.0, self.patience_s() - LAST_REQUESTS_S - UNDER_WAY_S - DELIVERY_S)
+        await self.serving.wait_for_long_requests(hosts, timeout_s=long_s)
 
     @asynccontextmanager
     async def drained(self, hosts: Collection[str]) -> AsyncIterator[None]:
         serving = self.serving
-        long_s = max(0.0, self.patience_s() - LAST_REQUESTS_S - UNDER_WAY_S - DELIVERY_S)
-        await serving.wait_for_long_requests(hosts, timeout_s=long_s)
         serving.close_after_response()
         try:
             await trio.sleep(LAST_REQUESTS_S)
-            with self._newcomers_waiting(hosts):
+            with self.newcomers_waiting(hosts):
                 async with trio.open_nursery() as nursery:
                     for drain in (self.redis.leave_addresses, serving.drain_addresses):
                         nursery.start_soon(partial(drain, hosts, timeout_s=UNDER_WAY_S))
-                await run_once("draining", self._cut_and_deliver, hosts)
                 yield
         finally:
             serving.keep_connections()
 
-    @asynccontextmanager
-    async def cut(self, hosts: Collection[str]) -> AsyncIterator[None]:
-        with self._newcomers_waiting(hosts):
-            await self._cut_and_deliver(hosts)
-            yield
-
     async def close_stranded(self, hosts: Collection[str]) -> None:
         await self._cut(hosts, delivery_s=0.0)
-        plane = self.serving.plane
-        flows = [flow for host, flow in udp_flows(plane) if host in hosts]
-        await plane.clients.in_turns(flows, lambda flow: flow.leave_address())
+        await end_flows(self.serving.plane, hosts)
 
-    def _newcomers_waiting(self, hosts: Collection[str]) -> AbstractContextManager[None]:
+    def newcomers_waiting(self, hosts: Collection[str]) -> AbstractContextManager[None]:
         return newcomers_waiting([*self.serving.plane.sockets.values(), *self.redis.ports], hosts)
 
     async def _cut(self, hosts: Collection[str], *, delivery_s: float) -> None:
-        for client in self.redis.clients_at(hosts):
-            client.cut()
-        await self.serving.cut_addresses(hosts, delivery_s=delivery_s)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._cut_redis_clients, hosts, delivery_s)
+            await self.serving.cut_addresses(hosts, delivery_s=delivery_s)
 
-    async def _cut_and_deliver(self, hosts: Collection[str]) -> None:
+    async def _cut_redis_clients(self, hosts: Collection[str], delivery_s: float) -> None:
+        clients = self.redis.clients_at(hosts)
+        with trio.move_on_after(delivery_s):
+            while any(client.owes_bytes for client in clients):  # noqa: ASYNC110 - the kernel tells nobody
+                await trio.sleep(DELIVERY_POLL_S)
+        for client in clients:
+            client.cut_for_move()
+
+    async def cut(self, hosts: Collection[str]) -> None:
         """Cut the clients at `hosts`, and wait until those that got a FIN have acknowledged it."""
         deadline = trio.current_time() + DELIVERY_S
         await self._cut(hosts, delivery_s=BEFORE_CUT_S)

@@ -24,6 +24,7 @@ from typing import Any, Final
 import structlog
 import trio
 
+from meshlb.bounded import keep_newest
 from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.core.pins.pin import LIFETIME_S_MAX
 from meshlb.counters import ListenerCounters, QueueCounters, WorkerCounters, total
@@ -51,6 +52,9 @@ CHECK_EVERY_S: Final = 0.25
 """How often `linger_timeout` is checked, and whether the logins of clients are still valid."""
 
 POLL_S: Final = 0.01
+
+ANSWERS_MAX: Final = 8
+"""How many answers of a process are kept; a late answer must not replace one that is awaited."""
 
 ANSWER_S_MAX: Final = 2.0
 """How long an earlier process may take to read a message, or may exceed a question's time-out."""
@@ -86,7 +90,7 @@ class EarlierProcessRecord:
         tunnels: the number of its tunnels, by `pool/backend`; empty if its release does not say.
         waiting: the number of its requests in the queue of each backend, by `pool/backend`.
         logins: the terms on which its logged-in clients send further requests.
-        answers: its answers that nobody has taken yet, by the number of the question.
+        answers: its latest answers, by the number of the question.
         lasting_clients: its tunnels and long requests by local address, as of its last answer.
         needs_review: whether it has a verdict that has turned out to be wrong.
         gone_by: when it has to have exited, on the same clock; infinite until it is told to end.
@@ -245,8 +249,9 @@ class EarlierProcesses:
                 ]
                 process.line.put("verdicts", verdicts=verdicts)
             case "answer":
-                process.answers = {int(facts["number"]): bool(facts["is_busy"])}
-                process.lasting_clients = facts.get("lasting", {})
+                number = int(facts["number"])
+                keep_newest(process.answers, number, bool(facts["is_busy"]), ANSWERS_MAX)
+                process.lasting_clients = facts.get("lasting", process.lasting_clients)
 
     async def _answer(
         self, process: EarlierProcessRecord, questions: dict[int, PinQuestion]

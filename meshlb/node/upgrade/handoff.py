@@ -59,6 +59,8 @@ class NodeState(NamedTuple):
     """The duties that this node has given up, and its usual round trips; see `Fitness.pack`."""
     revoked: Sequence[Sequence[Any]] = ()
     """The kind and the digest of each revoked credential; a tool may have deleted its history."""
+    used_addresses: Sequence[str] = ()
+    """The floating addresses at which this node may have connections, even after a lapsed lease."""
 
     def members_by(self, now: float) -> dict[NodeName, float]:
         """Return the times of members converted to another clock, which now shows `now`."""

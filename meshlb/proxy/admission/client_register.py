@@ -9,7 +9,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
 import trio
 
@@ -28,6 +28,21 @@ from meshlb.tunnel.tunnel import Tunnel
 from meshlb.upstream.backend import Backend
 
 _Subject = TypeVar("_Subject", bound=Abortable)
+_Item = TypeVar("_Item")
+
+SCANNED_MAX: Final = 128
+"""How many clients a scan looks at before other work gets a turn: a few milliseconds at most."""
+
+
+async def scan(items: Iterable[_Item], look: Callable[[_Item], object]) -> list[_Item]:
+    """Return the items for which `look` is true, with pauses in which clients may come and go."""
+    found = []
+    for number, item in enumerate(list(items), 1):
+        if look(item):
+            found.append(item)
+        if number % SCANNED_MAX == 0:
+            await trio.lowlevel.checkpoint()
+    return found
 
 
 class Client(Abortable, Protocol):
@@ -48,6 +63,7 @@ class ListenerClients:
         name: the name of the listener.
         tunnels: the tunnels of all listeners; `tunnels_open` of them have this object as host.
         owned: the connections or flows that the C code owns; iterating hands them to Python.
+        are_flows: whether the clients are UDP flows.
         opening_plan: how the C code begins a new connection; None: Python does.
         accept_credit: how many clients the C code may accept before the `Acceptor` looks again.
             Code that adds a client in another way, or lowers a limit, sets it to 0.
@@ -79,6 +95,7 @@ class ListenerClients:
         "accept_credit",
         "accepted",
         "allows_first_request",
+        "are_flows",
         "draining",
         "keeps_logins",
         "last_fd",
@@ -98,6 +115,7 @@ class ListenerClients:
         self.draining = self.allows_first_request = self.parking = self.keeps_logins = False
         self.owned, self.opening_plan, self._shows_owned = reactor.owned_clients(), None, False
         self.accept_credit = self.last_fd = self.accepted = 0
+        self.are_flows = False
         self._dismisses_at = math.inf
         self._open: set[Client] = set()
         self._emptied = trio.Event()
@@ -126,6 +144,20 @@ class ListenerClients:
     def connections(self) -> list[ReactorStream]:
         """The clients that have a socket of their own, without tunnels."""
         return [client for client in self if isinstance(client, ReactorStream)]
+
+    async def connections_at(self, hosts: Collection[str]) -> list[ReactorStream]:
+        """Return the connections to these addresses; those to others stay in the C code."""
+
+        def take_if_there(client: OwnedClient) -> None:
+            fd = getattr(client, "fd", None)  # A tunnel that is still connecting does not show it.
+            if fd is None or local_host(fd) in hosts:
+                client.to_python()
+
+        if self.are_flows:
+            return []
+        await scan(self.owned, take_if_there)
+        streams = [client for client in self._open if isinstance(client, ReactorStream)]
+        return await scan(streams, lambda each: each in self._open and local_host(each.fd) in hosts)
 
     @property
     def descriptors(self) -> list[int]:
@@ -287,6 +319,11 @@ class ClientRegister:
         """Return the connections and flows that may be using a backend."""
         return [client for each in self._listeners() for client in each.without_idle_in_c()]
 
+    def busy_connections(self) -> list[Client]:
+        """Like `without_idle_in_c`, but leave out UDP flows, which stay in the C code."""
+        listeners = [each for each in self._listeners() if not each.are_flows]
+        return [client for each in listeners for client in each.without_idle_in_c()]
+
     def of_listener(
         self, name: str
     ) -> tuple[list[Client | OwnedClient], list[Tunnel | OwnedClient]]:
@@ -300,26 +337,36 @@ class ClientRegister:
 
     # The clients at some IP addresses of this machine
 
-    def connections_at(self, hosts: Collection[str]) -> list[ReactorStream]:
-        """Return the connections to these addresses."""
-        return [client for client in self.connections if local_host(client.fd) in hosts]
+    async def connections_at(self, hosts: Collection[str]) -> list[ReactorStream]:
+        """Return the connections to these addresses; some may have closed meanwhile."""
+        found = []
+        for each in list(self._listeners()):
+            found += await each.connections_at(hosts)
+        return found
 
     async def tunnels_at(self, hosts: Collection[str], *, since: float = -math.inf) -> list[Tunnel]:
         """Return the tunnels of clients at these addresses that began at `since` or later."""
         recent = [each for each in self.tunnels.find(bool) if each.began_at >= since]
-        there = [each for each in recent if self.tunnels.local_host_of(each) in hosts]
+        there = await scan(recent, lambda each: self.tunnels.local_host_of(each) in hosts)
         tunnels: list[Tunnel | None] = []
         await self.in_turns(there, lambda each: tunnels.append(tunnel_of(each)))
         return [each for each in tunnels if each is not None]
 
-    def count_lasting(self, so_long_s: float) -> Counter[str]:
+    async def count_lasting(self, so_long_s: float) -> Counter[str]:
         """Count, by local address, the tunnels and the requests that have taken `so_long_s`."""
         self._reactor.catch_up()
         at = self._reactor.now - so_long_s
-        counts = Counter(map(self.tunnels.local_host_of, self.tunnels.find(bool)))
-        for client in self.without_idle_in_c():
-            if isinstance(client, ReactorStream) and client.asked_before(at):
+        counts = Counter[str]()
+
+        def count_tunnel(tunnel: Tunnel | OwnedClient) -> None:
+            counts[self.tunnels.local_host_of(tunnel)] += 1
+
+        def count_request(client: Client) -> None:
+            if isinstance(client, ReactorStream) and not client.closed and client.asked_before(at):
                 counts[local_host(client.fd)] += 1
+
+        await scan(self.tunnels.find(bool), count_tunnel)
+        await scan(self.busy_connections(), count_request)
         return counts
 
     async def in_turns(self, clients: Iterable[_Subject], act: Callable[[_Subject], None]) -> None:
@@ -333,17 +380,17 @@ class ClientRegister:
             if number % ENDS_MAX == 0:
                 await trio.lowlevel.checkpoint()
 
-    def has_requests_for(self, so_long_s: float, hosts: Collection[str]) -> bool:
+    async def has_requests_for(self, so_long_s: float, hosts: Collection[str]) -> bool:
         """Return whether a request to these addresses has been in progress for `so_long_s`."""
         self._reactor.catch_up()
         at = self._reactor.now - so_long_s
-        return any(client.asked_before(at) for client in self.connections_at(hosts))
+        clients = await self.connections_at(hosts)
+        return bool(await scan(clients, lambda each: not each.closed and each.asked_before(at)))
 
-    def drain_at(self, hosts: Collection[str]) -> bool:
+    async def drain_at(self, hosts: Collection[str]) -> bool:
         """Drain the connections to these addresses, and return whether there were any."""
-        self._reactor.catch_up()
-        clients = self.connections_at(hosts)
-        self._reactor.in_turns(clients, lambda client: client.drain())
+        clients = await self.connections_at(hosts)
+        await self.in_turns(clients, lambda client: client.drain_for_move())
         return bool(clients)
 
     # The end of the process

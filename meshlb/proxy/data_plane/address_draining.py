@@ -7,20 +7,19 @@ frame, and requests and new tunnels get time to finish. In the end the rest is c
 without the address, no reset could reach a client, and a backend would keep its connection.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Iterator
-from typing import TYPE_CHECKING, Final
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection
+from typing import Final
 
 import trio
 
 from meshlb.net.containment import run_once
 from meshlb.net.stream import ReactorStream
+from meshlb.proxy.admission.client_register import scan
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.listeners.listener import StreamListener
 from meshlb.tunnel.tunnel import Tunnel
 from meshlb.tunnel.websocket_closing import close_websockets
-
-if TYPE_CHECKING:
-    from meshlb.proxy.listeners.udp_flow import UdpFlow
 
 ASK_S: Final = 0.3
 """Grace period for a request from a client that has just connected or received a response."""
@@ -80,10 +79,11 @@ async def drain_addresses(plane: DataPlane, hosts: Collection[str], *, timeout_s
             nursery.start_soon(
                 run_once, "draining", close_websockets, plane.tunnels, timeout_s, websockets
             )
-            if plane.clients.connections_at(hosts):
+            if await plane.clients.connections_at(hosts):
                 await trio.sleep(ASK_S)
             while True:
-                if not plane.clients.drain_at(hosts) and all(each.closed for each in websockets):
+                has_connections = await plane.clients.drain_at(hosts)
+                if not has_connections and all(each.closed for each in websockets):
                     new = await plane.clients.tunnels_at(hosts, since=new_since)
                     if not new:
                         break
@@ -101,16 +101,16 @@ async def cut_addresses(plane: DataPlane, hosts: Collection[str], *, delivery_s:
     clients = plane.clients
     with trio.move_on_after(delivery_s):
         tunnels = await clients.tunnels_at(hosts)
-        waiting = clients.connections_at(hosts)
+        waiting = await clients.connections_at(hosts)
         waiting += [each.downstream for each in tunnels if not each.closed]
         while True:
-            waiting = [each for each in waiting if not each.closed and each.owed_bytes]
+            waiting = await scan(waiting, lambda each: not each.closed and each.owed_bytes)
             if not waiting:
                 break
             await trio.sleep(POLL_S)
     # Tunnels come first, or one in an HTTP/2 stream would pass on an orderly end.
     await clients.in_turns(await clients.tunnels_at(hosts), Tunnel.cut_client_first)
-    await clients.in_turns(clients.connections_at(hosts), _cut)
+    await clients.in_turns(await clients.connections_at(hosts), _cut)
     # Some connections may have become tunnels meanwhile.
     await clients.in_turns(await clients.tunnels_at(hosts), Tunnel.cut_client_first)
 
@@ -122,9 +122,17 @@ def _cut(client: ReactorStream) -> None:
         client.cut()
 
 
-def udp_flows(plane: DataPlane) -> Iterator[tuple[str, "UdpFlow"]]:
-    """Yield each UDP flow with the IP address that its client sends to."""
-    for listener in plane.listeners:
+async def count_flows(plane: DataPlane) -> Counter[str]:
+    """Count the UDP flows by the IP address that their clients send to."""
+    counts = Counter[str]()
+    for listener in list(plane.listeners):
         if not isinstance(listener, StreamListener):
-            for flow in listener.flows:
-                yield flow.local_host or listener.settings.bind.host, flow
+            counts += await listener.count_flows()
+    return counts
+
+
+async def end_flows(plane: DataPlane, hosts: Collection[str]) -> None:
+    """End the UDP flows to these IP addresses, which another node has now."""
+    for listener in list(plane.listeners):
+        if not isinstance(listener, StreamListener):
+            await listener.leave_addresses(hosts)

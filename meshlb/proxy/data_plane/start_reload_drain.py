@@ -555,7 +555,7 @@ class DataPlane:
 
     def _end_streams(self, backend: Backend, is_leaving: IsLeaving) -> None:
         if backend.connections or backend.in_use:  # An earlier worker knows only the first.
-            end_event_streams(self.clients.without_idle_in_c(), backend, is_leaving)
+            end_event_streams(self.clients.busy_connections(), backend, is_leaving)
             for listener in self.listeners:
                 if not isinstance(listener, StreamListener):
                     listener.leave_drained(backend, is_leaving)

@@ -774,6 +774,11 @@ class Http1Connection(ReactorStream, ClientConnection):
         if self.phase is HEAD and not self._buffer and not self.backlog:
             self.close()
 
+    def drain_for_move(self) -> None:
+        """Stay open until the client has everything: the kernel cannot deliver it afterwards."""
+        if not self.closed and not self.owed_bytes:
+            self.drain()
+
     def cut(self) -> None:
         """End immediately because the node stops. An unfinished response must not look complete."""
         self._leave_fast_path()

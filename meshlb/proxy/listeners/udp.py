@@ -13,8 +13,8 @@ the longest time is closed.
 
 import math
 import socket
-from collections import OrderedDict
-from collections.abc import Sequence
+from collections import Counter, OrderedDict
+from collections.abc import Collection, Sequence
 
 import trio
 
@@ -23,7 +23,7 @@ from meshlb.logs.bugs import report_bug
 from meshlb.model import Address
 from meshlb.net.containment import Contained, end_failed, keep_running
 from meshlb.net.descriptors import left_to_flows
-from meshlb.net.owned_clients import take_from_c
+from meshlb.net.owned_clients import OwnedClient, take_from_c
 from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import address_of, is_silent
 from meshlb.net.sockets.udp import (
@@ -31,15 +31,18 @@ from meshlb.net.sockets.udp import (
     DROPS_MODULUS,
     Ancillary,
     Source,
+    answering_host,
     dropped_by_kernel,
     enlarge_queue,
     has_large_queue,
     pack_ends,
     receive,
     receive_destinations,
+    unpack_ends,
 )
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.client_guards import Guards
+from meshlb.proxy.admission.client_register import scan
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
 from meshlb.proxy.listeners.reopening import reopen
 from meshlb.proxy.listeners.udp_backlog import BacklogBuffer, BacklogPacer
@@ -113,6 +116,7 @@ class UdpListener:
         self._reading = self._is_reopening = False
         self._is_wildcard = False
         self._is_compiled = self.reactor.fast_path is not None
+        self.clients.are_flows = True
         self._plan = UdpPlan(self, self._flows)
         self._sock: socket.socket | None = None
         self.set_socket(sock)
@@ -367,7 +371,55 @@ class UdpListener:
 
     def leave_drained(self, backend: Backend, is_leaving: IsLeaving) -> None:
         """End the flows to `backend` that `BackendClosing.close` has selected."""
-        self.reactor.in_turns(self.flows, lambda flow: flow.leave_drained(backend, is_leaving))
+        fast_path = self.reactor.fast_path
+        selected: dict[UdpFlow | OwnedClient, object] = {}
+        for key, flow in self._flows.items():
+            if isinstance(flow, UdpFlow):
+                if flow.has_to_leave(backend, is_leaving):
+                    selected[flow] = key
+            elif fast_path is not None and (route := fast_path.route_of(flow)) is not None:
+                target, decision = route
+                if target.whole is backend and is_leaving(decision.key, key):
+                    selected[flow] = key
+
+        def leave(found: UdpFlow | OwnedClient) -> None:
+            flow = self._take_flow(selected[found])
+            if flow is not None and flow.has_to_leave(backend, is_leaving):
+                flow.close()
+
+        self.reactor.in_turns(selected, leave)
+
+    async def count_flows(self) -> Counter[str]:
+        """Count the flows by the IP address that their clients send to."""
+        hosts: list[str] = []
+        await scan(self._flows, lambda key: hosts.append(self._local_host(key)))
+        return Counter(hosts)
+
+    async def leave_addresses(self, hosts: Collection[str]) -> None:
+        """End the flows to these IP addresses, which another node has now."""
+
+        def leave_if_there(key: object) -> None:
+            if self._local_host(key) in hosts and (flow := self._take_flow(key)) is not None:
+                flow.leave_address()
+
+        self.reactor.catch_up()
+        await scan(self._flows, leave_if_there)
+
+    def _local_host(self, key: object) -> str:
+        host = ""
+        if isinstance(key, bytes):
+            host = answering_host(unpack_ends(key)[1])
+        elif isinstance(flow := self._flows.get(key), UdpFlow):
+            host = flow.local_host
+        return host or self.settings.bind.host
+
+    def _take_flow(self, key: object) -> UdpFlow | None:
+        """Return a flow, which leaves the C code for that; None if it has ended."""
+        flow = self._flows.get(key)
+        if flow is not None and not isinstance(flow, UdpFlow):
+            flow.to_python()
+            flow = self._flows.get(key)
+        return flow if isinstance(flow, UdpFlow) else None
 
     def reply(self, source: Source, answering: Ancillary, size: int) -> None:
         """Send the first `size` bytes of the buffer to a client."""

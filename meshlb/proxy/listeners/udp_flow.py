@@ -851,11 +851,10 @@ class UdpFlow:
         elif backend.takes_pinned or not self._is_held:  # Otherwise `end_wait` moves it.
             self.close()
 
-    def leave_drained(self, backend: Backend, is_leaving: IsLeaving) -> None:
-        """End the flow if it goes to `backend` and `BackendClosing.close` has selected it."""
+    def has_to_leave(self, backend: Backend, is_leaving: IsLeaving) -> bool:
+        """Return whether the flow goes to `backend`, and `BackendClosing.close` has selected it."""
         is_there = self._backend is not None and self._backend.whole is backend
-        if is_there and not self._is_held and is_leaving(self._decision.key, self.key):
-            self.close()
+        return is_there and not self._is_held and is_leaving(self._decision.key, self.key)
 
     @property
     def local_host(self) -> str:

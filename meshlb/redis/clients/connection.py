@@ -33,7 +33,7 @@ from meshlb.errors import Cause, ValuesError
 from meshlb.net.containment import end_failed
 from meshlb.net.reactor import READ, Reactor
 from meshlb.net.sockets.strangers import Strangers
-from meshlb.net.sockets.tcp import local_host, write_some
+from meshlb.net.sockets.tcp import disconnect, local_host, unacked_bytes, write_some
 from meshlb.outcomes import Reason
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.clients.draining import ClientDeparture, ClientExit
@@ -301,6 +301,17 @@ class Connection:
         """End the connection immediately, whatever is under way."""
         self._note_end(EndedBy.NODE)
         self._scope.cancel()
+
+    @property
+    def owes_bytes(self) -> bool:
+        """Whether the connection is open, and its client has yet to acknowledge something."""
+        return self._sock.fileno() >= 0 and unacked_bytes(self._sock) > 0
+
+    def cut_for_move(self) -> None:
+        """Like `cut`, but reset the connection if a FIN would wait until the address has left."""
+        self.cut()
+        if self.owes_bytes:
+            disconnect(self._sock.fileno())
 
     def _queue(self, encoded: bytes) -> None:
         if not self._outbox:

@@ -295,7 +295,7 @@ class EarlierProcess:
                     for client in logins.get(terms, ()):
                         client.dismiss()
             case "long":
-                self._answer_long(facts)
+                self._nursery.start_soon(run_once, PART, self._answer_long, facts)
             case "leave":
                 self._nursery.start_soon(run_once, PART, self._leave, facts)
             case "surplus":
@@ -339,12 +339,12 @@ class EarlierProcess:
             self._has_refusals = True
         self._ask()
 
-    def _answer_long(self, facts: dict[str, Any]) -> None:
+    async def _answer_long(self, facts: dict[str, Any]) -> None:
         clients = self._plane.clients
-        is_busy = clients.has_requests_for(facts["for_s"], facts["hosts"])
+        is_busy = await clients.has_requests_for(facts["for_s"], facts["hosts"])
         answer = {"number": facts["number"], "is_busy": is_busy}
         if facts.get("counts"):
-            answer["lasting"] = dict(clients.count_lasting(facts["for_s"]))
+            answer["lasting"] = dict(await clients.count_lasting(facts["for_s"]))
         self._line.put("answer", **answer)
 
     async def _leave(self, facts: dict[str, Any]) -> None:

@@ -96,6 +96,18 @@ async def test_clients_of_all_workers_go_before_an_address_moves(tmp_path, nurse
         assert await ask(await team.client())
 
 
+async def test_the_answer_to_a_cancelled_command_is_not_taken_for_the_next(tmp_path) -> None:
+    async with working(tmp_path) as team:
+        await team.exchange()
+        await team.settle(1)
+        hosts = (team.address.host,)
+        with trio.move_on_after(0.05):
+            await team.serving.drain_addresses(hosts, timeout_s=0.2)
+        with trio.move_on_after(0.5) as waiting:
+            await team.serving.drain_addresses(hosts, timeout_s=PATIENCE_S)
+        assert waiting.cancelled_caught, "the request is still in progress"
+
+
 async def test_every_worker_serves_and_all_know_pins_and_orders(tmp_path: Path, nursery) -> None:
     async with working(tmp_path, "s1", "s2", sticky=BY_HEADER) as team:
         await answer(team, nursery)

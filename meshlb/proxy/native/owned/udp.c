@@ -374,6 +374,15 @@ enter_flow(Flow model)
 }
 
 PyObject *
+FastPath_route_of(FastPath *Py_UNUSED(self), PyObject *client)
+{
+    const Flow *flow = (Flow *)client;
+    if (!Py_IS_TYPE(client, &Owned_Type) || flow->owned.kind != &FLOW || !flow->owned.among)
+        return Py_NewRef(Py_None);
+    return PyTuple_Pack(2, flow->plan->backend, flow->decision);
+}
+
+PyObject *
 FastPath_own_flow(FastPath *self, PyObject *args)
 {
     Flow model = {0}, *flow;

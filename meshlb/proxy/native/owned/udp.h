@@ -11,5 +11,6 @@
 /* Handles an event of the listening socket of a `UdpPlan`. For the result, see `exchange.h`. */
 int receive_datagrams(FastPath *self, PyObject *plan);
 
-/* `FastPath.own_flow`; see `net/reactor.py`. */
+/* `FastPath.own_flow` and `FastPath.route_of`; see `net/reactor.py`. */
 PyObject *FastPath_own_flow(FastPath *self, PyObject *args);
+PyObject *FastPath_route_of(FastPath *self, PyObject *client);

@@ -8,8 +8,8 @@ from tests.runtime.proxy.rig import Rig, eventually, scripted
 async def test_a_connection_is_found_by_its_address(rig: Rig):
     client, register = await rig.client(), rig.plane.clients
     await eventually(lambda: len(register.connections) == 1)
-    assert not register.drain_at(["127.0.0.2"])
-    assert register.connections_at(["127.0.0.1"]) == register.connections
+    assert not await register.drain_at(["127.0.0.2"])
+    assert await register.connections_at(["127.0.0.1"]) == register.connections
     register.cut()
     await client.gone()
 
@@ -31,7 +31,7 @@ async def test_a_tunnel_is_found_by_its_listener(tmp_path):
 async def test_a_flow_is_cut_with_the_others_but_does_not_delay_the_move_of_an_address():
     async with running() as rig:
         await rig.exchange(rig.client(), "s1")
-        assert not rig.plane.clients.drain_at(["127.0.0.1"])
+        assert not await rig.plane.clients.drain_at(["127.0.0.1"])
         assert rig.flows == 1
         await rig.plane.clients.cut_in_turns()
         assert rig.flows == 0

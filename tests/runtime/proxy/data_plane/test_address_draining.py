@@ -10,10 +10,11 @@ from meshlb.net.sockets.tcp import local_host, unacked_bytes
 from meshlb.proxy.data_plane.address_draining import (
     NEW_TUNNEL_S,
     close_after_response,
+    count_flows,
     cut_addresses,
     drain_addresses,
+    end_flows,
     keep_connections,
-    udp_flows,
     wait_for_long_requests,
 )
 from tests.runtime.proxy.http2_client import Http2Client, opened_websocket
@@ -61,7 +62,7 @@ async def test_an_address_waits_for_what_takes_long_and_not_for_what_comes_meanw
 
     async def has_long(so_long_s):
         looks.append(so_long_s)
-        return rig.plane.clients.has_requests_for(so_long_s, HERE)
+        return await rig.plane.clients.has_requests_for(so_long_s, HERE)
 
     looks = []
     with trio.fail_after(PATIENCE_S):
@@ -69,20 +70,32 @@ async def test_an_address_waits_for_what_takes_long_and_not_for_what_comes_meanw
             wait = partial(wait_for_long_requests, has_long, timeout_s=PATIENCE_S)
             nursery.start_soon(wait)
             await eventually(lambda: len(looks) >= 3)
-            assert not rig.plane.clients.has_requests_for(0.0, ["127.0.0.2"])
+            assert not await rig.plane.clients.has_requests_for(0.0, ["127.0.0.2"])
             await backend.answer(client, b"late")
     await client.ask(backend, get(b"/2"))
-    assert rig.plane.clients.has_requests_for(0.0, HERE)
-    assert not rig.plane.clients.has_requests_for(PATIENCE_S, HERE)
+    assert await rig.plane.clients.has_requests_for(0.0, HERE)
+    assert not await rig.plane.clients.has_requests_for(PATIENCE_S, HERE)
 
 
 async def test_a_client_that_takes_its_response_slowly_is_waited_for(rig: Rig):
     client, backend = await rig.asked(receive_bytes=4_096)
     await backend.say(ok(bytes(100_000)))
     await eventually(lambda: not rig.downstreams[0].backlog)
-    assert rig.plane.clients.has_requests_for(0.0, HERE), "the kernel has the rest"
+    assert await rig.plane.clients.has_requests_for(0.0, HERE), "the kernel has the rest"
     await client.message()
-    await eventually(lambda: not rig.plane.clients.has_requests_for(0.0, HERE))
+    await eventually(lambda: not rig.downstreams[0].owed_bytes)
+    assert not await rig.plane.clients.has_requests_for(0.0, HERE)
+
+
+async def test_a_response_that_is_still_in_the_kernel_ends_with_a_reset(rig: Rig):
+    client, backend = await rig.asked(receive_bytes=4_096)
+    await backend.say(ok(bytes(30_000)))
+    await client.head()
+    await eventually(lambda: not rig.downstreams[0].exchanges and not rig.downstreams[0].backlog)
+    assert await rig.plane.clients.drain_at(HERE)
+    assert await rig.plane.clients.drain_at(HERE), "the move waits for it"
+    await cut_addresses(rig.plane, HERE, delivery_s=0)
+    await client.broken()
 
 
 async def test_clients_of_other_addresses_stay(rig: Rig):
@@ -110,7 +123,7 @@ async def test_a_websocket_in_an_http2_stream_is_at_the_address_of_its_connectio
         client = await Http2Client.at(rig)
         _, backend = await opened_websocket(rig, client)
         await eventually(lambda: len(rig.plane.tunnels) == 1)
-        assert rig.plane.clients.count_lasting(PATIENCE_S) == {"127.0.0.2": 1}
+        assert await rig.plane.clients.count_lasting(PATIENCE_S) == {"127.0.0.2": 1}
         await cut_addresses(rig.plane, ["127.0.0.2"], delivery_s=0)
         await backend.gone()
 
@@ -141,8 +154,9 @@ async def test_a_tcp_connection_is_reset_at_both_ends_only_with_its_own_address(
     async with tcp(tmp_path) as rig:
         client, backend = await tcp_tunnel(rig)
         owned = rig.plane.tunnels.owned.count
-        assert rig.plane.clients.count_lasting(PATIENCE_S) == {"127.0.0.1": 1}
+        assert await rig.plane.clients.count_lasting(PATIENCE_S) == {"127.0.0.1": 1}
         await cut_addresses(rig.plane, ["127.0.0.2"], delivery_s=0)
+        rig.plane.backend_closing.close(rig.backend(), 0, {b"another key"})
         assert rig.plane.tunnels.owned.count == owned, "it keeps the fast path"
         assert await goes_on(client, backend)
         await cut_addresses(rig.plane, HERE, delivery_s=0)
@@ -193,7 +207,13 @@ async def test_a_udp_flow_is_found_by_the_address_that_its_client_sends_to(tmp_p
             await client.sendto(b"value", (host, rig.address.port))
             while not await backend.recv(99):
                 pass  # Probes are empty.
-            ((found_at, flow),) = udp_flows(rig.plane)
-            assert found_at == host
-            flow.leave_address()
+            owned = rig.plane.listeners.current[0].clients.owned
+            owned_before = len(owned)
+            assert await count_flows(rig.plane) == {host: 1}
+            assert await rig.plane.clients.count_lasting(0) == {}
+            await cut_addresses(rig.plane, [host], delivery_s=0)
+            await end_flows(rig.plane, ["127.0.0.3"])
+            rig.plane.backend_closing.close(rig.backend(), 0, {b"another key"})
+            assert len(owned) == owned_before, "it keeps the fast path"
+            await end_flows(rig.plane, [host])
             assert not rig.backend().connections

@@ -8,6 +8,7 @@ import trio
 from meshlb.model import POSITIONS, SessionKey
 from meshlb.tunnel.backend_closing import ORDER_S, BackendClosing
 from meshlb.tunnel.surplus_closing import LOOKS_MAX
+from meshlb.tunnel.tunnel import Tunnel
 from meshlb.tunnel.websocket_closing import QUIET_S
 from tests.runtime.proxy.messages import CHUNKS, EVENTS_START, get, post
 from tests.runtime.proxy.rig import eventually, scripted
@@ -49,8 +50,12 @@ async def test_an_order_lapses_if_the_backend_does_not_pause(tmp_path, unhurried
 async def test_a_crowd_of_tunnels_is_closed_over_several_sweeps(nursery, autojump_clock):
     closed = []
 
-    class Stream:
+    class Stream(Tunnel):
         key, terms, owes_bytes = None, Mock(is_websocket=False), False
+        closed = False
+
+        def __init__(self) -> None:
+            pass
 
         def cut_client_first(self) -> None:
             self.closed = True

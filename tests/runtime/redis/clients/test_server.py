@@ -55,6 +55,24 @@ async def test_a_subscriber_that_does_not_read_is_cut_off_and_delays_nobody(
         assert await publisher.ask("PUBLISH", "news", message) == b":1\r\n"
 
 
+async def test_a_subscriber_that_does_not_read_is_reset_before_its_address_moves() -> None:
+    reactor = patient_reactor()
+    with bind_tcp(FREE) as sock, closing(reactor):
+        server_ = server.RedisServer(alone(), None, reactor=reactor, password=None)
+        async with running_tasks(reactor.run), trio.open_nursery() as clients:
+            await clients.start(server_.run, sock)
+            async with connected(address_of(sock)) as slow:
+                await slow.ask("SUBSCRIBE", "news")
+                (found,) = server_.clients_at([FREE.host])
+                async with connected(address_of(sock)) as publisher:
+                    for _ in range(10):
+                        await publisher.ask("PUBLISH", "news", bytes(100_000))
+                found.cut_for_move()
+                with pytest.raises(trio.BrokenResourceError):
+                    await slow.read_to_the_end()
+            server_.stop()
+
+
 async def test_a_changed_password_also_applies_to_connected_clients() -> None:
     reactor = patient_reactor()
     with bind_tcp(FREE) as sock, closing(reactor):

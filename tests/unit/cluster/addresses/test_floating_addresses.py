@@ -7,7 +7,7 @@ The member under test is "a". Its fakes record everything that it does, in order
   lease), `REPLY` (it answers as a voter) or `HISTORY` (it reports its history of addresses).
 """
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from ipaddress import ip_interface
 
 import msgpack
@@ -129,6 +129,7 @@ class FakeClients:
         self.actions = actions
         self.are_changing_process = False
         self.stranded = []
+        self.long_s = 0.0
 
     async def least_used(self, hosts):
         return max(hosts)
@@ -140,10 +141,14 @@ class FakeClients:
         yield
         self.actions.append(("admit clients",))
 
-    @asynccontextmanager
+    async def wait_for_long_requests(self, hosts):
+        await trio.sleep(self.long_s)
+
+    def newcomers_waiting(self, hosts):
+        return nullcontext()
+
     async def cut(self, hosts):
         self.actions.append(("cut clients", *hosts))
-        yield
 
     async def close_stranded(self, hosts):
         self.stranded += hosts
@@ -325,6 +330,63 @@ async def test_connections_outlast_a_lapsed_lease_until_another_member_has_the_a
     member.clients.are_changing_process = False
     await trio.sleep(3 * ASK_S)
     assert member.clients.stranded == [VIP]
+
+
+async def test_the_next_process_closes_the_connections_of_a_lapsed_lease(autojump_clock, member):
+    member.voters = member.voters._replace(names=("a", "b", "c"))
+    await trio.sleep(2 * LEASE_S)
+    later = LeasingMember("a", "b", "c")
+    later.floating.recall(member.floating.kept(), member.floating.used())
+    later.floating.receive_question("b", peer_request(held=(VIP,)))
+    async with running_tasks(later.floating.run):
+        await trio.sleep(ASK_S)
+    assert later.clients.stranded == [VIP]
+
+
+async def test_a_new_process_that_ends_before_it_serves_leaves_the_addresses(autojump_clock):
+    member = LeasingMember(present=PRESENT)
+    member.serves = False
+    member.floating.recall({VIP: (0.0, "no node held it")})
+    async with running_tasks(member.floating.run):
+        await trio.sleep(0.2)
+    assert "remove" not in member.kinds()
+
+
+async def begin_move(member):
+    member.mesh.fitness.duties["a"] = Duty.ADDRESS
+    member.floating.receive_question("b", peer_request(able=(VIP,)))
+    await trio.sleep(ASK_S + 0.1)
+
+
+async def test_an_upgrade_waits_for_a_move_that_clients_have_noticed(autojump_clock, member):
+    await begin_move(member)
+    await member.floating.prepare_rest()
+    assert member.kinds().index("cut clients") < member.kinds().index("remove")
+
+
+async def test_an_upgrade_postpones_a_move_that_waits_for_long_requests(autojump_clock, member):
+    member.clients.long_s = 1.0
+    await begin_move(member)
+    await member.floating.prepare_rest()
+    await trio.sleep(3.0)
+    assert "drain clients" not in member.kinds()
+
+
+async def test_an_upgrade_completes_the_drain_of_an_operator(autojump_clock, member, nursery):
+    member.clients.long_s = float("inf")
+    nursery.start_soon(member.floating.stay_away)
+    await trio.sleep(0.1)
+    await member.floating.prepare_rest()
+    assert member.floating.is_away
+    assert member.floating.kept() == {}
+
+
+async def test_a_move_cuts_nothing_if_its_receiver_has_gone(autojump_clock, member):
+    await begin_move(member)
+    member.floating.receive_question("b", peer_request(6))
+    await trio.sleep(2.0)
+    assert "admit clients" in member.kinds()
+    assert not {"cut clients", "remove"}.intersection(member.kinds())
 
 
 async def test_a_stop_without_time_to_drain_cuts_before_the_address_leaves(autojump_clock, member):
@@ -614,6 +676,7 @@ async def test_on_a_conflict_the_address_is_removed_and_no_longer_reported_as_he
     assert ("remove", VIP, ETH) in alone.actions
     held = [message.held for topic, message, _ in alone.actions if topic == REQUEST]
     assert held[-1] == ()
+    assert alone.clients.stranded == [VIP]
     assert [*map(bool, held)] == sorted(map(bool, held), reverse=True)
 
 
@@ -645,6 +708,28 @@ async def test_the_address_of_another_site_may_be_held_while_that_site_is_alive(
     assert member.floating.is_held_unheard(VIP)
     member.mesh.lose("b")
     assert not member.floating.is_held_unheard(VIP)
+
+
+async def test_a_joining_process_follows_the_rules_of_its_site_but_reports_no_partition(
+    autojump_clock, nursery
+):
+    member = LeasingMember("b", "c", "d")
+    member.serves = False
+    member.mesh.silent = ("b", "c")
+    member.floating.recall({VIP: (0.0, "no node held it")})
+    member.mesh.hear("b", SITE, msgpack.packb([[VIP], False, False]))
+    member.mesh.hear("c", SITE, msgpack.packb([[], False, False]))
+    nursery.start_soon(member.floating.run)
+    await trio.sleep(0.01)
+    request = next(message for topic, message, _ in member.actions if topic == REQUEST)
+    assert request.sought == (VIP,)
+    for voter in "cd":
+        member.floating.receive_answer(voter, LeaseReply(request.number, (VIP,)))
+    assert "add" not in member.kinds(), "b may rely on a lease of the previous process"
+    await trio.sleep(LEASE_S + 0.5)
+    member.floating.receive_question("b", peer_request(held=("10.0.0.102",)))
+    assert member.actions[-1] == (REPLY, (5, ("10.0.0.102",)), "b")
+    assert SITE not in member.kinds()
 
 
 async def test_a_member_without_a_vote_leases_to_its_site(autojump_clock, nursery):
