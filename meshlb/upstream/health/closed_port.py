@@ -23,10 +23,14 @@ from meshlb.net import own_time
 from meshlb.net.sockets.udp import connect_udp
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.health.outage import RESTART_S_MAX, TRY_EVERY_S
+from meshlb.upstream.health.udp_port import UdpPort
 
 SILENT_TRIES: Final = 3
-"""A port at another machine is open if this many tries in a row could have been refused, but were
-not. A single refusal may be lost or late."""
+"""A port at another machine is open if this many tries could have been refused, but were not."""
+
+ONE_WAY_SILENT_TRIES: Final = 13
+"""The same for a port that has never answered. Its backlog is at stake, so the tries last until the
+machine's next refusal, in case one is lost or late."""
 
 IDLE_TRY_EVERY_S: Final = 2.0
 """The time between tries of a port that stays closed, while no flow waits for it."""
@@ -65,18 +69,27 @@ async def _pause(backend: Backend, waiting: Sized) -> None:
     began_at = trio.current_time()
     while backend.takes_pinned:
         await trio.sleep(TRY_EVERY_S)
-        pause_s = IDLE_TRY_EVERY_S if port.stays_closed and not waiting else port.refusal_gap_s
-        if trio.current_time() >= began_at + pause_s:
+        if port.stays_closed and not waiting:
+            due_at = max(began_at, port.machine_tried_at) + IDLE_TRY_EVERY_S
+        elif port.stays_closed or port.is_one_way:
+            due_at = began_at + port.refusal_gap_s
+        else:
+            return  # Clients are waiting for replies, and the port may answer a try.
+        if trio.current_time() >= due_at:
             return
 
 
 async def _is_refused(backend: Backend, sock: socket.socket) -> bool:
     """Try until the port refuses (True), or until it is open or the backend is down (False)."""
     port = backend.udp_port
-    needed = SILENT_TRIES if port.refusal_gap_s else 1
+    needed = 1
+    if port.refusal_gap_s:
+        needed = ONE_WAY_SILENT_TRIES if port.is_one_way else SILENT_TRIES
     silent = 0
     while silent < needed and backend.takes_pinned:
         sent_at = trio.current_time()
+        if not port.stays_closed:
+            port.note_try()
         try:
             with contextlib.suppress(BlockingIOError):
                 sock.send(b"")
@@ -85,11 +98,22 @@ async def _is_refused(backend: Backend, sock: socket.socket) -> bool:
             sock.recv(1)
             break
         except BlockingIOError:
-            silent = 0 if port.is_in_doubt(sent_at) else silent + 1
-            is_unproven = silent and port.may_withhold_refusal(sent_at)
+            if port.is_in_doubt(sent_at) and not _answers_again(port, sent_at):
+                continue
+            silent += 1
+            is_unproven = silent <= SILENT_TRIES and port.may_withhold_refusal(sent_at)
             if is_unproven and port.is_one_way and not port.stays_closed:
                 return True
         except ConnectionRefusedError:
             port.note_refusal(sock.getpeername()[0])
             return True
     return False
+
+
+def _answers_again(port: UdpPort, sent_at: float) -> bool:
+    """Return whether a flow's reply outweighs the doubt that only other ports cast on a try.
+
+    A reply alone does not end the wait, as it may have been sent before the port closed.
+    """
+    has_replied = port.answered_at > port.refused_at + TRY_EVERY_S
+    return has_replied and sent_at >= port.refused_at + port.refusal_gap_s

@@ -36,7 +36,7 @@ class SilentProbe:
     """The probes of one port. Call `close` after the last one.
 
     Attributes:
-        is_inconclusive: whether the latest probe has passed by a silence that proves nothing.
+        is_inconclusive: whether the latest probe has not failed, but proves nothing.
     """
 
     def __init__(self, port: UdpPort, port_of_flows: UdpPort) -> None:
@@ -71,9 +71,10 @@ class SilentProbe:
                         stack.pop_all()
                 self._judge_silence(sent_at)
             except UnreachableError as error:
+                self._unreachable_at = trio.current_time()
                 if sent_at >= self._port_of_flows.answered_at + ANSWERING_S:
-                    self._unreachable_at = trio.current_time()
                     raise connect_failure(address, error) from error
+                self.is_inconclusive = True
             except OSError as error:
                 self.close()
                 raise connect_failure(address, error) from error

@@ -25,7 +25,7 @@ class _Machine:
 
     def __init__(self, ip: str) -> None:
         self.gap_s = 0.0 if ipaddress.ip_address(ip).is_loopback else REFUSAL_GAP_S
-        self.refused_at = -math.inf
+        self.refused_at = self.tried_at = -math.inf
 
 
 _MACHINES: Final = trio.lowlevel.RunVar[WeakValueDictionary[str, _Machine]]("refusing machines")
@@ -60,6 +60,16 @@ class UdpPort:
         """Record that the machine at `ip` has just refused a datagram to this port."""
         self._machine = _machine_at(ip)
         self.refused_at = self._machine.refused_at = trio.current_time()
+
+    def note_try(self) -> None:
+        """Record that this port, which may be restarting, needs its machine's next refusal."""
+        if self._machine is not None and self._machine.gap_s:
+            self._machine.tried_at = trio.current_time()
+
+    @property
+    def machine_tried_at(self) -> float:
+        """The time of the latest `note_try` of any port of its machine."""
+        return -math.inf if self._machine is None else self._machine.tried_at
 
     @property
     def is_one_way(self) -> bool:

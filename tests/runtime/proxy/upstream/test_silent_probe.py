@@ -45,7 +45,7 @@ async def test_host_unreachable_counts_late_but_not_while_flows_get_answers(far,
         assert "route to host" in fault
         assert await result(probe, absent) != "passed"
         port.answered_at = trio.current_time()
-        assert await result(probe, absent, timeout_s=30) == "passed"
+        assert await result(probe, absent, timeout_s=30) == "inconclusive"
 
 
 async def test_silence_passes_only_a_while_after_host_unreachable(far, mock_clock):
