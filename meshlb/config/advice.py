@@ -225,13 +225,18 @@ def _partners_without_old_proxy(settings: Settings) -> Iterator[str]:
 
 
 def silent_probes(settings: Settings) -> Iterator[str]:
-    """Yield a line for each pool whose probes pass by silence. Some services allow no others."""
+    """Yield a line for each pool whose probes miss faults of UDP. Some allow no others."""
     for name, pool in settings.pools.items():
         if pool.health.protocol == "udp" and pool.health.path is None and not pool.health.steps:
             yield (
                 f"pool.{name}.health: a silent UDP probe cannot see a backend that hangs, and sees"
                 " a machine without power only late, or never if ICMP is dropped; if you can, set"
                 ' `protocol = "tcp"`, a `path`, or a `step` that expects a reply'
+            )
+        elif pool.transparent and (pool.health.protocol != "udp" or pool.health.path is not None):
+            yield (
+                f"pool.{name}.health: with `transparent`, a check by TCP misses a closed UDP port;"
+                ' unless one process serves both ports, use `protocol = "udp"`'
             )
 
 

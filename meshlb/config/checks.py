@@ -746,6 +746,13 @@ def _pools_reached_by_tcp(document: Document) -> frozenset[str]:
     )
 
 
+def pools_reached_only_by_udp(document: Document) -> frozenset[str]:
+    """Return the names of the pools that UDP listeners use, and no other listener."""
+    listeners = paths.find(document, "listener.*")
+    used = frozenset(name for _, listener in listeners for name in _pools_of(listener))
+    return used - _pools_reached_by_tcp(document)
+
+
 def _pools_of(listener: Any) -> frozenset[str]:
     splits = (_keys(split) for at in SPLITS for _, split in paths.find(listener, at))
     return frozenset(

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.config import paths
-from meshlb.config.checks import Document
+from meshlb.config.checks import Document, pools_reached_only_by_udp
 from meshlb.config.loader import read_token
 
 _SINCE_0_7_1: Final = ("pool.*.sticky.*.learn", "pool.*.transparent")
@@ -69,9 +69,22 @@ def unknown_options(release: str, document: Document, directory: Path) -> Iterat
             if value == unknown:
                 shown = f'{paths.show(place)} = "{value}"'
                 yield f"{shown}: meshlb {release} does not have this value; choose another one"
+    if tuple(map(int, release.split("."))) <= (0, 7, 1):
+        yield from _tcp_checks_of_udp_pools(release, document)
     for key in ("url", "url_file") if release == "0.4.1" else ():
         for _, value in paths.find(document, f"webhook.{key}"):
             with suppress(ValueError, TypeError):  # Other checks report these.
                 url = str(value) if key == "url" else read_token(directory / value)
                 if url.startswith("smtp"):
                     yield f"webhook.{key}: meshlb {release} cannot send mail; use an HTTP receiver"
+
+
+def _tcp_checks_of_udp_pools(release: str, document: Document) -> Iterator[str]:
+    only_by_udp = pools_reached_only_by_udp(document)
+    with_path = {place[1] for place, _ in paths.find(document, "pool.*.health.path")}
+    for place, protocol in paths.find(document, "pool.*.health.protocol"):
+        if protocol == "tcp" and place[1] in only_by_udp and place[1] not in with_path:
+            yield (
+                f'{paths.show(place)} = "tcp": meshlb {release} refuses this in a pool that only'
+                ' UDP listeners use; set "udp", or a `path`'
+            )
