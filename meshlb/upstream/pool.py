@@ -77,12 +77,14 @@ class Pool:
         cookie_name: the name of the load-balancer cookie; None if no rule sets one.
         side: returns how many processes share the backends.
         zone: the zone of this node.
+        has_tcp_clients: whether a listener other than a UDP one names the pool.
         versions: all pools of the splits that include this pool, such as stable and canary.
         partners: the other pools with which it shares its sessions, by `sessions_of`.
         on_state: called with a backend after each probe and each change of its state.
     """
 
     zone: str | None = None
+    has_tcp_clients: bool = False
     versions: "Sequence[Pool]" = ()
     partners: "Sequence[Pool]" = ()
 

@@ -10,8 +10,8 @@ carries that step out:
                 and lets the pool choose a backend       `follow`
     CLAIM       has the cluster agree on the pin         `resume` or `fail`
     CONNECT     identifies a backend that is unknown,    `resume`
-                or queues if need be, and connects       `recheck`, `unreachable`, `turned_away`
-                                                         or `fail`
+                or queues if need be, and connects       `recheck`, `unreachable`, `turned_away`,
+                                                         `divert` or `fail`
     START_OVER  admits the client by the new settings,
                 and then does as for CHOOSE
     REFUSE      gives the client the `error`
@@ -214,6 +214,12 @@ class Dispatch(Generic[P, B]):
         self.failed[backend.name] = error
         self.turned_away()
         return True
+
+    def divert(self, backend: B, error: UpstreamError) -> None:
+        """Continue at a stand-in and keep the pin, as `backend` still serves other protocols."""
+        self.failed[backend.name] = error
+        self.pool.chooser.without_pin(self.decision, self.failed)
+        self._advance()
 
     def fail(self, error: UpstreamError) -> None:
         """Refuse the client with `error`, unless new settings or a split offer another way."""

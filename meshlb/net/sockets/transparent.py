@@ -6,12 +6,15 @@ This module writes the UDP header; the kernel adds the IP header, and fragments 
 Takes CAP_NET_RAW.
 """
 
+import ipaddress
 import socket
 import struct
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from meshlb.net.sockets.udp import QUEUE_BYTES_MAX, Ancillary, Source, sending_from
+from meshlb.model import Address
+from meshlb.net.sockets.tcp import family_of
+from meshlb.net.sockets.udp import QUEUE_BYTES_MAX, Ancillary, Source, is_mapped, sending_from
 
 _SO_SNDBUFFORCE: Final = 32
 _IP_MTU_DISCOVER: Final = 10
@@ -39,7 +42,7 @@ class Envelope(NamedTuple):
 
 def envelope_for(client: Source, backend: Source) -> Envelope | None:
     """Return a flow's envelope; None if no packet with the client's address can reach `backend`."""
-    if len(client) != len(backend) or backend[0].startswith("::ffff:"):
+    if len(client) != len(backend) or is_mapped(backend[0]):
         return None
     if _is_loopback(client[0]) and not _is_loopback(backend[0]):
         return None
@@ -55,6 +58,24 @@ def envelope_for(client: Source, backend: Source) -> Envelope | None:
 
 def _is_loopback(host: str) -> bool:
     return host == "::1" or host.startswith("127.")
+
+
+def leads_back(listener: Address, backend: Source) -> bool:
+    """Return whether a datagram to `backend` would arrive at the socket bound to `listener`."""
+    host, port = backend[:2]
+    if port != listener.port:
+        return False
+    if not listener.is_wildcard:
+        return ipaddress.ip_address(host) == ipaddress.ip_address(listener.host)
+    family = family_of(host)
+    # This sends nothing. A `bind` alone would succeed for any address under ip_nonlocal_bind.
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
+        if family == socket.AF_INET:  # IPv6 prefers the destination as its source anyway.
+            sock.bind((host, 0))
+        sock.connect(backend)
+        is_local = sock.getsockname()[0] == sock.getpeername()[0]
+        return is_local and not ipaddress.ip_address(host).is_multicast
+    return False
 
 
 def open_raw(family: socket.AddressFamily) -> socket.socket:

@@ -49,6 +49,11 @@ class NoLocalPortError(UpstreamError):
     """All local ports for UDP are in use."""
 
 
+def is_mapped(host: str) -> bool:
+    """Return whether `host`, as the socket module writes it, is an IPv4-mapped IPv6 address."""
+    return host.startswith("::ffff:") and "." in host
+
+
 def enlarge_queue(sock: socket.socket) -> None:
     """Set the receive queue to `QUEUE_BYTES_MAX`, or to as much as the kernel allows."""
     try:

@@ -217,6 +217,9 @@ class DataPlaneFactory(PoolContext):
         takes_connections |= {
             s.passthrough for s in settings.sites.special.values() if s.passthrough
         }
+        by_tcp = {
+            name for each in settings.listeners if each.protocol != "udp" for name in each.pools
+        }
         groups = settings.session_groups
         for name in settings.pools if among is None else among:
             if (wanted := settings.pools.get(name)) is None:
@@ -240,6 +243,7 @@ class DataPlaneFactory(PoolContext):
                     pool.name_rooms([settings.pools[each] for each in group], before.get(name))
                     pool.merge_names(merges=self.merges_names)
             pool.side, pool.zone = self.side, settings.node.zone
+            pool.has_tcp_clients = name in by_tcp
             yield pool
 
     def forward(

@@ -35,6 +35,7 @@ from meshlb.net.sockets.udp import (
     dropped_by_kernel,
     enlarge_queue,
     has_large_queue,
+    is_mapped,
     pack_ends,
     receive,
     receive_destinations,
@@ -213,7 +214,7 @@ class UdpListener:
         self._plan.use_socket(sock.fileno(), self._unread)
         self._plan.may_pause = has_large_queue(sock)
         self.address: Address = address_of(sock)
-        self.transparent = TransparentSender(sock.family)
+        self.transparent = TransparentSender(sock.family, self.address)
 
     def release_socket(self, *, close: bool) -> None:
         """Give up the current socket, and end its flows, because nothing could send their replies.
@@ -278,6 +279,15 @@ class UdpListener:
             if self._unread != before:  # The kernel does not say how many flows they belong to.
                 self.listener_counters.count(Reason.OVERLOADED)
 
+    @property
+    def counted_drops(self) -> int:
+        """The result of `dropped_by_kernel` up to which drops have been counted."""
+        return self._unread
+
+    def count_drops_after(self, counted_drops: int) -> None:
+        """Continue to count from the `counted_drops` of the previous process."""
+        self._unread = min(self._unread, counted_drops)
+
     def _key_of(self, source: Source, answering: Ancillary) -> object:
         if self._is_compiled:
             return pack_ends(source, answering)
@@ -303,6 +313,9 @@ class UdpListener:
         """Return whether a new flow may begin; if so, make room for it."""
         if self.clients.draining:
             self.count_dropped("draining")
+            return False
+        if is_mapped(client):  # The socket takes only IPv6, so this source is forged.
+            self.count_dropped("refused")
             return False
         if (reason := self.context.gate.refusal_of(client)) is not None:
             self._refuse(key, client, reason)
@@ -385,7 +398,7 @@ class UdpListener:
         def leave(found: UdpFlow | OwnedClient) -> None:
             flow = self._take_flow(selected[found])
             if flow is not None and flow.has_to_leave(backend, is_leaving):
-                flow.close()
+                flow.move_on()
 
         self.reactor.in_turns(selected, leave)
 

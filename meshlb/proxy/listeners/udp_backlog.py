@@ -7,6 +7,9 @@ compared by their power of two, so that the largest is found in constant time.
 A socket with Linux's default queue holds only about 200 log lines, so a backend would lose most of
 a backlog that came at once. Backlogs are therefore sent in small bursts. In addition, each new
 datagram of a flow pushes out its oldest, so a backlog shrinks however fast its client sends.
+
+A flow that has had replies, such as a call, must not queue behind stale datagrams. It keeps at most
+`UNPACED_MAX`, and sends them at once.
 """
 
 from collections import OrderedDict, deque
@@ -19,16 +22,19 @@ from meshlb.net.containment import end_failed, keep_running
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.upstream.backend import Backend
 
-WAITING_BYTES_MAX: Final = 4 << 20
-"""The size of a listener's buffer: about 20,000 log lines of 120 bytes."""
+WAITING_BYTES_MAX: Final = 8 << 20
+"""The size of a listener's buffer: about 40,000 log lines of 120 bytes."""
 
 OVERHEAD_BYTES: Final = 80
 """The memory that a datagram takes in addition to its bytes; it limits empty ones too."""
 
+UNPACED_MAX: Final = 256
+"""The most datagrams that a flow sends at once, which is about what a default queue holds."""
+
 BURST_MAX: Final = 32
 BURST_BYTES_MAX: Final = 32 << 10
 BURST_EVERY_S: Final = 0.005
-"""A burst takes a fraction of a default queue, and a full buffer is sent in about four seconds."""
+"""A burst takes a fraction of a default queue, and a full buffer is sent in about eight seconds."""
 
 
 class BacklogBuffer:

@@ -18,7 +18,7 @@ In a compiled node, an open flow goes to the C code after its claim or its next 
 
 Flows without a sticky rule are held only if nothing but backups is left. A held flow keeps a
 `Backlog`, and tries the port with empty ones. If a backend on another machine does not answer
-those, the wait lasts up to 1.4 s longer than the restart. The node sends a flow's latest datagram
+those, the wait lasts up to 2.4 s longer than the restart. The node sends a flow's latest datagram
 again if it was refused and has at most 4 KiB. Datagrams that the backend had not read yet, or that
 were on their way with the refused one, are lost.
 """
@@ -58,13 +58,14 @@ from meshlb.net.sockets.udp import (
     answering_host,
     dropped_by_kernel,
     first_address,
+    is_mapped,
 )
 from meshlb.outcomes import SILENT_S, WAITED_S, Reason
 from meshlb.proxy.admission.client_guards import Guards
 from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
 from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once, route_to
-from meshlb.proxy.listeners.udp_backlog import Backlog, BacklogBuffer, BacklogPacer
+from meshlb.proxy.listeners.udp_backlog import UNPACED_MAX, Backlog, BacklogBuffer, BacklogPacer
 from meshlb.proxy.listeners.udp_ports import FlowPorts
 from meshlb.proxy.listeners.udp_transparency import TransparentSender
 from meshlb.proxy.logs.request_counts import place_of
@@ -211,6 +212,7 @@ class UdpFlow:
         "_is_held",
         "_latest",
         "_listener",
+        "_outcome_of_wait",
         "_place",
         "_pool",
         "_received",
@@ -260,6 +262,7 @@ class UdpFlow:
         self._latest: bytearray | None = None
         self._envelope: Envelope | None = None
         self._is_held = False
+        self._outcome_of_wait = UNREACHED  # It applies if the port does not open.
         self._pool: Pool | None = None
         self._target = listener.pools.target
         self._received = self._received_bytes = self._sent = self._sent_bytes = 0
@@ -324,7 +327,7 @@ class UdpFlow:
         listener = self._listener
         if listener.closed_ports and self._backend in listener.closed_ports:
             self._enqueue(datagram, is_first=True)
-            self._wait_or_move(UNREACHED if self._backend.udp_port.stays_closed else UNUSED)
+            self._wait_or_move(UNUSED)
             return
         try:
             self._send(self._sock, datagram)
@@ -354,12 +357,16 @@ class UdpFlow:
     def _enqueue(self, datagram: bytearray, *, is_first: bool = False) -> None:
         if self.closed:
             self._listener.count_dropped("no-backend")
+        elif self._sent and len(self._waiting) >= UNPACED_MAX:
+            self._listener.count_dropped("waiting")
         else:
             self._waiting.add(datagram, is_first=is_first)
 
     def _send_waiting(self) -> None:
-        """Send the oldest waiting datagram now, and the others at the listener's pace."""
-        if self._waiting and not self._is_held:
+        """Begin to send the backlog; that of a flow without replies goes at the listener's pace."""
+        for _ in range(UNPACED_MAX if self._sent else 1):
+            if not self._waiting or self._sock is None or self._is_held:
+                break
             self._send_next(self._waiting.take_oldest())
         if self._waiting and self._backend is not None:
             self._listener.pacer.add(self, self._backend)
@@ -381,10 +388,12 @@ class UdpFlow:
         return len(datagram)
 
     def flush(self) -> None:
-        """Send the backlog of an open flow at once, because the flow is about to end."""
+        """Send what a backend can take at once, and drop the rest: the flow is about to end."""
         if self._sock is None or self._is_held:
             return
-        for datagram in self._waiting.take_all():
+        datagrams = self._waiting.take_all()
+        self._listener.count_dropped("waiting", len(datagrams[UNPACED_MAX:]))
+        for datagram in datagrams[:UNPACED_MAX]:
             try:
                 self._send(self._sock, datagram)
             except OSError:
@@ -482,7 +491,7 @@ class UdpFlow:
         self._resume(self._ensure_dispatch())
         listener, reactor, pool = self._listener, self._listener.reactor, self._current_pool
         if self._backend is not None and reactor.fast_path is not None:
-            if pool is listener.pools.target:
+            if pool is listener.pools.target and not self._failed:  # It may be at a stand-in.
                 listener.context.remember(self._client, pool, copy(self._decision), self._backend)
             # If the claim was answered at once, its caller still uses this object.
             reactor.call_after_batch(lambda: reactor.in_turns([self], UdpFlow.leave_to_c))
@@ -498,7 +507,9 @@ class UdpFlow:
     def _give_up(self, reason: Reason) -> None:
         """Drop the buffered datagrams, because no backend is available."""
         self._listener.count_dropped("no-backend", len(self._waiting.take_all()))
-        if self._failed:  # `_redispatch` has counted it.
+        if self._failed:
+            if self._asked_at:  # Otherwise `_redispatch` has counted it.
+                self._count(Reason.PORT_UNREACHABLE)
             self.close(EndedBy.BACKEND, Reason.PORT_UNREACHABLE)
         else:
             self._place = place_of(self._pool, None)
@@ -574,37 +585,55 @@ class UdpFlow:
             self._latest = None  # A router that refuses those too must not cause a loop.
         elif isinstance(error, ConnectionRefusedError) and self._backend.takes_pinned:
             assert self._sock is not None
-            self._backend.udp_port.note_refusal(self._sock.getpeername()[0])
-            self._listener.watch_port(self._current_pool, self._backend)
+            self._watch_port(self._backend, self._sock)
             self._wait_or_move(UNREACHED)
         else:
             self._redispatch(UNREACHED)
+
+    def _watch_port(self, backend: Backend, sock: socket.socket) -> None:
+        port = backend.udp_port
+        port.answered_at = max(port.answered_at, self._served_at)  # The C code reports it late.
+        port.note_refusal(sock.getpeername()[0])
+        self._listener.watch_port(self._current_pool, backend)
+
+    @property
+    def _spares_tcp_clients(self) -> bool:
+        """Whether a closed UDP port must leave the backend's state and its pins as they are."""
+        pool = self._current_pool
+        return pool.has_tcp_clients and pool.settings.health.protocol != "udp"
 
     def _wait_or_move(self, outcome: VisitOutcome) -> None:
         """Wait for the backend's port to open, unless another backend will do as well."""
         backend = self._backend
         assert backend is not None
-        if self._decision.rule is None and (
+        stays_closed = backend.udp_port.stays_closed
+        # If the pin is going to stay, each new flow of the client would have to wait again.
+        takes_stand_in = stays_closed and self._received == 1 and self._spares_tcp_clients
+        if (self._decision.rule is None or takes_stand_in) and (
             len(self._failed_endpoints) + 1 < len(backend.whole.endpoints)
             or self._current_pool.chooser.has_alternative(backend.whole, self._failed)
         ):
             self._redispatch(outcome)
         else:
             self._is_held = True
+            self._outcome_of_wait = outcome if stays_closed else UNREACHED
             self._listener.closed_ports[backend][self] = None
 
     def end_wait(self, backend: Backend, *, is_back: bool) -> None:
         """Continue at `backend` if it is back, else at another one."""
         if self._is_held and backend is self._backend:
             self._is_held = False
+            self._listener.closed_ports.get(backend, {}).pop(self, None)
             self.progress_at = self._listener.reactor.now  # Replies get their time from now.
             if not backend.takes_pinned:  # After a reload, its name may have another address.
                 self._leave_backend()
                 self._decide()
-            elif is_back:
-                self._listener.pacer.add(self, backend)
+            elif not is_back:
+                self._redispatch(self._outcome_of_wait)
+            elif self._sent:
+                self._send_waiting()
             else:
-                self._redispatch(UNREACHED)
+                self._listener.pacer.add(self, backend)
 
     def _redispatch(self, outcome: VisitOutcome) -> None:
         """Choose another backend, because this one cannot be reached."""
@@ -612,10 +641,12 @@ class UdpFlow:
         assert backend is not None
         if outcome is UNREACHED:
             self._count(Reason.PORT_UNREACHABLE)
-            if self._current_pool.settings.health.protocol != "udp":
+            if self._spares_tcp_clients:
                 outcome = UNUSED  # `health.failures` must not take the backend from TCP clients.
                 backend.whole.on_failure(backend)
         self._leave_backend(outcome)
+        if outcome is UNUSED and backend.udp_port.stays_closed and not self._spares_tcp_clients:
+            backend.record(BackendVerdict.FAILED)  # This counts, but hurries no probe.
         self._deciding = True
         listener.counters.redispatches += 1
         if self._current_pool.name not in listener.pools.every:  # A reload has replaced the pool.
@@ -628,7 +659,11 @@ class UdpFlow:
                 return
         dispatch = self._dispatch_in(self._current_pool)
         error = UpstreamError(502, "the port is unreachable", outcome=Reason.PORT_UNREACHABLE)
-        dispatch.unreachable(backend, error)
+        is_pinned = self._decision.pin is not None and backend.takes_pinned
+        if is_pinned and self._spares_tcp_clients:
+            dispatch.divert(backend, error)
+        else:
+            dispatch.unreachable(backend, error)
         self._take_step(dispatch)
 
     def _leave_backend(self, outcome: VisitOutcome = UNUSED) -> None:
@@ -797,6 +832,8 @@ class UdpFlow:
             "silent_s": reactor.now - self.progress_at,
             "counts": (self._received, self._received_bytes, self._sent, self._sent_bytes),
             "waiting": self._waiting.take_all(),
+            "is_held": self._is_held,
+            "unread": self._unread,
         }
         if sock is not None:
             reactor.unregister(sock.fileno())
@@ -814,11 +851,14 @@ class UdpFlow:
             self._enqueue(bytearray(datagram))
         self.review(self._listener.context.gate.guards)
         if sock is not None:
-            self._reopen(ProbeTarget(*state["backend"]), sock)
+            drops = dropped_by_kernel(sock)
+            uncounted = (drops - state.get("unread", drops)) % DROPS_MODULUS
+            self._listener.count_dropped("unread", uncounted)
+            self._reopen(ProbeTarget(*state["backend"]), sock, is_held=state.get("is_held", False))
         if self._waiting and self._sock is None and not self._deciding:
             self._decide()
 
-    def _reopen(self, place: ProbeTarget, sock: socket.socket) -> None:
+    def _reopen(self, place: ProbeTarget, sock: socket.socket, *, is_held: bool) -> None:
         pool = self._listener.pools.every.get(PoolName(place.pool))
         if pool is not None and (whole := pool.backends.get(BackendName(place.backend))):
             for backend in (whole, *whole.endpoints):
@@ -828,6 +868,8 @@ class UdpFlow:
                     if session := pool.chooser.sessions.find(None, self._client, now):
                         self._decision = Decision(whole, session.rule, session.key, session.pin)
                     self._unread = dropped_by_kernel(sock)
+                    if is_held:
+                        self._watch_port(backend, sock)
                     self._open(backend, sock)
                     return
         sock.close()
@@ -836,7 +878,7 @@ class UdpFlow:
 
     def review(self, guards: Guards) -> None:
         """End the flow if the access rules in `guards` refuse its client."""
-        if not guards.has_place_for(self._client):
+        if is_mapped(self.source[0]) or not guards.has_place_for(self._client):
             self._listener.count_dropped("refused", len(self._waiting.take_all()))
             self.close()
 
@@ -845,10 +887,15 @@ class UdpFlow:
         backend = self._backend
         if backend is None or backend not in backends:
             return
-        if self.has_backlog_for(backend):
+        if backend.takes_pinned or not self._is_held:  # Otherwise `end_wait` moves it.
+            self.move_on()
+
+    def move_on(self) -> None:
+        """End the flow, or choose its backend again if it is still sending a backlog."""
+        if self._backend is not None and self.has_backlog_for(self._backend):
             self._leave_backend()
             self._decide()
-        elif backend.takes_pinned or not self._is_held:  # Otherwise `end_wait` moves it.
+        else:
             self.close()
 
     def has_to_leave(self, backend: Backend, is_leaving: IsLeaving) -> bool:

@@ -4,11 +4,13 @@ A flow of such a pool still has its own socket to the backend. It uses that sock
 address cannot be kept, or once a reload has turned the option off.
 """
 
+import ipaddress
 import socket
 from collections.abc import Iterable, Iterator
 
+from meshlb.model import Address
 from meshlb.net.sockets.connecting import known_place
-from meshlb.net.sockets.transparent import Envelope, envelope_for, open_raw
+from meshlb.net.sockets.transparent import Envelope, envelope_for, leads_back, open_raw
 from meshlb.net.sockets.udp import Source
 from meshlb.upstream.pool import Pool
 
@@ -20,9 +22,10 @@ class TransparentSender:
         sock: None until a pool needs it, or if it cannot be opened.
     """
 
-    def __init__(self, family: socket.AddressFamily) -> None:
+    def __init__(self, family: socket.AddressFamily, address: Address) -> None:
         self.sock: socket.socket | None = None
         self._family = family
+        self._address = address
         self._is_closed = False
 
     def _open(self) -> str:
@@ -39,21 +42,28 @@ class TransparentSender:
     def envelope_for(self, client: Source, backend: Source) -> Envelope | None:
         """Return a flow's envelope; None if the flow has to use the node's address."""
         self._open()
-        return None if self.sock is None else envelope_for(client, backend)
+        if self.sock is None or leads_back(self._address, backend):
+            return None
+        return envelope_for(client, backend)
 
     def faults(self, pools: Iterable[Pool]) -> Iterator[tuple[str, str]]:
         """Yield the name of each pool in which `transparent` cannot work, with the reason."""
         for pool in pools:
-            if pool.settings.transparent and (reason := self._open() or self._other_family(pool)):
+            if pool.settings.transparent and (reason := self._open() or self._fault_of(pool)):
                 yield pool.name, reason
 
-    def _other_family(self, pool: Pool) -> str:
+    def _fault_of(self, pool: Pool) -> str:
         for backend in pool.backends.values():
             for endpoint in backend.endpoints or (backend,):
                 place = known_place(endpoint.address)
-                if place is not None and place[0] != self._family:
+                if place is None or isinstance(target := place[1], str):
+                    continue
+                ip = ipaddress.ip_address(target[0])
+                if place[0] != self._family or (ip.version == 6 and ip.ipv4_mapped is not None):
                     version = "IPv4" if self._family == socket.AF_INET else "IPv6"
                     return f"its listener uses {version}, but backend {backend.name} does not"
+                if leads_back(self._address, target):
+                    return f"backend {backend.name} is the listener itself"
         return ""
 
     def close(self) -> None:

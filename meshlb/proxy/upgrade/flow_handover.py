@@ -25,9 +25,14 @@ def release_flows(plane: DataPlane) -> list[Parcel]:
     parcels = []
     for listener in _listeners(plane):
         released = [flow.release() for flow in listener.flows]
-        for start in range(0, len(released), FLOWS_PER_PARCEL):
+        # A listener without flows has a parcel too, for its count of drops.
+        for start in range(0, max(len(released), 1), FLOWS_PER_PARCEL):
             some = released[start : start + FLOWS_PER_PARCEL]
-            facts = {"address": str(listener.address), "flows": [state for state, _ in some]}
+            facts = {
+                "address": str(listener.address),
+                "flows": [state for state, _ in some],
+                "unread": listener.counted_drops,
+            }
             parcels.append(Parcel("flows", facts, [sock for _, sock in some if sock is not None]))
     return parcels
 
@@ -41,6 +46,8 @@ def adopt_flows(plane: DataPlane, parcels: Iterable[Parcel]) -> None:
             if lost := sum(len(state["waiting"]) for state in parcel.facts["flows"]):
                 plane.counters.datagrams_dropped["waiting"] += lost
             continue
+        if "unread" in parcel.facts:
+            listener.count_drops_after(parcel.facts["unread"])
         sockets = iter(parcel.sockets)
         for state in parcel.facts["flows"]:
             listener.arriving.append((state, next(sockets) if state["backend"] else None))

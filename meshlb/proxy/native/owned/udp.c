@@ -164,6 +164,8 @@ flow_is_due(FastPath *self, Owned *client, double now)
         if (stays != Py_True)
             return end_flow_by(self, flow, 0);
     }
+    if (flow->envelope.ends == Py_None) /* The cause may have passed, so ask Python again. */
+        Py_CLEAR(flow->envelope.ends);
     /* Flows that last are checked together at whole seconds, which saves wake-ups. */
     double due_at = Py_MIN(flow->progress_at + udp->idle_s, now + flow->recheck_s);
     return check_owned_at(client, floor(due_at) > now + 1 ? floor(due_at) : due_at);
@@ -452,7 +454,10 @@ static PyObject *
 admit_flow(FastPath *self, UdpPlan *udp, PyObject *ends, PyObject *client, size_t size)
 {
     ListenerClients *clients = clients_of(udp->context);
-    PyObject *known = clients->draining ? NULL : known_decision(self, udp, client);
+    const PeerAddress *source = source_in(ends);
+    int is_mapped =
+        source->any.sa_family == AF_INET6 && IN6_IS_ADDR_V4MAPPED(&source->six.sin6_addr);
+    PyObject *known = clients->draining || is_mapped ? NULL : known_decision(self, udp, client);
     PyObject *plan = known ? PyDict_GetItem(udp->plans, PyTuple_GET_ITEM(known, BACKEND)) : NULL;
     int is_usable = plan != NULL && PyBytes_GET_SIZE(AS(FlowPlan, plan)->address);
     int is_admitted = is_usable ? admit_again(self, udp, client) : 0;

@@ -89,7 +89,7 @@ async def test_waiting_datagrams_are_limited_over_all_flows():
     async with running(pool=BY_ADDRESS) as rig:
         rig.table.answers = trio.Event()
         listener = rig.plane.listeners.current[0]
-        each = 16
+        each = 26
         for number in range(6):
             client = rig.client(f"127.0.0.{number + 2}")
             for count in range(each):

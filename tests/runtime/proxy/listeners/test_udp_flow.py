@@ -9,6 +9,7 @@ import trio
 from structlog.testing import capture_logs
 
 from meshlb.model import POSITIONS, Address, BackendState
+from meshlb.outcomes import Reason
 from meshlb.proxy.listeners.udp import REFUSED_MAX
 from meshlb.proxy.listeners.udp_flow import KEPT_BYTES_MAX
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
@@ -17,6 +18,7 @@ from tests.peers.harness.network import Network
 from tests.runtime.proxy.listeners.udp_rig import (
     BY_ADDRESS,
     Port,
+    UdpRig,
     running,
     send_while_stopped,
     start_again,
@@ -63,6 +65,7 @@ async def test_datagrams_go_elsewhere_if_the_port_stays_closed(pool):
     async with running("s1", "s2", pool=pool, is_probed=False) as rig:
         await send_while_stopped(rig, rig.client(), b"1", b"2")
         assert [await rig.backends["s2"].hear() for _ in range(2)] == [b"1", b"2"]
+        assert not any(rig.plane.listeners.current[0].closed_ports.values())
 
 
 async def test_a_drain_that_closes_tunnels_ends_a_busy_flow():
@@ -192,7 +195,9 @@ async def test_a_closed_port_diverts_flows_until_it_opens_while_a_tcp_check_pass
             check = {"protocol": "tcp", "port": server.getsockname()[1], "timeout_s": 9.0}
             health = settings.pools["app"].health.model_copy(update={**check, "failures": 1})
             app = settings.pools["app"].model_copy(update={"health": health})
-            await rig.plane.apply(settings.model_copy(update={"pools": {"app": app}}))
+            by_tcp = settings.listeners[0].model_copy(update={"name": "tcp", "protocol": "tcp"})
+            changes = {"pools": {"app": app}, "listeners": (*settings.listeners, by_tcp)}
+            await rig.plane.apply(settings.model_copy(update=changes))
             first, late, idle = (rig.client(f"127.0.0.{number}") for number in (1, 2, 3))
             rig.backend("s2").set_admin_state(BackendState.DRAINING)
             for client in (first, late, idle):
@@ -203,8 +208,41 @@ async def test_a_closed_port_diverts_flows_until_it_opens_while_a_tcp_check_pass
             assert rig.backend("s1").state is BackendState.UP
             await rig.send(late, bytes(KEPT_BYTES_MAX + 1))  # A refusal would lose it.
             assert await rig.backends["s2"].hear() == bytes(KEPT_BYTES_MAX + 1)
+            await rig.exchange(rig.client(), "s2")
+            assert len(rig.table.claims) == 3  # No pin has moved.
             start_again(rig)
             await rig.exchange(idle, "s1")
+
+
+def unreachable_count(rig: UdpRig) -> int:
+    outcomes = rig.plane.counters.listeners["dns"].outcomes
+    return sum(times for key, times in outcomes.items() if Reason.PORT_UNREACHABLE.label in key)
+
+
+async def test_flows_that_avoid_a_port_known_to_be_closed_fail_only_without_a_backend(unhurried):
+    async with running("s1", "s2", is_probed=False) as rig:
+        await send_while_stopped(rig, rig.client(), b"line")
+        await rig.backends["s2"].hear()
+        rig.backend("s1").udp_port.stays_closed = True
+        for _ in range(4):
+            await rig.exchange(rig.client(), "s2")
+        assert unreachable_count(rig) == 1
+        rig.backend("s2").set_admin_state(BackendState.MAINTENANCE)
+        await rig.send(rig.client(), b"line")
+        await eventually(lambda: unreachable_count(rig) == 2)
+
+
+async def test_refusals_count_as_failures_in_a_pool_without_tcp_clients(unhurried):
+    async with running("s1", "s2", is_probed=False) as rig:
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            settings = rig.plane.settings
+            check = {"protocol": "tcp", "port": server.getsockname()[1], "timeout_s": 9.0}
+            health = settings.pools["app"].health.model_copy(update={**check, "failures": 1})
+            app = settings.pools["app"].model_copy(update={"health": health})
+            await rig.plane.apply(settings.model_copy(update={"pools": {"app": app}}))
+            rig.backends["s1"].close()
+            await rig.exchange(rig.client(), "s2")
+            await eventually(lambda: not rig.backend("s1").healthy)
 
 
 async def test_a_reply_is_noted_for_the_probes_of_its_backend():

@@ -1,16 +1,22 @@
 """Pools with `transparent`: which address and port their backends see."""
 
+import errno
 import socket
+import struct
+import tomllib
 from pathlib import Path
 
 import pytest
+import trio
 
-from meshlb.config.advice import warnings
+from meshlb.config.advice import silent_probes, warnings
 from meshlb.config.loader import parse
+from meshlb.config.releases import unknown_options
 from meshlb.model import Address
 from meshlb.monitoring.rules.transparency import of_transparency
 from meshlb.net.addresses.interfaces import NET_RAW, has_capability
 from meshlb.net.sockets.transparent import envelope_for
+from meshlb.proxy.listeners.udp_transparency import TransparentSender
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from tests.peers.harness.network import Network
 from tests.runtime.proxy.listeners.udp_rig import BY_ADDRESS, Port, UdpRig, running
@@ -122,3 +128,82 @@ def test_mistakes_about_the_clients_address_get_a_warning(listener, pool, expect
     )
     found = [line for line in warnings(settings) if "transparent" in line]
     assert [expected in line for line in found] == ([True] if expected else [])
+
+
+def packet_from(host: str) -> bytes:
+    """Return an IPv6 packet with an empty datagram for [::1]:514."""
+    addresses = b"".join(socket.inet_pton(socket.AF_INET6, each) for each in (host, "::1"))
+    udp = struct.pack("!3H", 9, 514, 8)
+    checksum = 0xFFFF - (int.from_bytes(addresses + udp) + 8 + socket.IPPROTO_UDP) % 0xFFFF
+    start = struct.pack("!IHBB", 6 << 28, 8, socket.IPPROTO_UDP, 1)
+    return start + addresses + udp + checksum.to_bytes(2)
+
+
+@pytest.mark.parametrize("listener", ["", 'from = ["10.0.0.0/8", "::1/128"]'])
+async def test_an_ipv6_datagram_with_a_mapped_ipv4_source_is_refused(listener):
+    with Network() as network, network.host().entered():
+        async with running(bind="[::1]:514", listener=listener, is_probed=False) as rig:
+            for _ in range(4):  # The C code then admits flows without Python.
+                await rig.exchange(rig.client("::1"), "s1")
+            with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock:
+                sock.sendto(packet_from("::ffff:10.0.0.5"), ("::1", 0))
+            await rig.exchange(rig.client("::1"), "s1")
+            assert rig.dropped == {"refused": 1}
+
+
+@pytest.mark.parametrize(
+    ("bind", "backend", "fault"),
+    [
+        ("0.0.0.0:514", "10.77.0.1", "is the listener itself"),
+        ("0.0.0.0:514", "10.77.0.99", "is the listener itself"),
+        ("10.77.0.99:514", "10.77.0.99", "is the listener itself"),
+        ("[::]:514", "fd77::1", "is the listener itself"),
+        ("[::]:514", "::ffff:10.77.0.2", "uses IPv6, but"),
+        ("10.77.0.99:514", "10.77.0.1", ""),
+        ("0.0.0.0:515", "10.77.0.1", ""),
+    ],
+)
+async def test_a_backend_that_cannot_get_the_clients_address_is_a_finding(bind, backend, fault):
+    with Network() as network:
+        node = network.host()
+        node.ip("address add 10.77.0.99/24 dev eth0")
+        node.ip("address add fd77::1/64 dev eth0 nodad")
+        with node.entered():
+            async with running(bind=bind, pool=TRANSPARENT, is_probed=False) as rig:
+                rig.backend("s1").address = Address(backend, 514)
+                client = ("fd77::5", 9, 0, 0) if ":" in backend else ("10.77.0.5", 9)
+                sender: TransparentSender = rig.plane.listeners.current[0].transparent
+                envelope = sender.envelope_for(client, (backend, 514, *client[2:]))
+                assert (envelope is None) == bool(fault) == bool(findings(rig))
+                assert fault in findings(rig)
+
+
+@needs_raw
+async def test_a_flow_gets_its_source_back_once_the_raw_socket_opens(monkeypatch):
+    class Exhausted(socket.socket):
+        def __init__(self, *arguments, **named):
+            if arguments[1:2] == (socket.SOCK_RAW | socket.SOCK_NONBLOCK,):
+                raise OSError(errno.EMFILE, "Too many open files")
+            super().__init__(*arguments, **named)
+
+    async with running(listener='timeouts.idle = "1s"', pool=TRANSPARENT, is_probed=False) as rig:
+        client = rig.client("127.0.0.9")
+        with monkeypatch.context() as patch:
+            patch.setattr(socket, "socket", Exhausted)
+            assert await source_seen(rig, client) == "127.0.0.1"
+        while await source_seen(rig, client) != "127.0.0.9":  # noqa: ASYNC110 - it sends
+            await trio.sleep(0.05)
+
+
+def test_a_check_by_tcp_is_reported_for_a_transparent_pool_and_for_an_older_release():
+    text = (
+        '[[listener]]\nname = "logs"\nbind = "0.0.0.0:514"\npool = "app"\nprotocol = "udp"\n'
+        '[pool.app]\nhealth.protocol = "tcp"\n'
+        'backend = [{ name = "s1", address = "192.0.2.1:514" }]\n'
+    )
+    (warning,) = silent_probes(parse(text + TRANSPARENT, directory=Path("/nowhere")))
+    assert "closed UDP port" in warning
+    (fault,) = unknown_options("0.7.1", tomllib.loads(text), Path())
+    assert fault.startswith("pool.app.health.protocol")
+    text += '[[listener]]\npool = "app"\nprotocol = "tcp"'
+    assert not list(unknown_options("0.7.1", tomllib.loads(text), Path()))
