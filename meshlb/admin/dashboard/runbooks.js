@@ -18,7 +18,7 @@ const RUNBOOKS = {
   missed_writes: ["A node lacks confirmed writes, and cannot reach the voters that have them. Start those voters, or repair the network. If they are lost, repair this node's disk, and then forget them; deleted sessions may then return."],
   not_ready: ["A node is starting, stopping or drained. `meshlb ready --node` on that node ends a drain."],
   not_served: ["If a pool has no usable backend, see `meshlb pools`. If a listener is full, raise `max_connections`, or see overload. If no node holds a floating address, check cables, switch ports and the default gateway."],
-  not_transparent: ["The pool's backends see the node's address instead of the client's, so a collector may mix up its devices. Grant `CAP_NET_RAW` and restart the node, or give the listener a pool whose backends use its IP version."],
+  not_transparent: ["The pool's backends see the node's address instead of the client's, so a collector may mix up its devices. Grant `CAP_NET_RAW` and restart the node, or give the listener a pool whose backends use its IP version. Remove a backend that is the listener itself."],
   other_files: ["The members' configurations differ. Push the right file, and move deliberate differences to `own.toml`."],
   outdated: ["DNS or the Kubernetes API does not answer, so a node uses the backends that it knew last. Repair that service."],
   panic: ["Fewer backends pass their health check than `panic_below` requires, so failing backends get clients too. Repair the backends or the check."],

@@ -29,7 +29,7 @@ SILENT_TRIES: Final = 3
 """A port at another machine is open if this many tries could have been refused, but were not."""
 
 ONE_WAY_SILENT_TRIES: Final = 13
-"""The same for a port that has never answered. Its backlog is at stake, so the tries last until the
+"""A port that has never answered needs more tries, as a backlog is at stake. They last until the
 machine's next refusal, in case one is lost or late."""
 
 IDLE_TRY_EVERY_S: Final = 2.0
