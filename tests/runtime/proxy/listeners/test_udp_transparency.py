@@ -191,8 +191,11 @@ async def test_a_flow_gets_its_source_back_once_the_raw_socket_opens(monkeypatch
         with monkeypatch.context() as patch:
             patch.setattr(socket, "socket", Exhausted)
             assert await source_seen(rig, client) == "127.0.0.1"
-        while await source_seen(rig, client) != "127.0.0.9":  # noqa: ASYNC110 - it sends
+        for _ in range(200):
+            if await source_seen(rig, client) == "127.0.0.9":
+                return
             await trio.sleep(0.05)
+        pytest.fail("the backend still sees the node's address")
 
 
 def test_a_check_by_tcp_is_reported_for_a_transparent_pool_and_for_an_older_release():
