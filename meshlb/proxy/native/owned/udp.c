@@ -653,5 +653,5 @@ receive_datagrams(FastPath *self, PyObject *plan)
     /* A short queue is rarely full, and `UdpListener.sum_up` looks for drops too. */
     if (reads >= DATAGRAMS_PER_EVENT_MAX && look_for_drops(self, udp) < 0)
         return -1;
-    return coalesce_reads(self, udp, reads) < 0 ? -1 : 1;
+    return coalesce_reads(self, udp, reads, receive_datagrams) < 0 ? -1 : 1;
 }

@@ -1,6 +1,5 @@
 #include "udp_coalescing.h"
 
-#include "udp.h"
 #include "udp_sockets.h"
 
 #include <sys/timerfd.h>
@@ -14,6 +13,7 @@ static const double TIMER_LIFE_S = 5.0;
 typedef struct {
     Owned owned;
     UdpPlan *udp;
+    ReadDatagrams receive;
     int fd, is_paused;
 } ReadTimer;
 
@@ -36,9 +36,10 @@ set_pause(FastPath *self, ReadTimer *timer, double pause_s)
 }
 
 static int
-read_after_pause(FastPath *self, Owned *timer, int Py_UNUSED(fd), uint32_t Py_UNUSED(mask))
+read_after_pause(FastPath *self, Owned *owned, int Py_UNUSED(fd), uint32_t Py_UNUSED(mask))
 {
-    return receive_datagrams(self, (PyObject *)((ReadTimer *)timer)->udp);
+    const ReadTimer *timer = (ReadTimer *)owned;
+    return timer->receive(self, (PyObject *)timer->udp);
 }
 
 static int
@@ -65,7 +66,7 @@ static const OwnedKind READ_TIMER = {.size_bytes = sizeof(ReadTimer),
 
 /* Gives the listener a timer, unless the kernel refuses. */
 static int
-open_timer(FastPath *self, UdpPlan *udp)
+open_timer(FastPath *self, UdpPlan *udp, ReadDatagrams receive)
 {
     int fd = timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC);
     if (fd < 0)
@@ -78,6 +79,7 @@ open_timer(FastPath *self, UdpPlan *udp)
     }
     Py_INCREF(udp);
     timer->udp = udp;
+    timer->receive = receive;
     timer->fd = fd;
     if (watch_owned(self, &timer->owned, fd, EPOLLIN) == 0)
         return 0;
@@ -106,11 +108,11 @@ next_pause_s(UdpPlan *udp, long reads, double now_s)
 }
 
 int
-coalesce_reads(FastPath *self, UdpPlan *udp, long reads)
+coalesce_reads(FastPath *self, UdpPlan *udp, long reads, ReadDatagrams receive)
 {
     const OwnedClients *timers = (OwnedClients *)udp->timers;
     double pause_s = next_pause_s(udp, reads, self->now_s);
-    if (pause_s > 0 && !timers->count && open_timer(self, udp) < 0)
+    if (pause_s > 0 && !timers->count && open_timer(self, udp, receive) < 0)
         return -1;
     if (timers->count)
         set_pause(self, (ReadTimer *)timers->heap[0], pause_s);

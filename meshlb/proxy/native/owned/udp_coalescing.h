@@ -9,5 +9,8 @@
 
 #include "clients.h"
 
+/* Reads the listener of a `UdpPlan` when its pause is over. */
+typedef int (*ReadDatagrams)(FastPath *self, PyObject *plan);
+
 /* Begins, renews or ends a pause, after `reads` datagrams have been read; -1 with an exception. */
-int coalesce_reads(FastPath *self, UdpPlan *udp, long reads);
+int coalesce_reads(FastPath *self, UdpPlan *udp, long reads, ReadDatagrams receive);
