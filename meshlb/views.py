@@ -548,6 +548,8 @@ class StatusView(KeepsJson):
     ready: bool
     """Whether the node accepts clients; if not, `reason` says why."""
     reason: str
+    drained: bool = False
+    """Whether the node would be ready if an operator had not drained it."""
     quorate: bool
     """Whether the node is in the majority."""
     unserved: tuple[str, ...] = ()

@@ -101,6 +101,7 @@ def status_view(
         in_sync=own.mesh.readiness()[0],
         ready=not reason,
         reason=reason,
+        drained=own.readiness.is_only_drained,
         quorate=own.mesh.is_quorate,
         unserved=tuple(each.sentence for each in unserved),
         unserved_pools={pool: each.sentence for pool, each in states.unserved.items()},

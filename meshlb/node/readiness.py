@@ -63,6 +63,11 @@ class Readiness:
             return f"an operator has drained the node; {remedy}"
         return self.lacks()
 
+    @property
+    def is_only_drained(self) -> bool:
+        """Whether the node would be ready if an operator had not drained it."""
+        return self.addresses.is_away and not (why_closed(self.mesh, self.serving) or self.lacks())
+
     def count_pools(self) -> int:
         """Return the number of pools that have a healthy backend; 0 if no clients come here."""
         if self._has_lost_clients() or self.addresses.is_away:

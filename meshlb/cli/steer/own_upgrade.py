@@ -88,7 +88,7 @@ def _version_of(
             return None  # The admin API is briefly unavailable during the handover.
         # The old process accepted the token, so this is the new one, with a new configuration.
         return ", whose admin API has another token" if _is_ready(client) else None
-    if status.pid == pid and status.ready:
+    if status.pid == pid and (status.ready or status.drained):
         for sentence in status.unserved_pools.values():  # It has read the file again.
             client.warn(sentence)
         return f", meshlb {status.version}"

@@ -31,6 +31,7 @@ def test_a_drained_node_is_seen_with_the_clients_of_its_worker(tmp_path: Path) -
 
     reminder = "DNS record for this machine (127.0.0.1)"
     assert reminder in meshlb(second, "drain", "--node").stderr
+    assert "upgraded: " in meshlb(second, "upgrade").stdout, "a drained node never becomes ready"
     with socket.create_connection(second.door) as client:
         client.sendall(b"GET")
         wait_until(lambda: seen() == [("", 0), ("drained", 1)], lambda: str(seen()))
