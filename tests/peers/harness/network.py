@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final, Self
 
 import pytest
+from trio._core import _thread_cache
 
 from tests.peers.harness.backends import require, tool
 from tests.peers.harness.child import wait_until
@@ -60,6 +61,8 @@ class Namespace(Place):
         finally:
             _enter(home)
             os.close(home)
+            # Threads that trio has started meanwhile stay inside, so later tests must not get them.
+            _thread_cache.THREAD_CACHE = _thread_cache.ThreadCache()
 
     def ip(self, *commands: str) -> None:
         """Run `ip` inside, with a command a line, and wait until `nodad` addresses work."""

@@ -30,7 +30,7 @@ async def send_tunnels(rig: Rig, heir: Rig, rows: Path, *, sockmap: str = "old")
         facts["tunnel"][0][-1] = [sockmap, 0, 0]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(handover.receive_connections, heir.plane, ParcelService(other_end))
-        with FileIO(rows) as file:
+        with FileIO(rows, "r+") as file:
             kept = {"name": "old", "pairs_max": 1, "is_shared": False, "files": 4}
             await line.send(Parcel("keep", [kept], [], [file] * 4))
         try:
