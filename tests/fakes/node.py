@@ -248,7 +248,9 @@ class FakeNode:
             readiness=SimpleNamespace(explain=lambda: self.unready, why_unfit=str),
             upgrade=self.upgrade,
             leave=self.leave,
-            addresses=SimpleNamespace(is_away=True, stay_away=self._drain, come_back=self._undrain),
+            addresses=SimpleNamespace(
+                is_away=True, is_upgrading=False, stay_away=self._drain, come_back=self._undrain
+            ),
             mesh=SimpleNamespace(
                 members=lambda: members,
                 keys=None,

@@ -119,6 +119,7 @@ async def _traffic(
     role=STEER,
     confirm=Change(drains_node=True),
     body=[Parameter("state", OWN_STATES, "The state of this node.", is_required=True)],
+    errors={409: "busy"},
     in_lockdown=True,
 )
 async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
@@ -131,6 +132,8 @@ async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
     if wanted not in OWN_STATES:
         raise bad_request('`state` must be one of "up", "draining"')
     if wanted == "draining":
+        if call.parts.addresses.is_upgrading:
+            raise AdminError(409, "busy", "the node is being upgraded; repeat this in a moment")
         log.info(
             "this node is draining by an operator's command: it releases its floating"
             " addresses, but keeps running"

@@ -623,6 +623,11 @@ class FloatingAddresses:
         """Whether this member leaves its addresses to others until `come_back`."""
         return self._is_away
 
+    @property
+    def is_upgrading(self) -> bool:
+        """Whether the next process is about to take over, so that no move can begin."""
+        return self._is_hasty
+
     def come_back(self) -> None:
         """Hold addresses again after `stay_away`."""
         self._is_away = False
@@ -652,9 +657,10 @@ class FloatingAddresses:
         if self._is_hasty and not for_good:
             return
         here = still_due(addresses)
+        receivers = {address: {*self.able(address)} for address in here}
         async with self._clients.drained(here) if here else contextlib.nullcontext():
-            if not for_good:  # The receiver may have gone meanwhile.
-                here = still_due(here)
+            if not for_good:  # Clients have left by now, so only a lost receiver ends the move.
+                here = [it for it in here if it in self._due or receivers[it] <= {*self.able(it)}]
             if here:
                 await run_once("draining", self._clients.cut, here)
             self._is_away |= for_good
