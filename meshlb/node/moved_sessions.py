@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import trio
 
 from meshlb.bounded import keep_newest
-from meshlb.cluster.asking import Survey, Waiter
+from meshlb.cluster.asking import Survey
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import BackendId, BackendName, NodeName, PoolName, SessionKey
 from meshlb.node.serving import Serving
@@ -61,7 +61,7 @@ class MovedSessions:
         self._serving = serving
         self._survey = Survey[bool]()
         self._watched: dict[tuple[BackendId, SessionKey], _Watch] = {}
-        self._waiter = Waiter()
+        self._has_keys = trio.Event()
         mesh.broadcasts.handle(LEAVING, self._answer)
         mesh.broadcasts.handle(WATCHING, self._receive_answer)
 
@@ -86,12 +86,14 @@ class MovedSessions:
         watch = _Watch(due_at=0.0, until=trio.current_time() + WATCH_S)
         for key in keys:
             keep_newest(self._watched, (backend, key), watch, WATCHED_MAX)
-        self._waiter.wake()
+        self._has_keys.set()
 
     async def run(self) -> None:
         """Close the connections of watched sessions that have moved, until cancelled."""
         while True:
-            await self._waiter.until(lambda: bool(self._watched))
+            if not self._watched:
+                self._has_keys = trio.Event()
+                await self._has_keys.wait()
             await trio.sleep(POLL_S)
             if not self._serving.is_paused:
                 self._close_moved(trio.current_time())
