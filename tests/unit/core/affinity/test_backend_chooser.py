@@ -619,3 +619,11 @@ def test_a_new_key_is_unproven_unless_a_backend_issues_it_or_a_tunnel_uses_it() 
         pool.chooser.learn(b"X-Key: a\r\n", pool.backends["s1"], NOW)[0],
     ]
     assert [each and each.is_unproven for each in proposals] == [True, False, False, False]
+
+
+def test_a_shared_key_that_no_backend_can_have_takes_no_turn() -> None:
+    pool = FakePool(replace(HEADER, is_shared=True))
+    for backend in pool.backends.values():
+        backend.is_sticky = False
+    assert backend_name(pool.ask(b"X-Key: room")) is None
+    assert backend_name(pool.ask()) == "s1"
