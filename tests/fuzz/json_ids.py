@@ -52,3 +52,13 @@ def seeds() -> Iterator[bytes]:
     yield b'\0{"a": {"id": "k"}}'
     yield '\1{"id":"x","n":-1.5e3,"b":{"a":[{"id":"y"}]},"a":{"s":"\\"id\\":é","id":"ké"}}'.encode()
     yield b'\0: hello\r\n\r\ndata:\r\n\r\ndata: {"a":\r\ndata: {"id": "k"}}\r\n\r\n'
+    for value in (
+        b"null",
+        b"7",
+        b'""',
+        b'["k"]',
+        b'{"id":"k"}',
+        rb'"\ud83d\ude00"',
+        b'"k","id":"l"',
+    ):
+        yield b'\2{"a":{"id":%b}}' % value
