@@ -608,7 +608,8 @@ class UdpFlow:
         assert backend is not None
         stays_closed = backend.udp_port.stays_closed
         # If the pin is going to stay, each new flow of the client would have to wait again.
-        takes_stand_in = stays_closed and self._received == 1 and self._spares_tcp_clients
+        is_closed_now = stays_closed and backend.udp_port.has_just_refused
+        takes_stand_in = is_closed_now and self._received == 1 and self._spares_tcp_clients
         if (self._decision.rule is None or takes_stand_in) and (
             len(self._failed_endpoints) + 1 < len(backend.whole.endpoints)
             or self._current_pool.chooser.has_alternative(backend.whole, self._failed)

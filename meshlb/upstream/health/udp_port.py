@@ -72,6 +72,11 @@ class UdpPort:
         return -math.inf if self._machine is None else self._machine.tried_at
 
     @property
+    def has_just_refused(self) -> bool:
+        """Whether its latest refusal is so recent that no newer one can be expected."""
+        return trio.current_time() < self.refused_at + REFUSAL_GAP_S
+
+    @property
     def is_one_way(self) -> bool:
         """Whether no flow has had a reply from it."""
         return self.answered_at == -math.inf
