@@ -614,7 +614,7 @@ class Node:
                 await self._pause(successor)
             nursery.cancel_scope.cancel()
         if successor is not None and self._leaving.is_set():
-            signal.raise_signal(signal.SIGTERM)  # The handover passes a queued stop on.
+            parts.supervision.requeue_stop()
         return successor
 
     def _start_parts(self, nursery: trio.Nursery) -> None:

@@ -657,16 +657,21 @@ class FloatingAddresses:
         if self._is_hasty and not for_good:
             return
         here = still_due(addresses)
-        receivers = {address: {*self.able(address)} for address in here}
+        receivers = {address: self._takers(address) for address in here}
         async with self._clients.drained(here) if here else contextlib.nullcontext():
             if not for_good:  # Clients have left by now, so only a lost receiver ends the move.
-                here = [it for it in here if it in self._due or receivers[it] <= {*self.able(it)}]
+                here = [it for it in here if it in self._due or receivers[it] <= self._takers(it)]
             if here:
                 await run_once("draining", self._clients.cut, here)
             self._is_away |= for_good
             self._release([address for address in here if address in self._holder.history], reason)
             if self.addresses and not self._is_resting:
                 self._step(may_serve=self._may_serve())
+
+    def _takers(self, address: str) -> set[NodeName]:
+        """Return the other members that could hold an address, and are fit for that."""
+        given_up = self._mesh.fitness.given_up
+        return {name for name in self.able(address) if Duty.ADDRESS not in given_up(name)}
 
     def _release(self, addresses: Collection[str], reason: str) -> None:
         for address in addresses:

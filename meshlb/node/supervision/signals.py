@@ -123,6 +123,7 @@ class Supervision:
         self._queue_sender, self.queue = trio.open_memory_channel[int](QUEUED_MAX)
         self._stops_by: Counter[str] = Counter()
         """How many stop signals each source has delivered."""
+        self._owes_stop = False
         self._distinct_stops = 0
         """How many requests to stop that makes: the highest count of any source."""
         self._to_stand_in: socket.socket | None = None
@@ -151,6 +152,12 @@ class Supervision:
             async for number in self._signals:
                 with Contained(_PART):
                     self._dispatch("this process", number)
+
+    def requeue_stop(self) -> None:
+        """Queue a stop again that the node took while it paused, so that the handover passes it."""
+        self._owes_stop = True
+        with contextlib.suppress(trio.WouldBlock):
+            self._queue_sender.send_nowait(signal.SIGTERM)
 
     def _dispatch(self, source: str, number: int) -> None:
         """Queue a signal for the node, or forward it if the node has moved to a successor."""
@@ -232,6 +239,9 @@ class Supervision:
             if signal.SIGHUP in queued:  # It came during the handover, and not by the stand-in.
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGHUP)
+            if self._owes_stop:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGTERM)
             return None
         for number in queued:
             channel.send(bytes([number]))

@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -166,6 +167,24 @@ def test_who_has_started_a_node_stops_it_after_upgrades_as_before(start_node: St
     assert node.is_running
     wait_until(lambda: not is_there(before), "there is one process for all that have ended")
     assert says_goodbye(node, node.pid) == GOING_AWAY
+    assert node.wait() == 0
+
+
+@pytest.mark.parametrize("upgrades_before", [0, 1])
+def test_a_stop_while_an_upgrade_pauses_ends_the_new_process(
+    start_node: StartNode, upgrades_before: int
+) -> None:
+    node = start_node(echo=1, workers=1)
+    for _ in range(upgrades_before):
+        asyncio.run(upgraded(node))
+    worker = node.status()["workers"][0]["pid"]
+    assert node.ask("/v1/upgrade", method="POST", body={})[0] == 202
+    os.kill(worker, signal.SIGSTOP)  # The pause waits for it.
+    time.sleep(0.7)
+    node.signal(signal.SIGTERM)
+    time.sleep(0.3)
+    with suppress(ProcessLookupError):
+        os.kill(worker, signal.SIGCONT)
     assert node.wait() == 0
 
 

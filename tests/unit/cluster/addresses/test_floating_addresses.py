@@ -398,6 +398,13 @@ async def test_a_move_is_completed_once_clients_have_left_although_it_is_no_long
     assert {"cut clients", "remove"} <= {*member.kinds()}
 
 
+async def test_a_move_cuts_nothing_if_its_receiver_becomes_unfit(autojump_clock, member):
+    await begin_move(member)
+    member.mesh.fitness.duties["b"] = Duty.ADDRESS
+    await trio.sleep(2.0)
+    assert not {"cut clients", "remove"}.intersection(member.kinds())
+
+
 async def test_a_stop_without_time_to_drain_cuts_before_the_address_leaves(autojump_clock, member):
     member.actions.clear()
     await member.floating.cut_and_give_up()
