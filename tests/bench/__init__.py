@@ -47,7 +47,7 @@ requests in Python; CPU, bulk and memory of WebSockets; the delay of new pins; i
 goals for CPU, and the memory of an empty node; memory after upgrades; and in some runs the latency
 under half of the load, the waits in `slow_clients`, and the rate with two workers.
 So are, in `scale`, the CPU of a write with its background work, and of a read just after a start.
-In `datagrams`, the CPU narrowly misses its goal at 50,000 a second, and in some runs at 2,000.
+In `datagrams`, the CPU narrowly misses its goal at 2,000 a second, without `transparent`.
 A client also waits longer than the intended 250 ms during the restore of a million sessions.
 
 The figures are those of these commands, on a quiet machine, with Debian's Python
