@@ -14,15 +14,19 @@ import struct
 import sys
 import termios
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 import trio
 
 from meshlb.errors import ListenError
 from meshlb.model import Address
 
-if TYPE_CHECKING:
-    from _typeshed import HasFileno
+
+class HasFileno(Protocol):
+    """A socket, or anything else with a descriptor."""
+
+    def fileno(self) -> int: ...
+
 
 RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 """For `SO_LINGER`: `close` sends a reset instead of a FIN, so the peer sees a broken transfer."""
@@ -346,7 +350,7 @@ def is_receive_queue_empty(fd: int) -> bool:
     return not unread_bytes(fd)
 
 
-def unacked_bytes(sock: "HasFileno") -> int:
+def unacked_bytes(sock: HasFileno) -> int:
     """Return how many bytes TCP has taken that the peer has not acknowledged yet.
 
     Call it after `acked_bytes`, so that the sum of both is never too large.
