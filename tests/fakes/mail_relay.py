@@ -56,4 +56,13 @@ def relaying(scheme: str = "smtp", tls: Files | None = None) -> Iterator[tuple[s
     try:
         yield f"{scheme}://{login}localhost:{port}?from=lb@example.test&to=a+b@example.test", mails
     finally:
+        asyncio.run_coroutine_threadsafe(_abort_connections(), relay.loop).result()
         relay.stop()
+
+
+async def _abort_connections() -> None:
+    """Close what `Controller.stop` would leave to the garbage collector during a later test."""
+    for transport in list(asyncio.get_running_loop()._transports.values()):
+        if transport.get_extra_info("socket").fileno() >= 0:
+            transport.abort()
+    await asyncio.sleep(0)
