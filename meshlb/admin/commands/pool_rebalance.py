@@ -118,7 +118,7 @@ class PoolRebalance:
         if silent := silent or await self._usage.moved_sessions.announce((pool.name, source), keys):
             message = (
                 f"expected all nodes to move their clients, but {', '.join(silent)} did not"
-                " answer; start or upgrade it, or run `meshlb forget` if it is gone for good"
+                " answer; start or upgrade it, or run `meshlb forget` if it will not return"
             )
             raise AdminError(409, "unconfirmed", message)
 

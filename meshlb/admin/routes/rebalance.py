@@ -98,8 +98,8 @@ async def _plan(call: Call) -> PoolBalanceView:
     is_step=True,
     stands_alone=True,
     body=[
-        Parameter("changes", dict[str, int], "From the plan or the last step.", is_required=True),
-        Parameter("after", str, "From the last step; empty at first."),
+        Parameter("changes", dict[str, int], "What is left of the plan.", is_required=True),
+        Parameter("after", str, "The value that the last step has returned; empty at first."),
         Parameter("limit", range(1, KEYS_MAX + 1), "The most sessions to move.", is_required=True),
     ],
     errors={409: "no_rule old_proxy slow_start no_backend no_majority unconfirmed"},

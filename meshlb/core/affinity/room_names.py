@@ -24,7 +24,7 @@ LOCATION: Final = "(location)"
 """The name of a `Location` among the values that a response issues; no rule can have it."""
 
 CREATED_AT: Final = "(created at)"
-"""The same for the `Location` of a 201 or 202, in which rules without `shared` look for an id."""
+"""The name of the `Location` of a 201 or 202, in which rules without `shared` look for an id."""
 
 STATUS_CREATED: Final = 201
 STATUS_ACCEPTED: Final = 202
