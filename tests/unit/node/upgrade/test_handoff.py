@@ -19,6 +19,7 @@ def test_the_next_process_reads_what_this_one_has_packed() -> None:
     state = state._replace(backends_since=[["app", "s1", "down", 2.0]])
     state = state._replace(rule_faults=[["app", "wrong_name", "SESSION"]], pinged=["10.0.0.1"])
     state = state._replace(revoked=[["token", bytes(32)]])
+    state = state._replace(used_addresses=["10.0.0.101"])
     assert received(state.pack()) == state
 
 
