@@ -56,7 +56,7 @@ CHECK := $(BIN)/ruff check --quiet . && $(BIN)/ruff format --quiet --check . \
 PYTEST_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended test-alone costs coverage gate check fmt demo bench sim beside twins outages sick protocols runbooks guest bugs soak model fuzz lock deb image chart archive dist clean
+.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended test-alone costs coverage mutants gate check fmt demo bench sim beside twins outages sick protocols runbooks guest bugs soak model fuzz lock deb image chart archive dist clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -133,6 +133,10 @@ coverage: $(STAMP) ## run the tests of `make test`, and list the modules of whic
 	@$(BIN)/coverage erase
 	@-$(BIN)/coverage run -m pytest --tier=quick --tier=standard --numprocesses auto $(PYTEST_ARGS)
 	@$(BIN)/coverage combine --quiet && $(BIN)/coverage html --quiet && $(BIN)/coverage report
+
+mutants: $(STAMP) ## put small bugs into access, framing, agreement and the stores, and list those that no test catches: SAMPLE=100, SEED=7, ONLY=stores
+	@rm -rf build/mutants
+	$(BIN)/python -m tests.mutants $(ONLY) --sample $(or $(SAMPLE),100) $(if $(SEED),--seed $(SEED))
 
 gate: $(STAMP) ## count a node's instructions and wake-ups, and fail if they exceed the last release's
 	$(BIN)/python -m tests.gate $(GATE_ARGS)

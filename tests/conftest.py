@@ -35,7 +35,7 @@ settings.load_profile("meshlb")
 # A failed assertion in shared code shows its values, as one in a test does.
 pytest.register_assert_rewrite(
     *{f"tests.{each.name}" for each in Path(__file__).parent.iterdir() if each.is_dir()}
-    - {"tests.ci"}
+    - {"tests.ci", "tests.mutants"}
 )
 
 pytest_plugins = ["tests.ci.plugin"]
