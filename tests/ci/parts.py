@@ -117,7 +117,14 @@ class Runner:
         self.call(PYTHON, "-m", "tests.gate")
 
     def fuzz(self) -> None:
-        self.call(".ci/fuzz")
+        found = Path("tests/fuzz/found")
+        known = set(found.glob("*/*"))
+        try:
+            self.call(".ci/fuzz")
+        except OutOfTimeError:  # One fuzzer may have found a fault while others still ran.
+            if new := {str(file): file.read_bytes() for file in set(found.glob("*/*")) - known}:
+                raise PartFailedError(f"these inputs fail: {new}") from None
+            raise
 
     def download(self) -> None:
         """Get the programs that some extended tests need; those tests skip without them."""

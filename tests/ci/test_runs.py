@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.ci import commands, costs, journal
+from tests.ci.commands import OutOfTimeError
 from tests.ci.meter import FamilyClock
-from tests.ci.parts import Runner
+from tests.ci.parts import PartFailedError, Runner
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.kubernetes import program
@@ -193,6 +194,18 @@ def test_the_last_lines_name_what_was_skipped_repeated_or_left_out(project: Proj
 def test_a_finding_of_the_fuzzers_fails_ci_and_its_input_is_printed(project: Project) -> None:
     project.write("tests/fuzz/found/http/crash", "GET")
     assert "echo R0VUCg== | base64 --decode" in project.run(status=1, BROKEN="fuzz")
+
+
+def test_the_deadline_hides_no_finding_of_a_fuzzer(tmp_path, monkeypatch) -> None:
+    class Late(Runner):
+        def call(self, *argv: str) -> None:
+            Path("tests/fuzz/found/http").mkdir(parents=True)
+            Path("tests/fuzz/found/http/crash").write_text("GET")
+            raise OutOfTimeError
+
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(PartFailedError, match="GET"):
+        Late(tmp_path / "journal").fuzz()
 
 
 @pytest.mark.parametrize("body", ["assert False", "raise KeyboardInterrupt", "os._exit(1)", "("])
