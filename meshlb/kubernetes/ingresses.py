@@ -6,6 +6,12 @@ other results keep their identity. The oldest object wins a conflict, as with in
 nodes agree. Below, a *route* is an HTTPRoute or GRPCRoute, a *guard* is an access rule, and
 *wishes* are the settings that each object requests for a shared pool.
 
+A *site* has the routing tables and certificates for one host. Its *key* is that host, prefixed by
+its *scope*: the Gateway listeners that share a set of sites. Ingress objects are in the scope "",
+which has no prefix. `host_of` spells a wildcard as routes do (`**.example.com`), and `hostname_of`
+as Ingress objects do (`*.example.com`). A *part* is what one Ingress says about one host. A
+*solver* is a temporary object that answers an ACME challenge; it never claims its host.
+
 An Ingress is rejected if an older route of another namespace has its host, even one that added the
 host later. If that Ingress has a guard, the routes of its namespace are refused there too. A route
 is refused if the controller's ConfigMap has a guard for all hosts, or if an Ingress of its host has
@@ -121,7 +127,8 @@ class _Reading(dict[Name, Object]):
     """A view of `objects` that records in `asked` which names are looked up."""
 
     def __init__(self, objects: Mapping[Name, Object]) -> None:
-        self._objects, self.asked = objects, set[Name]()
+        self._objects = objects
+        self.asked = set[Name]()
 
     def get(self, name: Name) -> Object | None:  # type: ignore[override]  # no default is needed
         self.asked.add(name)
@@ -171,6 +178,10 @@ class _GatewayHost:
 class IngressTranslator:
     """Translates the objects that have changed. Its methods block.
 
+    The work is queued as steps in `_due`. Each step returns its approximate cost in routes, which
+    `translate` deducts from its budget. A `failed.contained` block reports and swallows a bug's
+    exception, so the code after a `return` in such a block is the fallback.
+
     Attributes:
         objects: all objects; the caller must add the names of those it changes to `changed`.
         gateway: takes the objects of the Gateway API.
@@ -187,13 +198,15 @@ class IngressTranslator:
         settings: KubernetesSettings | None = None,
     ) -> None:
         """Begin without objects; `default` is the Secret with the default certificate."""
-        self._translator, self._shares_hosts, self._default = hosts, shares_hosts, default
-        self.objects, self.changed = ClusterObjects(), ChangedObjects()
-        self.routes, self.findings = (
-            IngressRoutes(ServingListeners(hosts.config)),
-            IngressFindings(),
-        )
-        self.checks, self.failed = CertificateChecks(), FailedSteps()
+        self._translator = hosts
+        self._shares_hosts = shares_hosts
+        self._default = default
+        self.objects = ClusterObjects()
+        self.changed = ChangedObjects()
+        self.routes = IngressRoutes(ServingListeners(hosts.config))
+        self.findings = IngressFindings()
+        self.checks = CertificateChecks()
+        self.failed = FailedSteps()
         self.gateway = GatewayIndex(settings)
         self._gateway_hosts: dict[str, _GatewayHost] = {}
         self._route_notes: dict[str, dict[ObjectId, list[str]]] = {}
@@ -201,8 +214,10 @@ class IngressTranslator:
         self._affinities = ServiceAffinities()
         self._ingresses: dict[Name, _Ingress] = {}
         self._hosts: dict[str, _Host] = {}
-        self._secrets, self._services = Relation[Name, Name](), Relation[Name, Name]()
-        self._hosts_of, self._aliases = Relation[Name, str](), Relation[str, str]()
+        self._secrets = Relation[Name, Name]()
+        self._services = Relation[Name, Name]()
+        self._hosts_of = Relation[Name, str]()
+        self._aliases = Relation[str, str]()
         self._pools_of = Relation[str, PoolName]()
         self._paths: dict[str, Counter[ObjectId]] = {}
         """The number of paths in each object, by its namespace."""
@@ -215,7 +230,8 @@ class IngressTranslator:
             self._make_others_due,
             self._translate_host,
         )
-        self._stale_sites, self._stale_pools = set[str](), set[PoolName]()
+        self._stale_sites = set[str]()
+        self._stale_pools = set[PoolName]()
         self._host_faults: dict[str, tuple[Mapping[Name, str], Mapping[Name, list[str]]]] = {}
         self._object_notes: dict[Name, list[str]] = {}
         """The notes about the Services and certificates that each object names."""
@@ -322,6 +338,7 @@ class IngressTranslator:
     # From objects to their hosts
 
     def _read_changed(self) -> None:
+        """Read the Ingress objects that `changed` affects, and queue the steps that follow."""
         changed = self.changed
         if self._default in changed.secrets:
             retry = partial(changed.secrets.add, self._default)
@@ -371,7 +388,8 @@ class IngressTranslator:
     def _limit(self, namespace: str) -> None:
         """Drop the objects beyond the path limit; queue those that are newly dropped or back."""
         counts = self._paths.setdefault(namespace, Counter())
-        beyond, room = set(), NAMESPACE_PATHS_MAX
+        beyond = set()
+        room = NAMESPACE_PATHS_MAX
         if counts.total() > room:
             for name in sorted(counts, key=lambda each: (self._created(each), each)):
                 if counts[name] > room:
@@ -399,8 +417,11 @@ class IngressTranslator:
 
     def _read_ingress(self, name: Name) -> None:
         """Split an Ingress into one part per host, and queue its old and new hosts."""
-        obj, old, new = self.objects.ingresses.get(name), self._ingresses.get(name), None
-        services, secrets = _Reading(self.objects.services), _Reading(self.objects.secrets)
+        obj = self.objects.ingresses.get(name)
+        old = self._ingresses.get(name)
+        new = None
+        services = _Reading(self.objects.services)
+        secrets = _Reading(self.objects.secrets)
         step = "split", name
         if obj is not None and not self._is_left_out(ObjectId(_INGRESS, name)):
             with self.failed.contained(step, partial(self.changed.ingresses.add, name)):
@@ -441,6 +462,7 @@ class IngressTranslator:
             self._note_wildcard(key, namespace)
 
     def _note_wildcard(self, key: str, namespace: str) -> None:
+        """Queue the hosts below `key`, if it is a wildcard or matches every host."""
         if split_key(key)[1][:1] in ("", "*"):
             self._due.add(namespace, self._make_others_due, (key, namespace))
 
@@ -467,6 +489,7 @@ class IngressTranslator:
     # From objects of the Gateway API to their hosts
 
     def _take_stale(self) -> None:
+        """Queue a step for everything that the Gateway index has marked as stale."""
         namespaces, parents, rules = self.gateway.stale()
         for namespace in namespaces:
             self._due.add(namespace, self._read_gateways, namespace)
@@ -482,7 +505,8 @@ class IngressTranslator:
         self.gateway.clear_stale()
 
     def _read_gateways(self, namespace: str) -> int:
-        keys, retry = set[str](), partial(self._due.add, namespace, self._read_gateways, namespace)
+        keys = set[str]()
+        retry = partial(self._due.add, namespace, self._read_gateways, namespace)
         with self.failed.contained(("read", f"the Gateways in {namespace}"), retry):
             keys = self.gateway.read_gateways(namespace, self._translator.files, self.checks)
         for key in keys:
@@ -493,10 +517,13 @@ class IngressTranslator:
         return 1 + len(keys)
 
     def _attach_route(self, name: ObjectId) -> int:
-        namespace, new, step = name.name.namespace, None, ("attach", name)
+        namespace = name.name.namespace
+        new = None
+        step = ("attach", name)
         retry = partial(self._due.add, namespace, self._attach_route, name)
         with self.failed.contained(step, retry, partial(self.gateway.sites_asked_by, name)):
-            has_changed, new = self.gateway.attach(name), self.gateway.attachments.get(name)
+            has_changed = self.gateway.attach(name)
+            new = self.gateway.attachments.get(name)
             if has_changed or self.failed.has_failed(step):
                 self._count_paths(name, new.paths_count if new else 0)
                 self._due.add(namespace, self._limit_routes, namespace)
@@ -509,10 +536,13 @@ class IngressTranslator:
         return 1
 
     def _translate_route(self, name: ObjectId) -> int:
-        fault, namespace = _LEFT_OUT if self._is_left_out(name) else None, name.name.namespace
+        """Translate one route, or its substitute after a bug, and queue the affected sites."""
+        fault = _LEFT_OUT if self._is_left_out(name) else None
+        namespace = name.name.namespace
         if (old := self.gateway.routes.get(name)) and old.findings.policies:
             self._has_leftovers = True
-        keys, retry = set[str](), partial(self._due.add, namespace, self._translate_route, name)
+        keys = set[str]()
+        retry = partial(self._due.add, namespace, self._translate_route, name)
         with self.failed.contained(("translate", name), retry):
             keys = self.gateway.translate(name, self._translator, fault)
         sites = partial(self.gateway.sites_asked_by, name)
@@ -532,7 +562,8 @@ class IngressTranslator:
     # From hosts to sites and pools
 
     def _translate_host(self, key: str) -> int:
-        retry, sites = partial(self._make_due, key, ""), partial(self._sites_at, key)
+        retry = partial(self._make_due, key, "")
+        sites = partial(self._sites_at, key)
         with self.failed.contained(("make sites", host_of(key)), retry, sites):
             return self._make_sites(key)
         return 1
@@ -548,7 +579,8 @@ class IngressTranslator:
     def _make_sites(self, key: str) -> int:
         """Make the sites of a host from objects of both kinds; return the number of its routes."""
         # A wildcard has two sites: `*.example.com` for Ingresses, `**.example.com` for routes.
-        of_ingresses, of_routes = hostname_of(key), host_of(key)
+        of_ingresses = hostname_of(key)
+        of_routes = host_of(key)
         count = self._translate_ingresses(of_ingresses, self._owner_of(of_ingresses))
         count += self._translate_routes(of_routes, self._owner_of(of_routes))
         for each in {of_ingresses, of_routes}:
@@ -559,35 +591,42 @@ class IngressTranslator:
         return count
 
     def _translate_routes(self, key: str, owner: str) -> int:
-        name, routes = split_key(key)[0], self.gateway.routes_at(key)
-        scope, ingresses = self.gateway.scopes.get(name), self._claimed(hostname_of(key))
+        """Rebuild a site's entry in `_gateway_hosts` from the routes allowed there."""
+        scope_name = split_key(key)[0]
+        routes = self.gateway.routes_at(key)
+        scope = self.gateway.scopes.get(scope_name)
+        ingresses = self._claimed(hostname_of(key))
         self._gateway_hosts.pop(key, None)
         self._route_notes.pop(key, None)
         if scope is None:
             self.gateway.refuse(key, {})
             return 0
         parts = ingresses.parts if ingresses and routes else ()
-        guard = "" if name else gateway_sites.bypassed_guard(parts, self._translator.config)
-        refusals = self._refusals_at(key, routes, owner, guard)
+        why_refused = (
+            "" if scope_name else gateway_sites.bypassed_guard(parts, self._translator.config)
+        )
+        refusals = self._refusals_at(key, routes, owner, why_refused)
         self.gateway.refuse(key, refusals)
         routes = {each: route for each, route in routes.items() if each not in refusals}
         trusted = owner, scope.gateway.namespace
 
         def may_follow(wider: str) -> bool:
-            there = site_key(name, wider)
+            there = site_key(scope_name, wider)
             has_routes = there in self.gateway.sites_of.keys
             return self._shares_hosts or (has_routes and self._owner_of(there) in trusted)
 
-        has_listener = any((each, split_key(key)[1]) in scope.listeners for each in (False, True))
+        has_listener = any((tls, split_key(key)[1]) in scope.listeners for tls in (False, True))
         if not routes and not has_listener:
             return 0
         paths = ingresses.made.entries if ingresses else ((), ())
         tables = gateway_sites.tables_of(key, scope, routes, paths, may_follow)
-        if guard:  # ACME challenges arrive by plain HTTP.
+        if why_refused:  # ACME challenges arrive by plain HTTP.
             tables = tables._replace(challenges=Site(tables.challenges.plain))
         is_excluded = any(
             self.gateway.excluding(key, e.name.namespace, has_tls=True) for e in parts
         )
+        # The HTTPS listener excludes an Ingress here. Keep the secure table only if a route is
+        # attached with TLS; the keys of `sites[key]` say whether a listener has TLS.
         if tables.site and is_excluded and not any(True in e.sites[key] for e in routes.values()):
             tables = tables._replace(site=replace(tables.site, secure=()))
         wishes: dict[PoolName, list[tuple[Age, ObjectId, PoolSettings]]] = {}
@@ -600,10 +639,10 @@ class IngressTranslator:
             for each, texts in tables.notes.items()
             if texts
         }
-        if secure := next((each for each in parts if each.spec["tls"] or self._default), None):
-            for each, note in gateway_sites.https_notes(key, routes, tables.shared, secure):
+        if tls_part := next((each for each in parts if each.spec["tls"] or self._default), None):
+            for each, note in gateway_sites.https_notes(key, routes, tables.shared, tls_part):
                 notes.setdefault(each, []).insert(0, note)  # A status is cut at its end.
-        elif name and (unapplied := gateway_sites.guard_of_all(self._translator.config)):
+        elif scope_name and (unapplied := gateway_sites.guard_of_all(self._translator.config)):
             note = f"`{unapplied}` in the controller's ConfigMap does not protect {scope.gateway}"
             notes = {each: [note] for each in routes}
         if notes:
@@ -633,14 +672,16 @@ class IngressTranslator:
         """
         if split_key(key)[0] or not (host := hostname_of(key)) or self._claimed(host):
             return ""
-        wide, aliased = f"*.{host.partition('.')[2]}", sorted(self._aliases.keys_of([host]))
-        has_listener = any((e, key) in self.gateway.scopes[""].listeners for e in (False, True))
-        wider = () if has_listener else (wide, *sorted(self._aliases.keys_of([wide])))
+        wildcard = f"*.{host.partition('.')[2]}"
+        aliased = sorted(self._aliases.keys_of([host]))
+        has_listener = any((tls, key) in self.gateway.scopes[""].listeners for tls in (False, True))
+        wider = () if has_listener else (wildcard, *sorted(self._aliases.keys_of([wildcard])))
         for other in (*aliased, *wider):
             for age in self._hosts[other].guards if other in self._hosts else ():
-                name, is_first = age[1], age < self.gateway.age(route)
+                name = age[1]
+                is_older = age < self.gateway.age(route)
                 is_own = name.namespace == route.name.namespace
-                if is_own or (is_first and not self._why_reserved(host, name)):
+                if is_own or (is_older and not self._why_reserved(host, name)):
                     return (
                         f"it would bypass the access rule of the Ingress {name}, which covers"
                         f" {host} by a wildcard or an alias; use another host or Gateway"
@@ -695,16 +736,19 @@ class IngressTranslator:
         return rejected
 
     def _translate_ingresses(self, host: str, owner: str) -> int:
+        """Rebuild a host's entry in `_hosts` from the Ingress objects allowed there."""
         names = sorted(self._hosts_of.keys.get(host, ()), key=lambda n: self._ingresses[n].age)
-        names.sort(key=lambda each: self._is_solver(host, each))  # They decide nothing for a host.
+        names.sort(key=lambda each: self._is_solver(host, each))  # Solvers go last.
         rejected = {name: why for name in names if (why := self._why_reserved(host, name))}
         rejected |= self._rejected_at(host, [each for each in names if each not in rejected], owner)
         objects = [self._ingresses[name] for name in names if name not in rejected]
-        old, new = self._hosts.get(host), None
+        old = self._hosts.get(host)
+        new = None
         if objects:
             parts = [each.parts[host] for each in objects]
             parts, made = self._routes_of(host, parts, old)
             sites = _sites(host, made, objects)
+            # These parts also cover other names, through a wildcard or an alias.
             wide = [e for e in parts if ("*" in host or len(sites) > 1) and not is_solver(host, e)]
             new = self._hosts[host] = _Host(
                 objects[0].age,
@@ -724,9 +768,11 @@ class IngressTranslator:
         aliases = self._aliases.relate(host, new.sites.keys() - {host} if new else ())
         self._stale_sites |= {host, *aliases}
         was, now = ((e.guards, {*e.sites}) if e and e.guards else None for e in (old, new))
-        for each in {host, *aliases} if was != now and self.gateway.scopes else ():
-            self._make_due(each, "")
-            self._note_wildcard(each, "")
+        if was != now and self.gateway.scopes:
+            # Access rules decide which routes are refused at these names; see `_why_guarded`.
+            for each in {host, *aliases}:
+                self._make_due(each, "")
+                self._note_wildcard(each, "")
         if not self._shares_hosts and _claim(old) != _claim(new):
             for alias in aliases:
                 if alias in self._hosts_of.keys or host_of(alias) in self.gateway.sites_of.keys:
@@ -773,7 +819,8 @@ class IngressTranslator:
 
     def _site_of(self, key: str) -> Site | None:
         """Return the site for a host, combined from its Ingress objects and Gateway routes."""
-        site, other = self._ingress_site_of(key), self._gateway_hosts.get(host_of(key))
+        site = self._ingress_site_of(key)
+        other = self._gateway_hosts.get(host_of(key))
         known = self._claimed(key)
         if other and (of_routes := other.tables.site):
             if site is None or (known is None and (of_routes.plain or of_routes.secure)):
@@ -803,7 +850,8 @@ class IngressTranslator:
 
     def _with_exclusion(self, name: str, host: _Host) -> Site | None:
         """Return the site that `host` has for a name, with `is_excluded` set."""
-        site, namespaces = host.sites.get(name), {each.name.namespace for each in host.parts}
+        site = host.sites.get(name)
+        namespaces = {each.name.namespace for each in host.parts}
         if site and any(self.gateway.excluding(name, each, has_tls=True) for each in namespaces):
             return replace(site, is_excluded=True)
         return site
@@ -835,7 +883,8 @@ class IngressTranslator:
 
     def _publish_routes(self) -> None:
         old = self.routes
-        new_sites, new_pools = dict[str, Site | None](), dict[PoolName, PoolSettings | None]()
+        new_sites = dict[str, Site | None]()
+        new_pools = dict[PoolName, PoolSettings | None]()
         for key in self._stale_sites:
             retry = partial(self._stale_sites.add, key)
             with self.failed.contained(("publish site", key), retry, partial(self._sites_at, key)):
@@ -848,7 +897,8 @@ class IngressTranslator:
                 self._pool_notes.pop(name, None)
                 if pool is not None:
                     self._note_pool(name, pool)
-        hosts, pools = updated(old.sites.hosts, new_sites), updated(old.pools, new_pools)
+        hosts = updated(old.sites.hosts, new_sites)
+        pools = updated(old.pools, new_pools)
         self._stale_sites.clear()
         self._stale_pools.clear()
         is_same = hosts is old.sites.hosts and pools is old.pools
@@ -919,6 +969,7 @@ def _substitute(
 
 
 def _missing(parts: Iterable[HostIngress]) -> list[str]:
+    """Return notes about the Services and ports that `parts` name but cannot use."""
     notes: dict[str, None] = {}
     for part in parts:
         for name, port in dict.fromkeys(services_in(part.spec)):
@@ -964,6 +1015,7 @@ def _claim(host: _Host | None) -> object:
 
 
 def _sites(host: str, made: HostRoutes, objects: Sequence[_Ingress]) -> dict[str, Site]:
+    """Group a host's translation into one site for each name: its own, and its aliases."""
     routes: dict[str, tuple[list[RouteSettings], list[RouteSettings]]] = {}
     for side, listed in enumerate((made.plain, made.secure)):
         for route in listed:

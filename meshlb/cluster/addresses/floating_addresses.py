@@ -7,6 +7,11 @@ without a failure is released once its clients have gone or are cut. If a lease 
 address may come straight back, so its connections are closed only once another member has it.
 `meshlb.core.addresses` decides which member holds which address, also at a site that is cut off.
 
+In each *step*, a member broadcasts a `LeaseRequest` (its *question*). The keys of `Holder.history`
+are the addresses that it holds now. Connections are *stranded* if another member has their address.
+In an upgrade, the old process first renews more often (it is *hasty*), and then *rests*: it stops
+renewing, and leaves the addresses on the interfaces. The new process *inherits* them.
+
 Spec: protocol/spec/addresses.md.
 """
 
@@ -141,7 +146,8 @@ class AddressCleanup:
 
     def __init__(self, mesh: Mesh, folder: Path) -> None:
         """Take the leases from `folder`; no clean-up is prepared yet."""
-        self._mesh, self._file = mesh, HandoffFile(folder / LEASES_FILE)
+        self._mesh = mesh
+        self._file = HandoffFile(folder / LEASES_FILE)
         self.found = self._file.found
         self._last_will = CrashCleanup(self._file.fd)
         self._is_told = False
@@ -300,12 +306,13 @@ class FloatingAddresses:
             return self._refusal
         if address not in self._places:
             return f"no interface of this machine has a network with {address}"
-        is_had = address in self._holder.holders(self._now())
-        return "" if is_had else self._warnings.reasons.get(address, "")
+        has_holder = address in self._holder.holders(self._now())
+        return "" if has_holder else self._warnings.reasons.get(address, "")
 
     def holds_in_minority(self) -> bool:
         """Return whether this member may hold an address although it is not in the majority."""
         site = self._sites.site
+        # The site may stand in for the majority, and has a local address without any rival.
         is_on_its_own = site.may_keep and frozenset() in site.rivals.values()
         return self._may_serve() and (is_on_its_own or self._mesh.membership.has_majority)
 
@@ -317,17 +324,23 @@ class FloatingAddresses:
         """
         alive = [m for m in self._mesh.members()[1:] if m.state is MemberState.ALIVE]
         unheard = self._holder.unheard((m.name for m in alive if not m.is_witness), self._now())
-        near = self._sites.sites.near(address).intersection(m.name for m in alive)
-        if near and near <= unheard and address not in self._places:
+        on_its_network = self._sites.sites.near(address).intersection(m.name for m in alive)
+        if on_its_network and on_its_network <= unheard and address not in self._places:
             return True
-        heard, voters = {self._mesh.name, *(m.name for m in alive)} - unheard, self._voters()
+        heard = {self._mesh.name, *(m.name for m in alive)} - unheard
+        voters = self._voters()
         votes = len(heard & {*voters.names})
-        is_enough = voters.may_lease and votes >= majority_of(len(voters.names))
-        return bool(unheard) and is_enough and address in self._able(may_serve=self._may_serve())
+        reaches_majority = voters.may_lease and votes >= majority_of(len(voters.names))
+        return (
+            bool(unheard)
+            and reaches_majority
+            and address in self._able(may_serve=self._may_serve())
+        )
 
     def others_at(self, own: InterfaceAddress, *, only_gateway: bool = False) -> list[str]:
         """Return the gateways in the network of `own`; without any, the neighbours seen there."""
-        index, network = own.interface, own.address.network
+        index = own.interface
+        network = own.address.network
         with contextlib.suppress(OSError):
             heard = *self._neighbours.heard(index), *self._interfaces.neighbours(index)
             for ips in (self._interfaces.gateways(index), () if only_gateway else heard):
@@ -359,7 +372,8 @@ class FloatingAddresses:
 
     def _announce_history(self) -> None:
         """Send since when and why this member holds its addresses, if others may not know."""
-        now, history = self._now(), dict(self._holder.history)
+        now = self._now()
+        history = dict(self._holder.history)
         if history != self._told or (history and now >= self._told_at + HISTORY_EVERY_S):
             self._told, self._told_at = history, now
             ages = {address: (now - taken.since, taken.why) for address, taken in history.items()}
@@ -426,7 +440,7 @@ class FloatingAddresses:
         )
 
     def _other_voter(self) -> tuple[str, ...]:
-        """Return the addresses of the other voter or the site's members, and floating ones."""
+        """Return the IPs of the other voter or the site's members, and floating IPs not held."""
         names: Collection[NodeName] = self._voters().names
         if local := self._sites.site.rivals:
             names = {name for address in local for name in self._sites.sites.near(address)}
@@ -451,7 +465,8 @@ class FloatingAddresses:
 
     def _follow(self, address: str, reply: ProbeReply, number: int) -> None:
         """Keep, take or release an address, depending on the neighbours' answers."""
-        now, other = self._now(), reply.other
+        now = self._now()
+        other = reply.other
         self._warnings.note(address, reply, now, is_here=address in self._holder.history)
         if other is not None:
             if self._holder.opposed(
@@ -477,7 +492,8 @@ class FloatingAddresses:
         """Make the interface keep the address for another second."""
         if address not in self._places:
             return  # The interface is no longer in that network.
-        place, index = self.addresses[address], self._places[address]
+        place = self.addresses[address]
+        index = self._places[address]
         try:
             self._given[address] = index
             self._interfaces.add(place, index, valid_s=VALID_S)
@@ -506,6 +522,7 @@ class FloatingAddresses:
                 self._interfaces.remove(self.addresses[address], index)
 
     def _refused(self, reason: str) -> None:
+        """Leave all addresses to other members for `REFUSED_S`, and remember why."""
         self._refusal, self._refused_until = reason, self._now() + REFUSED_S
 
     # Steps -------------------------------------------------------------------------------
@@ -538,6 +555,7 @@ class FloatingAddresses:
         self._will.leave(self._lender.snapshot(self._now()))
 
     async def _hold(self, nursery: trio.Nursery) -> None:
+        """Run steps, and start the moves and probes that they call for, until `rest`."""
         while not self._is_resting:
             step = self._step(may_serve=self._may_serve())
             if not self._inherited:
@@ -582,6 +600,7 @@ class FloatingAddresses:
         self._inherited = frozenset()
 
     def _ask_new_peer(self, peer: NodeName) -> None:
+        """Request leases at once when a voter connects during an upgrade."""
         if self._inherited and peer in self._voters().names:
             self._is_free.set()
 
@@ -647,6 +666,12 @@ class FloatingAddresses:
     async def _drain_and_release(
         self, addresses: Collection[str], reason: str, *, for_good: bool
     ) -> None:
+        """Wait for long requests, drain the clients, cut the remaining ones, and release.
+
+        With `for_good`, this member holds no addresses until `come_back`. Otherwise the move may
+        be called off, if it is no longer due or an upgrade begins.
+        """
+
         def still_due(among: Collection[str]) -> list[str]:
             held = [address for address in among if address in self._holder.history]
             return [address for address in held if for_good or address in self._due]
@@ -692,11 +717,13 @@ class FloatingAddresses:
         now = self._now()
         if now >= self._interfaces_at + INTERFACES_POLL_S:
             self._find_interfaces(now)
-        able, voters = self._able(may_serve=may_serve), self._voters()
+        able = self._able(may_serve=may_serve)
+        voters = self._voters()
         alive = [m.name for m in self._mesh.members() if m.state is MemberState.ALIVE]
         unfit = {name for name in alive if Duty.ADDRESS in self._mesh.fitness.given_up(name)}
         self._sites.review(voters.names, now, is_joining=bool(self._inherited))
-        slow, site = self._mesh.fitness.strained(), self._sites.site
+        slow = self._mesh.fitness.strained()
+        site = self._sites.site
         step = self._holder.step(
             now, able=able, alive=alive, voters=voters, unfit=unfit, slow=slow, site=site
         )
@@ -750,18 +777,19 @@ class FloatingAddresses:
         """Find the interface of each address by its network; return those already configured."""
         self._interfaces_at = now
         try:
-            there = self._interfaces.addresses() if self.addresses else []
-            self._places = interfaces_for([*self.addresses.values()], there)
-            self._probes.set_interfaces({*self._places.values()}, there, now)
+            configured = self._interfaces.addresses() if self.addresses else []
+            self._places = interfaces_for([*self.addresses.values()], configured)
+            self._probes.set_interfaces({*self._places.values()}, configured, now)
         except OSError as error:
             self._refused(f"cannot read the network interfaces: {error}")
-            there, self._places = [], {}
-        self.networks = networks_of([*self.addresses.values()], there)
-        own = [each.address.network for each in self.networks.values()]
+            configured = []
+            self._places = {}
+        self.networks = networks_of([*self.addresses.values()], configured)
+        own_networks = [each.address.network for each in self.networks.values()]
         self._sites.add_near(
-            [a for a, it in self.addresses.items() if any(it.ip in n for n in own)]
+            [a for a, it in self.addresses.items() if any(it.ip in n for n in own_networks)]
         )
-        found = {str(each.address.ip): each.interface for each in there}
+        found = {str(each.address.ip): each.interface for each in configured}
         return {address: found[address] for address in self.addresses if address in found}
 
     def announce(self, address: str) -> None:
@@ -782,6 +810,7 @@ class FloatingAddresses:
             self._announce_again(now, (address,))
 
     def _announce_again(self, now: float, addresses: Iterable[str]) -> None:
+        """Send the next ARP or NDP announcement of each address, if it is due."""
         for address in addresses:
             since, times = self._announcing[address]
             if times < len(ANNOUNCED_AFTER_S) and now >= since + ANNOUNCED_AFTER_S[times]:

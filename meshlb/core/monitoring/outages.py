@@ -282,14 +282,14 @@ class Episode:
     def is_over(self, now: float, unvisited_s: float) -> bool:
         """Return whether clients are served again, or have stopped coming."""
         quiet_s = now - self.last
-        expected = max(RECOVERY_CLIENTS, RECOVERY_FAILURES * self.served / self.failed)
+        served_needed = max(RECOVERY_CLIENTS, RECOVERY_FAILURES * self.served / self.failed)
         if not self.is_outage:
             is_rare = self.failed < SHARE_MIN * (self.failed + self.served + self.served_since)
-            is_past = quiet_s >= SUSPICION_S and self.served_since >= max(expected, STRAYS_MAX)
+            is_past = quiet_s >= SUSPICION_S and self.served_since >= max(served_needed, STRAYS_MAX)
             return is_rare or is_past or quiet_s >= FORGET_S
         is_partial = self.served > SHARE_MIN * self.failed
         overdue_s = OVERDUE_GAPS * self.gap_s
-        if self.served_since >= expected:
+        if self.served_since >= served_needed:
             if is_partial:  # Some were served all along, so the next failure must be overdue too.
                 return quiet_s >= max(RECOVERY_S, overdue_s)
             return quiet_s >= RECOVERY_S
@@ -355,29 +355,35 @@ class _Baseline:
         if not is_mass_refusal and (not refusals.is_sustained or silent_s < overdue_s):
             return []
         return_s = max(overdue_s, RETURN_S) if is_untried else overdue_s
+        # The refusals began when the next client was due, and the silence is still recent.
         follows_served_clients = (
             self.steps > 0
             and refusals.first - self.served_at <= return_s
             and silent_s <= STEPS_MIN * return_s
         )
         changed_at = max(reloaded_at, started_at)
+        # A reload or a start lies between the last served client and the first refusal.
         follows_reload = self.served_at - LAG_S <= changed_at <= refusals.first + LAG_S
         is_regular = self.steps >= STEPS_MIN or follows_reload
         # Unless the settings have just changed, the clients that they refuse were never served.
-        never_served = () if reloaded_at >= self.served_at - LINGER_S else BY_SETTINGS
+        reasons_of_strangers = () if reloaded_at >= self.served_at - LINGER_S else BY_SETTINGS
         counts = _by_reason(refusals)
-        periods = silent_s / (self.period_s or 1.0)
-        ended = refusals.failed - counts.get(WAITING, 0)
+        silent_periods = silent_s / (self.period_s or 1.0)
+        not_waiting = refusals.failed - counts.get(WAITING, 0)
         is_steady = refusals.steps >= STEADY_STEPS and refusals.gap_s <= SILENCE_S
+        # These reasons need neither proof nor earlier clients, if most refusals have them.
         conclusive = NEVER_ROUTINE
         if is_untried and is_steady:
-            conclusive |= MISMATCHED.difference(BY_SETTINGS if self.steps else ())
+            if self.steps:  # The scope served clients before the node started.
+                conclusive |= MISMATCHED.difference(BY_SETTINGS)
+            else:
+                conclusive |= MISMATCHED
 
         def is_alarming(reason: str, count: float) -> bool:
-            if round(count) < STEPS_MIN + 2 * periods * self.refused.get(reason, 0):
-                return False  # So many are usual.
-            is_dominant = count >= NEAR_RATIO * ended
-            replaces_clients = follows_served_clients and reason not in never_served
+            if round(count) < STEPS_MIN + 2 * silent_periods * self.refused.get(reason, 0):
+                return False  # This is not clearly more than twice the usual number.
+            is_dominant = count >= NEAR_RATIO * not_waiting
+            replaces_clients = follows_served_clients and reason not in reasons_of_strangers
             return (
                 (replaces_clients and (is_regular or reason in UNLIKE_SCANNERS))
                 or (reason in proven and (self.steps > 0 or is_dominant))
@@ -440,11 +446,14 @@ class _RefusalRate(NamedTuple):
             return False
         # A scanner adds to the clients, whereas an outage turns served ones into refused ones.
         scale = span_s / (self.period_s or span_s)
-        missing = scale * self.served - episode.served
-        added = episode.failed - scale * self.refused
-        is_missed = missing >= max(2 * math.sqrt(scale * self.served), NEAR_RATIO * added)
+        fewer_served = scale * self.served - episode.served
+        more_refused = episode.failed - scale * self.refused
+        # The drop must reach two standard deviations of a Poisson count, to rule out chance.
+        has_lost_clients = fewer_served >= max(
+            2 * math.sqrt(scale * self.served), NEAR_RATIO * more_refused
+        )
         return (
-            (is_proven or (is_missed and added >= NEAR_RATIO * missing))
+            (is_proven or (has_lost_clients and more_refused >= NEAR_RATIO * fewer_served))
             and not self.allows(episode.served, episode.failed - episode.peak, REFUSED_MARGIN)
             and exceeds((episode.failed, clients), (self.refused, self.served + self.refused), 0)
         )
@@ -976,6 +985,7 @@ def _joined_by_listener(found: Sequence[Outage]) -> Iterator[Outage]:
     """Yield a listener's outage in place of its services' if most of its clients fail alike."""
     joined = set()
     for each in found:
+        # Only a scope wider than one service, such as `EVERY_ROUTE`, has places in several.
         is_widespread = len({place.service for place in each.places}) >= WIDESPREAD
         if is_widespread and each.failed > each.served and not each.is_minor:
             joined.add((each.service.listener, each.reasons[0]))

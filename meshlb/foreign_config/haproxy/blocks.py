@@ -2,6 +2,10 @@
 
 For example, lines between `.if defined(TLS)` and `.endif` are kept only if `TLS` is set. See
 "Environment variables" and "Conditional blocks" in HAProxy's configuration manual.
+
+A branch is a *guess* if its condition depends on an unset variable or on HAProxy's build. A wrong
+guess must not silently admit clients. So a `DOUBTFUL` line marks each rule that admits clients in a
+guessed branch, and each rule that may refuse them in a branch that a guess has left out.
 """
 
 import re
@@ -77,14 +81,14 @@ def lines_of(
     command's environment becomes a note.
     """
     blocks: list[_Block] = []
-    above: list[str] = []
+    comments_above: list[str] = []
     for number, raw in enumerate(text.split("\n"), start.line):
         words = words_of(raw, variables)
         if not words:
             comment_line = raw.strip(" \t\r#=*-")
-            above = [*above, comment_line] if comment_line else []
+            comments_above = [*comments_above, comment_line] if comment_line else []
             continue
-        comment, above = " ".join(filter(_is_prose, above)), []
+        comment, comments_above = " ".join(filter(_is_prose, comments_above)), []
         line = Line(SourceLine(start.file, number), tuple(words))
         if words[0] in (".if", ".elif", ".else", ".endif"):
             _enter(blocks, line, raw, variables)
@@ -92,8 +96,8 @@ def lines_of(
             continue  # The others print a message.
         elif all(block.is_active for block in blocks):
             _set_variables(words, variables)
-            if (at := _ADDRESSES.get(words[0], len(words))) < len(words):
-                words[at] = filled_in(words[at], variables)
+            if (address_at := _ADDRESSES.get(words[0], len(words))) < len(words):
+                words[address_at] = filled_in(words[address_at], variables)
             # Elsewhere, `${NAME}` is usually a placeholder that another tool fills in first.
             filled = tuple([filled_in(word, variables, _BRACED) for word in words])
             admits = action_of(line) in ("allow", "accept") and advice_on(line)
@@ -102,7 +106,8 @@ def lines_of(
             yield Line(line.place, filled, comment)
         else:
             _note_left_out(blocks, notes)
-            blocks[-1].is_guess &= words[0] not in SECTIONS
+            if words[0] in SECTIONS:  # The rules that follow belong to a section that is left out.
+                blocks[-1].is_guess = False
             if all(each.is_active or each.is_guess for each in blocks) and may_refuse(line):
                 yield Line(line.place, (DOUBTFUL, " ".join(words[:2]), _GUESSED))
 
@@ -118,16 +123,19 @@ def _enter(blocks: list[_Block], line: Line, raw: str, variables: Mapping[str, s
         blocks.pop()
         return
     block = blocks[-1]
-    test = VARIABLE.sub(lambda each: each["default"] or "", " ".join(line.words[1:]))
-    block.is_active = not block.was_active and (kind == ".else" or holds(test, variables))
+    condition = VARIABLE.sub(lambda each: each["default"] or "", " ".join(line.words[1:]))
+    block.is_active = not block.was_active and (kind == ".else" or holds(condition, variables))
     block.was_active |= block.is_active
     names = re.findall(r"(?:defined\(|\$\{?)(\w+)", raw)
     block.is_guess |= bool(names - variables.keys() or re.search("version|feature|enabled", raw))
-    looks = not block.was_active and _LOOKS_AT_VARIABLES.search(raw) is not None
-    block.left_out = line if looks else None
+    is_left_out_by_environment = (
+        not block.was_active and _LOOKS_AT_VARIABLES.search(raw) is not None
+    )
+    block.left_out = line if is_left_out_by_environment else None
 
 
 def _note_left_out(blocks: Sequence[_Block], notes: Notes) -> None:
+    """Add one note for the outermost inactive branch, if the environment has disabled it."""
     block = next(block for block in blocks if not block.is_active)
     if (line := block.left_out) is not None:
         instead = (
@@ -154,15 +162,16 @@ def _set_variables(words: Sequence[str], variables: dict[str, str]) -> None:
 
 def holds(test: str, variables: Mapping[str, str]) -> bool:
     """Return whether the condition of a block holds for the newest HAProxy with all features."""
-    left = _PREDICATE.sub(lambda each: str(int(_is_true(each[0], variables))), test)
-    left, before = re.sub(r"\s", "", left), ""
-    while left != before:
-        before = left
+    # Replace each predicate by 0 or 1, then apply the tightest rewrite until none matches.
+    expression = _PREDICATE.sub(lambda each: str(int(_is_true(each[0], variables))), test)
+    expression, before = re.sub(r"\s", "", expression), ""
+    while expression != before:
+        before = expression
         for pattern, result in _REDUCED:
-            left, count = re.subn(pattern, result, left)
+            expression, count = re.subn(pattern, result, expression)
             if count:
                 break
-    return left == "1"
+    return expression == "1"
 
 
 def _is_true(predicate: str, variables: Mapping[str, str]) -> bool:

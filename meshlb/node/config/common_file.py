@@ -6,6 +6,10 @@ so that all nodes switch at the same time. A node that missed the decision follo
 as soon as it is back, unless the members have reloaded other files since. A file that it cannot
 apply changes nothing, and is reported. The coordinator is `meshlb.node.config.pushing`.
 
+A push is *taken* once this node has written it to disk, or has skipped it for good. After
+`keys rotate --stolen`, the node refuses pushes during a *lockdown*. The last push may be the
+thief's, so it is *doubted* until `CommonFile.change` has withdrawn or verified it afterwards.
+
 Spec: protocol/spec/broadcast.md, B19 to B21, and B121.
 """
 
@@ -181,7 +185,7 @@ class CommonFile:
         others: the configurations that other live members have reported.
         tokens: the fingerprints of their admin tokens; releases up to 0.4.0 report none.
         tables: the digests of the tables in their configurations.
-        heard: the members that have ever reported one.
+        heard: the members that have ever reported their configuration.
         on_answer: called with a node and its reply to a proposal.
         on_effects: called before that, with what the proposal would change there.
         on_running: called when a node, this one included, switches to another file.
@@ -209,19 +213,29 @@ class CommonFile:
             kept: the record of the push that this node applied last.
             folder: the directory for copies that cannot be saved next to the file.
         """
-        self.name, self.file, self._values = mesh.name, file, values
-        self._reloader, self._kept, self._folder, self._mesh = reloader, kept, folder, mesh
+        self.name = mesh.name
+        self.file = file
+        self._values = values
+        self._reloader = reloader
+        self._kept = kept
+        self._folder = folder
+        self._mesh = mesh
         number, digest = _loaded(kept) or (0, _DOUBTED if mesh.keys and mesh.keys.note else b"")
         self._taken = number, digest.removeprefix(_DOUBTED)
-        self._is_doubted, self._saving = digest.startswith(_DOUBTED), threading.Lock()
+        """The number and the digest of the last push that this node has taken."""
+        self._is_doubted = digest.startswith(_DOUBTED)
+        self._saving = threading.Lock()
         self._update_doubt()
         self._faults: tuple[str, ...] = ()
         self._undone = 0
         """The number of the last push that all reporting members reverted to this node's file."""
         self._answers: dict[bytes, ProposalReply] = {}
-        self._effects, self._drafting = PushEffects(), trio.Lock()
+        self._effects = PushEffects()
+        self._drafting = trio.Lock()
         self._on_trial: set[bytes] = set()
-        self._news, self._tried = trio.Event(), trio.Event()
+        self._news = trio.Event()
+        self._tried = trio.Event()
+        """Set once `_follow` has completed a round, even if it refused the agreed file."""
         self._nursery: trio.Nursery | None = None
         self.agreed = AgreedFile()
         self.others: dict[NodeName, RunningConfig] = {}
@@ -337,7 +351,8 @@ class CommonFile:
             ValuesError: the change is impossible now, but may still take effect later.
         """
         self._update_doubt()
-        keys, ends_doubt = self._mesh.keys, self._is_doubted and not self._is_locked_down
+        keys = self._mesh.keys
+        ends_doubt = self._is_doubted and not self._is_locked_down
 
         def change(present: Value | None) -> tuple[Value | None, AgreedFile | None]:
             if self._values.is_alone:
@@ -546,7 +561,9 @@ class CommonFile:
     async def _brought(
         self, agreed: AgreedFile, file: PushedFile, *, is_forced: bool
     ) -> Mapping[Path, FileChange]:
-        former, number = {} if agreed.file is None else agreed.file.beside, agreed.number + 1
+        """Return the changes on disk for the files that `file` refers to or includes."""
+        former = {} if agreed.file is None else agreed.file.beside
+        number = agreed.number + 1
         named = await _in_thread(
             partial(brought, self.file.path, file, number, former=former, is_forced=is_forced)
         )
@@ -588,6 +605,7 @@ class CommonFile:
                 if agreed.proposed is not None and agreed.proposed.ident == file.ident:
                     left_s = (agreed.until_ms - self.now_ms()) / 1_000
                     given_up_at = trio.current_time() + max(left_s, 0) + HOLD_S_MAX
+                    # Drop a proposal that has expired, or whose coordinator is gone.
                     if left_s <= 0 or file.asked not in (*self._mesh.others(), self.name):
                         await self.change(lambda now: common_file.dropped(now, file.ident))
                         continue
@@ -604,6 +622,7 @@ class CommonFile:
     # The agreed file -----------------------------------------------------------------------
 
     def _is_behind(self, agreed: AgreedFile) -> bool:
+        """Return whether there is a newer push that no running trial is about to apply."""
         file = None if self._is_locked_down else agreed.file
         return (
             file is not None and agreed.number > self._taken[0] and file.ident not in self._on_trial
@@ -627,25 +646,32 @@ class CommonFile:
         is_edited = await _in_thread(is_edited_after, self.file.path, file, agreed.at_ms)
         if not self._is_behind(agreed):
             return True  # A later push has arrived meanwhile.
-        others = [
+        # A member that only waits for an upgrade is counted as running the pushed file.
+        their_digests = [
             file.digest if each.faults == (TO_UPGRADE,) else each.digest
             for each in self.others.values()
             if each.number >= agreed.number
         ]
-        own = self.file.digest
-        if {*others} == {own}:
+        own_digest = self.file.digest
+        if {*their_digests} == {own_digest}:
             self._undone = agreed.number
-        is_left = others and own not in others and self._undone != agreed.number
-        if is_left and (not is_edited or self._is_known(agreed, own, None)):
+        is_left_behind = (
+            their_digests and own_digest not in their_digests and self._undone != agreed.number
+        )
+        if is_left_behind and (not is_edited or self._is_known(agreed, own_digest, None)):
             return False  # This node runs an even older file, to which no member has gone back.
-        is_run = common_file.is_still_run(file.digest, own=own, others=others)
-        if is_run if others else not is_edited:
+        is_run = common_file.is_still_run(file.digest, own=own_digest, others=their_digests)
+        is_push_current = is_run if their_digests else not is_edited
+        if is_push_current:
             return False
-        before, self._faults = self.running, (NOT_RUN,)
+        before = self.running
+        self._faults = (NOT_RUN,)
         proxies = self._mesh.proxies()
-        is_majority = others.count(own) >= majority_of(sum(it.name != self.name for it in proxies))
+        is_majority = their_digests.count(own_digest) >= majority_of(
+            sum(it.name != self.name for it in proxies)
+        )
         have_all_reported = all(it.is_live for it in proxies) and not self._lacks_reports
-        if is_majority or (is_edited and own in others and have_all_reported):
+        if is_majority or (is_edited and own_digest in their_digests and have_all_reported):
             # Record the push as handled: the members that know it is outdated may all be gone
             # later.
             self._taken, self._faults = (agreed.number, file.digest), ()
@@ -667,7 +693,8 @@ class CommonFile:
 
         try:
             with errors_as_faults():
-                path, number = self.file.path, agreed.number
+                path = self.file.path
+                number = agreed.number
                 included = partial(changes_for, path, file, number, former=None, is_forced=True)
                 new = {**await _in_thread(missed, path, file, number), **await _in_thread(included)}
                 if self.file.digest == file.digest and not new:
@@ -711,6 +738,7 @@ class CommonFile:
             self._broadcast_running()
 
     def _replace(self, agreed: AgreedFile, drafts: Drafts) -> None:
+        """Write the agreed file and its drafts, and record the push as taken. This blocks."""
         file = agreed.file
         assert file is not None
         digest = self.file.digest_now()

@@ -3,6 +3,9 @@
 C (`native/owned/udp.h`) reads the listening socket. For a new flow it uses a cached decision or a
 backend chosen in advance, or calls `UdpPlan.begin`. A flow is a Python `UdpFlow` only while it
 needs more, such as a pin or another backend. Both kinds share one table, in LRU order.
+
+A *plan* is an object whose fields the C code reads and updates directly. A flow's `ends` are its
+key in the table: the client's address and, if known, the local one, as packed by `pack_ends`.
 """
 
 import os
@@ -101,7 +104,9 @@ class FlowPlan:
     )
 
     def __init__(self, listener: "UdpPlan", pool: Pool, backend: Backend) -> None:
-        self.listener, self.pool, self.backend = listener, pool, backend
+        self.listener = listener
+        self.pool = pool
+        self.backend = backend
         self.is_sticky = backend.whole.is_sticky
         self.is_transparent = pool.settings.transparent
         place = known_place(backend.address)
@@ -129,7 +134,11 @@ class UdpPlan:
         fd: the listening socket; -1 if there is none.
         raw_fd: the socket of its `TransparentSender`; -1 until a flow needs it.
         flows: the listener's table, whose keys come from `pack_ends`; `move_to_end` is its method.
-        owners, resting, all_flows_max: those of `ports`.
+        owners: the plans of all listeners that have a socket; shared with `ports`.
+        resting: recently closed local ports, with the time when each may be reused; also shared.
+        all_flows_max: the limit on the flows of all listeners in this process.
+        is_split: whether the listener has to choose a pool for each flow.
+        closed_ports: the backends whose port is closed, each with the flows that wait for it.
         admitted: the addresses that `from` and `not_from` have let in, with their keys for `rate`.
         turns: the next backends if the pool has no sticky rule; else None.
         spares: the sockets that wait for a new flow; see `native/owned/udp_sockets.h`.
@@ -137,8 +146,8 @@ class UdpPlan:
         may_pause: whether the socket has a large queue, and has never sent a reply.
         reads_per_s: the recent rate of datagrams; `window_reads` have come since `window_at`.
         plans: the `FlowPlan` of each backend that has had flows since `sum_up`.
-        unread: the latest result of `dropped_by_kernel` that the C code has seen.
-        up_bytes, down_bytes, unsent, evicted, pins_hit: what it has counted since `sum_up`.
+        unread: the kernel's count of datagrams dropped at `fd`, as the C code last saw it.
+        up_bytes, down_bytes, unsent, evicted, pins_hit: the C code's counts since `sum_up`.
     """
 
     context: ListenerContext
@@ -213,10 +222,15 @@ class UdpPlan:
     )
 
     def __init__(self, listener: PlanHost, flows: FlowTable) -> None:
-        """Call `apply` next."""
-        self._listener, self.context, self.buffer = listener, listener.context, listener.buffer
-        self.flows, self.move_to_end = flows, flows.move_to_end
-        self.plans, self.closed_ports, self.turns = {}, listener.closed_ports, None
+        """Share the listener's state. The plan is incomplete until `apply` has been called."""
+        self._listener = listener
+        self.context = listener.context
+        self.buffer = listener.buffer
+        self.flows = flows
+        self.move_to_end = flows.move_to_end
+        self.plans = {}
+        self.closed_ports = listener.closed_ports
+        self.turns = None
         self.spares = listener.reactor.owned_clients()
         self.timers = listener.reactor.owned_clients()
         self.may_pause = False
@@ -224,18 +238,23 @@ class UdpPlan:
         self.window_at = listener.reactor.now
         self.window_reads = 0
         self.ports = ports = listener.ports
-        self.owners, self.resting = ports.owners, ports.resting
+        self.owners = ports.owners
+        self.resting = ports.resting
         self.fd = self.raw_fd = self.unread = -1
         self.up_bytes = self.down_bytes = self.unsent = self.evicted = self.pins_hit = 0
 
     def apply(self) -> None:
         """Take the listener's new settings, for its open flows too."""
-        listener, context, target = self._listener, self.context, self._listener.pools.target
+        listener = self._listener
+        context = self.context
+        target = self._listener.pools.target
         self.flows_max = context.gate.room + len(self.flows)
         self.all_flows_max = self.ports.flows_max
-        self.idle_s, self.recheck_s = listener.timeouts.idle_s, listener.recheck_s
+        self.idle_s = listener.timeouts.idle_s
+        self.recheck_s = listener.recheck_s
         self.is_logged = context.recorder.connections.is_on
-        self.checks_address, self.rate = context.gate.checks_address, listener.pools.limit
+        self.checks_address = context.gate.checks_address
+        self.rate = listener.pools.limit
         self.admitted = BriefCache()
         self.is_split = not isinstance(target, Pool)
         if self.turns is not None:
@@ -276,7 +295,8 @@ class UdpPlan:
 
     def use_socket(self, fd: int, unread: int) -> None:
         """Note the listening socket, and how many datagrams it has dropped so far."""
-        self.fd, self.unread = fd, unread
+        self.fd = fd
+        self.unread = unread
         if self not in self.owners:
             self.owners.append(self)
 
@@ -314,7 +334,8 @@ class UdpPlan:
             Its plan, its decision, and whether that has a session key. None if the flow is refused,
             or has begun as a `UdpFlow`.
         """
-        listener, context = self._listener, self.context
+        listener = self._listener
+        context = self.context
         if not listener.admit(ends, client.decode()):
             return None
         if self.checks_address and client not in self.admitted:
@@ -327,6 +348,7 @@ class UdpPlan:
                     context.remember(client, pool, decision, backend)
                 return plan, decision, decision.key is not None
             choice = pool, decision
+        # Python serves this flow with a new socket, so close a spare one; see `SPARE_SOCKET_S`.
         if self.spares:
             self.spares[0].abort()
         flow = self._make_flow(ends)
@@ -339,7 +361,8 @@ class UdpPlan:
 
     def _choose(self, pool: Pool, client: bytes) -> tuple[Decision[Backend], Backend | None]:
         """Return a new flow's decision and backend; the backend is None if the flow must wait."""
-        context, now = self.context, self.context.reactor.now
+        context = self.context
+        now = self.context.reactor.now
         if (turns := self.turns) is not None:
             if not turns.prepared or now >= turns.until:
                 turns.prepare(now, False)
@@ -348,7 +371,8 @@ class UdpPlan:
                 turn = turns.prepared.pop()
                 return turn.decision, turn.backend
         decision = pool.chooser.route(None, client, context.table_now)
-        self.context.counters.pins_hit += decision.pin is not None
+        if decision.pin is not None:
+            context.counters.pins_hit += 1
         pool.connector.meter.count(decision)
         backend = decision.backend
         if backend is None or pool.backends.get(backend.name) is not backend:
@@ -380,7 +404,7 @@ class UdpPlan:
         """Create the `UdpFlow` for a flow that the C code hands to Python.
 
         Args:
-            fields: those of its `FlowState`.
+            fields: the values for the flow's `FlowState`.
             error: the `errno` that its socket has reported, or 0.
             unsent: a datagram of the client that has yet to be forwarded.
         """
@@ -410,7 +434,9 @@ class UdpPlan:
         if is_rolled_back(self._listener.pools, plan.pool):
             return False
         if not plan.is_sticky:
-            client = unpack_ends(ends)[0][0].encode()
+            # End the flow if its client can return to its pinned backend, or to a preferred one.
+            source, _ = unpack_ends(ends)
+            client = source[0].encode()
             if may_leave_stand_in(plan.pool, plan.backend, client, self.context.table_now):
                 return False
         plan.pool.chooser.renew(decision, self.context.table_now)

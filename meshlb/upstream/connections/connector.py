@@ -9,6 +9,14 @@ first claim of a session is awaited by callback (`claim_soon`), so is room at a 
 (`join_queue`), and a new connection takes its request before the backend has accepted it (`take`).
 Everything else runs in a trio task of the client's connection (`obtain`) until the reactor can take
 over.
+
+If a backend has a host name, each of its addresses is an *endpoint*. An endpoint is a `Backend`
+too, and its `whole` is the configured backend. To *announce* a client is to send a PROXY header.
+A request is *free* if it may go to any backend.
+
+In a task, the calls nest as follows: `obtain` loops over backends with `_attempt`,
+`_reach_endpoint` over the endpoints if there are any, and `_reach_patiently` over the retries
+during a restart. `_reach` queues and connects once.
 """
 
 import math
@@ -180,7 +188,8 @@ class Connector:
         self.learns = chooser.learns or chooser.knows_handed_out
         self.reads_locations = chooser.reads_locations
         self.names_hosts = settings.tls is not None and settings.tls.use_request_host
-        self.meter, self.samples = SessionMeter(is_sticky=bool(settings.sticky)), context.samples
+        self.meter = SessionMeter(is_sticky=bool(settings.sticky))
+        self.samples = context.samples
         self._pool = pool
         self._reactor = context.reactor
         self._chooser = chooser
@@ -257,14 +266,17 @@ class Connector:
         upstream: Upstream,
         located: Mapping[str, bytes],
     ) -> bool:
-        """Return whether `upstream` holds `response`, which may begin a session; see `learn`.
+        """Pin any session that `response` begins; return whether the response must wait for that.
 
         Some responses name that session only in their body. `located` is the result of
         `BackendChooser.location_in`.
         """
         chooser = self._chooser
+        # `is_without_id` caches that an earlier look at the same head found no session id.
         if response.is_without_id and request and request.is_without_id and not chooser.learns:
             return False
+        # `hold_for` delays the whole response while its body is searched for an id. `watch_for`
+        # lets the body through, and delays only the piece that has the id.
         if chooser.knows_handed_out and request is not None:
             packet = begins_session(request, response)
             if packet is not None:
@@ -320,12 +332,15 @@ class Connector:
         """
         proposals = self._chooser.learn(lines, backend, self._table_now(), new_ids)
         proposals += self.endpoints.endpoint_proposals(proposals, backend)
-        undecided, waits = len(proposals), False
+        undecided = len(proposals)
+        waits = False
         checks_issuer = new_ids and self._chooser.learning_rules
 
         def decided(_: Pin | NoQuorumError) -> None:
             nonlocal undecided
             undecided -= 1
+            # If all claims are decided within the loop below, `waits` is still False, and the
+            # caller continues without a callback.
             if not undecided and waits:
                 self._reactor.catch_up()
                 try:
@@ -435,7 +450,8 @@ class Connector:
 
         A session stays with its backend. Any other request prefers one that it has not tried.
         """
-        again, backend = copy(decision), decision.backend
+        again = copy(decision)
+        backend = decision.backend
         assert backend is not None
         may_leave = _is_free(decision) and decision.pin is None
         if may_leave and self._chooser.has_alternative(backend, tried):
@@ -462,7 +478,8 @@ class Connector:
             key, is_repeatable, has_waited: see `take_idle`.
             is_in_pieces: whether the request may have to be sent in several pieces.
         """
-        now, version = self._reactor.now, backend.whole.announces
+        now = self._reactor.now
+        version = backend.whole.announces
         if version is None:
             return take_idle(
                 backend, now, client=key, is_repeatable=is_repeatable, has_waited=has_waited
@@ -714,7 +731,7 @@ class Connector:
                     or self._chooser.has_alternative(endpoint.whole, elsewhere),
                 )
             except UpstreamError as latest:
-                if latest.status == 503:
+                if latest.status == 503:  # This node is to blame, so no other address helps.
                     raise
                 error = latest
                 failed.append(endpoint)
@@ -728,7 +745,9 @@ class Connector:
 
         A request that may go to any backend waits only if there is no other one (`has_other`).
         """
-        outage, begun_at, upstream = backend.outage, math.inf, None
+        outage = backend.outage
+        first_tried_at = math.inf
+        upstream = None
         reach = partial(self._reach, backend, wish, timeout_s)
         until: float | None = None
         while True:
@@ -744,19 +763,23 @@ class Connector:
             except UpstreamError as error:
                 if error.status == 503:  # This node is to blame.
                     raise
-                latest = error
-            tried_at = own_time.current_time() - latest.took_s  # After any wait in this node.
-            begun_at = min(begun_at, tried_at)
-            if outage.note_refusal(tried_at) and latest.may_be_restart:
-                self.log_restart(backend, str(latest))
-            if not latest.may_be_restart or (wish.is_free and has_other):
+                last_error = error
+            tried_at = own_time.current_time() - last_error.took_s  # After any wait in this node.
+            first_tried_at = min(first_tried_at, tried_at)
+            if outage.note_refusal(tried_at) and last_error.may_be_restart:
+                self.log_restart(backend, str(last_error))
+            if not last_error.may_be_restart or (wish.is_free and has_other):
                 break
-            until = RESTART_S_MAX + (min(outage.since, begun_at) if has_other else begun_at)
+            # With an alternative, the wait counts from the start of the outage. Without one, each
+            # request gets the full time.
+            until = RESTART_S_MAX + (
+                min(outage.since, first_tried_at) if has_other else first_tried_at
+            )
             backend.whole.on_failure(backend)
         backend.record(BackendVerdict.UNREACHED)
-        if fields := self._log_fields("failure", backend, str(latest)):
+        if fields := self._log_fields("failure", backend, str(last_error)):
             log.info("cannot connect to a backend", **fields)
-        raise latest
+        raise last_error
 
     def log_restart(self, backend: Backend, reason: str) -> None:
         """Log that clients begin to wait for `backend`."""
@@ -771,17 +794,20 @@ class Connector:
         return {"pool": self._pool, "backend": backend.name, "reason": reason, "times": times}
 
     async def _reach(self, backend: Backend, wish: "_Requirements", timeout_s: float) -> Upstream:
-        capacity, turn = backend.whole.capacity, wish.turn
-        has_place = turn is not None and turn.leave() and turn.capacity is capacity
-        if capacity is not None and not has_place:
+        """Queue for a slot at `backend` if necessary; return an idle or a new connection."""
+        capacity = backend.whole.capacity
+        turn = wish.turn
+        # Release any reserved slot. If it was at this backend, the request need not queue again.
+        had_slot = turn is not None and turn.leave() and turn.capacity is capacity
+        if capacity is not None and not had_slot:
             wish.waits.change_to(Wait.QUEUE, trio.current_time())
             if not await capacity.wait(roams=wish.roams):
                 raise _ElsewhereError
         if backend.is_cut_off:
             raise _ElsewhereError
         wish.waits.change_to(Wait.CONNECTION, trio.current_time())
-        announces = backend.whole.announces
-        if not (wish.fresh or wish.upgrades or announces):
+        proxy_version = backend.whole.announces
+        if not (wish.fresh or wish.upgrades or proxy_version):
             idle = (
                 take_named(backend, wish.host, trio.current_time(), is_repeatable=False)
                 if self.names_hosts
@@ -799,8 +825,10 @@ class Connector:
         upstream: Upstream | None = None
         try:
             if self._http2 is None or wish.upgrades:
-                first = b"" if announces is None else _announcement(announces, wish.ends)
-                upstream = await self._connect(backend, first, timeout_s, wish.host)
+                proxy_header = (
+                    b"" if proxy_version is None else _announcement(proxy_version, wish.ends)
+                )
+                upstream = await self._connect(backend, proxy_header, timeout_s, wish.host)
             else:
                 upstream = await self._http2.obtain(
                     backend, wish.client, fresh=wish.fresh, timeout_s=timeout_s
@@ -826,7 +854,8 @@ class Connector:
         host: str = "",
     ) -> socket.socket:
         self._counters.connects += 1
-        address, scheduler = backend.address, self._reactor.scheduler
+        address = backend.address
+        scheduler = self._reactor.scheduler
         sock = await connect(
             address, tls, timeout_s=timeout_s, first=announcement, scheduler=scheduler, host=host
         )
