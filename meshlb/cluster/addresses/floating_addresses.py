@@ -676,7 +676,10 @@ class FloatingAddresses:
             held = [address for address in among if address in self._holder.history]
             return [address for address in held if for_good or address in self._due]
 
-        if (here := still_due(addresses)) and not self._is_hasty:
+        here = still_due(addresses)
+        if here and for_good:  # An upgrade must not shorten this wait, as the cut would follow.
+            await self._clients.wait_for_long_requests(here)
+        elif here and not self._is_hasty:
             with trio.CancelScope() as self._long_wait:
                 await self._clients.wait_for_long_requests(here)
         if self._is_hasty and not for_good:

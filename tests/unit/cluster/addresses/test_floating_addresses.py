@@ -372,11 +372,22 @@ async def test_an_upgrade_postpones_a_move_that_waits_for_long_requests(autojump
     assert "drain clients" not in member.kinds()
 
 
-async def test_an_upgrade_completes_the_drain_of_an_operator(autojump_clock, member, nursery):
-    member.clients.long_s = float("inf")
+@pytest.mark.parametrize("is_moving", [False, True])
+async def test_an_upgrade_waits_for_the_drain_of_an_operator(
+    autojump_clock, member, nursery, is_moving
+):
+    async def download():
+        await trio.sleep(1.9)
+        assert "drain clients" not in member.kinds()
+
+    member.clients.long_s = 2.0
+    if is_moving:
+        await begin_move(member)
     nursery.start_soon(member.floating.stay_away)
-    await trio.sleep(0.1)
-    await member.floating.prepare_rest()
+    async with trio.open_nursery() as downloads:
+        downloads.start_soon(download)
+        await trio.sleep(0.1)
+        await member.floating.prepare_rest()
     assert member.floating.is_away
     assert member.floating.kept() == {}
 
