@@ -199,8 +199,6 @@ class DataPlaneFactory(PoolContext):
         for pool in self._each_pool(settings, before, among, tls):
             made[pool.name] = pool
             await trio.lowlevel.checkpoint()
-        _note_splits(settings, made)
-        _note_old_cookies(made)
         return made
 
     def _each_pool(
@@ -216,9 +214,6 @@ class DataPlaneFactory(PoolContext):
         }
         takes_connections |= {
             s.passthrough for s in settings.sites.special.values() if s.passthrough
-        }
-        by_tcp = {
-            name for each in settings.listeners if each.protocol != "udp" for name in each.pools
         }
         groups = settings.session_groups
         for name in settings.pools if among is None else among:
@@ -243,7 +238,6 @@ class DataPlaneFactory(PoolContext):
                     pool.name_rooms([settings.pools[each] for each in group], before.get(name))
                     pool.merge_names(merges=self.merges_names)
             pool.side, pool.zone = self.side, settings.node.zone
-            pool.has_tcp_clients = name in by_tcp
             yield pool
 
     def forward(
@@ -293,8 +287,7 @@ class DataPlaneFactory(PoolContext):
     def first_pools(self, settings: Settings) -> dict[PoolName, Pool]:
         """Create and activate all pools when the process starts."""
         pools = {pool.name: pool for pool in self._each_pool(settings, {}, None, {})}
-        _note_splits(settings, pools)
-        _note_old_cookies(pools)
+        note_uses(settings, pools)
         for pool in pools.values():
             pool.replace(None)
         return pools
@@ -363,6 +356,18 @@ class DataPlaneFactory(PoolContext):
             turn=self.role.turn,
             part_of=self.role.part_of,
         )
+
+
+def note_uses(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
+    """Tell each pool how `settings` use it, and how it relates to the others.
+
+    A reload keeps some running pools, so this must wait until the reload can no longer fail.
+    """
+    by_tcp = {name for each in settings.listeners if each.protocol != "udp" for name in each.pools}
+    for name, pool in pools.items():
+        pool.has_tcp_clients = name in by_tcp
+    _note_splits(settings, pools)
+    _note_old_cookies(pools)
 
 
 def _note_splits(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:

@@ -47,6 +47,7 @@ from meshlb.proxy.data_plane.reload_preparation import (
     DataPlaneFactory,
     PreparedChange,
     ProcessRole,
+    note_uses,
 )
 from meshlb.proxy.data_plane.room_changes import close_gates
 from meshlb.proxy.exchange.event_stream_draining import end_event_streams
@@ -411,6 +412,7 @@ class DataPlane:
         self.tunnels.forget_terms()
         with Contained("reloads"):
             self.samples.unmade.run()
+        note_uses(change.settings, change.pools)
         before, self.pools = self.pools, change.pools
         changed = pools_among(self.pools, change.among)
         try:
