@@ -26,7 +26,7 @@ were on their way with the refused one, are lost.
 import errno
 import math
 import socket
-from collections.abc import Collection, Container
+from collections.abc import Collection, Container, Sequence
 from copy import copy
 from typing import Any, NamedTuple, Protocol
 
@@ -152,15 +152,36 @@ def is_rolled_back(pools: ListenerPools, pool: Pool) -> bool:
     return isinstance(split, Split) and pool in split.pools and split.loses_sessions(pool)
 
 
-def may_leave_stand_in(pool: Pool, backend: Backend, client: bytes, now: float) -> bool:
-    """Return whether `client` can leave a non-sticky `backend` for its own or a preferred one."""
-    if backend.whole.is_sticky:
-        return False
-    session = pool.chooser.sessions.find(None, client, now)
+def is_diverted(decision: Decision[Backend], backend: Backend) -> bool:
+    """Return whether a flow went to `backend` although its pin named another one."""
+    return decision.pin is not None and decision.pin.backend != backend.whole.name
+
+
+def _pinned_backend(listener: "FlowHost", pool: Pool, client: bytes) -> Backend | None:
+    """Return the backend to which `client` is pinned now, if that is usable."""
+    session = pool.chooser.sessions.find(None, client, listener.context.table_now)
     own = pool.backends.get(session.pin.backend) if session and session.pin else None
-    if own is not None and own.takes_pinned:
-        return own is not backend.whole
-    rank = backend.whole.precedence[0]
+    return own if own is not None and own.takes_pinned else None
+
+
+def _endpoints_of(backend: Backend) -> Sequence[Backend]:
+    return best_endpoints(backend) or [backend]
+
+
+def may_leave_stand_in(listener: "FlowHost", pool: Pool, stand_in: Backend, client: bytes) -> bool:
+    """Return whether `client` can leave `stand_in` for its own backend, or a preferred one.
+
+    A backend is a stand-in if it is not sticky, or if the flow `is_diverted`.
+    """
+    whole = stand_in.whole
+    if (own := _pinned_backend(listener, pool, client)) is not None:
+        usable = [each for each in _endpoints_of(own) if each not in listener.closed_ports]
+        if whole.is_sticky:  # It serves the client fully, so the flow need not take a risk.
+            usable = [each for each in usable if not each.udp_port.may_still_refuse]
+        return own is not whole and bool(usable)
+    if whole.is_sticky:
+        return False
+    rank = whole.precedence[0]
     return any(each.takes_new and each.precedence[0] < rank for each in pool.backends.values())
 
 
@@ -588,6 +609,7 @@ class UdpFlow:
             self._watch_port(self._backend, self._sock)
             self._wait_or_move(UNREACHED)
         else:
+            self._backend.udp_port.note_unreachable()
             self._redispatch(UNREACHED)
 
     def _watch_port(self, backend: Backend, sock: socket.socket) -> None:
@@ -737,8 +759,9 @@ class UdpFlow:
         elif self._backend is not None:
             self._forget_failures()  # A backend that never replies gives no other occasion.
             pool = self._current_pool
-            if is_rolled_back(listener.pools, pool) or may_leave_stand_in(
-                pool, self._backend, self._client, listener.context.table_now
+            is_at_stand_in = self._is_diverted or not self._backend.whole.is_sticky
+            if is_rolled_back(listener.pools, pool) or (
+                is_at_stand_in and may_leave_stand_in(listener, pool, self._backend, self._client)
             ):
                 self.close()
                 return None
@@ -746,6 +769,10 @@ class UdpFlow:
             self._current_pool.chooser.renew(self._decision, listener.context.table_now)
         self._due_at = min(self.progress_at + quiet_s, now + self._recheck_s)
         return self._due_at
+
+    @property
+    def _is_diverted(self) -> bool:
+        return self._backend is not None and is_diverted(self._decision, self._backend)
 
     @property
     def _recheck_s(self) -> float:
@@ -834,6 +861,12 @@ class UdpFlow:
             "counts": (self._received, self._received_bytes, self._sent, self._sent_bytes),
             "waiting": self._waiting.take_all(),
             "is_held": self._is_held,
+            "is_diverted": self._is_diverted,
+            "closed_hosts": [
+                each.address.host
+                for each in self._avoided_endpoints()
+                if each in self._listener.closed_ports or each.udp_port.may_still_refuse
+            ],
             "unread": self._unread,
         }
         if sock is not None:
@@ -841,6 +874,13 @@ class UdpFlow:
             self._sock = None
         self._end()
         return state, sock
+
+    def _avoided_endpoints(self) -> Sequence[Backend]:
+        """Return the endpoints of the pinned backend if the flow is diverted from that."""
+        if not self._is_diverted:
+            return ()
+        own = _pinned_backend(self._listener, self._current_pool, self._client)
+        return () if own is None else _endpoints_of(own)
 
     def adopt(self, state: dict[str, Any], sock: socket.socket | None) -> None:
         """Continue a released flow, at its backend if that is still configured."""
@@ -855,11 +895,21 @@ class UdpFlow:
             drops = dropped_by_kernel(sock)
             uncounted = (drops - state.get("unread", drops)) % DROPS_MODULUS
             self._listener.count_dropped("unread", uncounted)
-            self._reopen(ProbeTarget(*state["backend"]), sock, is_held=state.get("is_held", False))
+            self._reopen(state, sock)
+            self._watch_avoided_ports(state.get("closed_hosts", ()))
         if self._waiting and self._sock is None and not self._deciding:
             self._decide()
 
-    def _reopen(self, place: ProbeTarget, sock: socket.socket, *, is_held: bool) -> None:
+    def _watch_avoided_ports(self, closed_hosts: Container[str]) -> None:
+        """Continue the previous process's tries, so that the flow does not return too early."""
+        for endpoint in self._avoided_endpoints():
+            if (host := endpoint.address.host) in closed_hosts:
+                if is_ip(host):
+                    endpoint.udp_port.note_refusal(host)
+                self._listener.watch_port(self._current_pool, endpoint)
+
+    def _reopen(self, state: dict[str, Any], sock: socket.socket) -> None:
+        place = ProbeTarget(*state["backend"])
         pool = self._listener.pools.every.get(PoolName(place.pool))
         if pool is not None and (whole := pool.backends.get(BackendName(place.backend))):
             for backend in (whole, *whole.endpoints):
@@ -869,7 +919,12 @@ class UdpFlow:
                     if session := pool.chooser.sessions.find(None, self._client, now):
                         self._decision = Decision(whole, session.rule, session.key, session.pin)
                     self._unread = dropped_by_kernel(sock)
-                    if is_held:
+                    if is_diverted(self._decision, whole) and not state.get("is_diverted"):
+                        self._decision.pin = None  # The pin has moved, which ends no flow.
+                    if self._sent:  # Its latest reply came after the flow began.
+                        port = backend.udp_port
+                        port.answered_at = max(port.answered_at, self._began_at)
+                    if state.get("is_held"):
                         self._watch_port(backend, sock)
                     self._open(backend, sock)
                     return

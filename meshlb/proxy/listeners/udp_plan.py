@@ -32,6 +32,7 @@ from meshlb.proxy.listeners.udp_flow import (
     FlowHost,
     FlowState,
     UdpFlow,
+    is_diverted,
     is_rolled_back,
     log_flow,
     may_leave_stand_in,
@@ -433,11 +434,11 @@ class UdpPlan:
         """Keep the pins of a flow alive; return False if it has to end instead."""
         if is_rolled_back(self._listener.pools, plan.pool):
             return False
-        if not plan.is_sticky:
+        if not plan.is_sticky or is_diverted(decision, plan.backend):
             # End the flow if its client can return to its pinned backend, or to a preferred one.
             source, _ = unpack_ends(ends)
             client = source[0].encode()
-            if may_leave_stand_in(plan.pool, plan.backend, client, self.context.table_now):
+            if may_leave_stand_in(self._listener, plan.pool, plan.backend, client):
                 return False
         plan.pool.chooser.renew(decision, self.context.table_now)
         return True

@@ -58,6 +58,7 @@ async def opens_again(backend: Backend, waiting: Sized, divert: Callable[[], Non
         await trio.sleep(TRY_EVERY_S)
         return True  # This node has no socket for a try, so the flows have to find out.
     except OSError:
+        port.note_unreachable()
         return False
     finally:
         port.stays_closed = False

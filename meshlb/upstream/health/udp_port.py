@@ -49,17 +49,21 @@ class UdpPort:
         stays_closed: whether it has been closed for longer than a restart takes.
     """
 
-    __slots__ = ("_machine", "answered_at", "refused_at", "stays_closed")
+    __slots__ = ("_machine", "_unreachable_at", "answered_at", "refused_at", "stays_closed")
 
     def __init__(self) -> None:
         self._machine: _Machine | None = None
-        self.answered_at = self.refused_at = -math.inf
+        self.answered_at = self.refused_at = self._unreachable_at = -math.inf
         self.stays_closed = False
 
     def note_refusal(self, ip: str) -> None:
         """Record that the machine at `ip` has just refused a datagram to this port."""
         self._machine = _machine_at(ip)
         self.refused_at = self._machine.refused_at = trio.current_time()
+
+    def note_unreachable(self) -> None:
+        """Record another error, such as a firewall's rejection, after which no tries follow."""
+        self._unreachable_at = trio.current_time()
 
     def note_try(self) -> None:
         """Record that this port, which may be restarting, needs its machine's next refusal."""
@@ -75,6 +79,14 @@ class UdpPort:
     def has_just_refused(self) -> bool:
         """Whether its latest refusal is so recent that no newer one can be expected."""
         return trio.current_time() < self.refused_at + REFUSAL_GAP_S
+
+    @property
+    def may_still_refuse(self) -> bool:
+        """Whether it has not answered since its latest error, and its silence proves nothing."""
+        if self.answered_at > max(self.refused_at, self._unreachable_at):
+            return False
+        is_untried = self._unreachable_at > self.refused_at
+        return is_untried or self.may_withhold_refusal(trio.current_time())
 
     @property
     def is_one_way(self) -> bool:

@@ -1,19 +1,25 @@
 """UDP flows through restarts of their backend, splits, drains and upgrades; and their log lines."""
 
+import errno
 import json
 import socket
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import trio
 from structlog.testing import capture_logs
+from trio.testing import MockClock, wait_all_tasks_blocked
 
+from meshlb.config import Settings
+from meshlb.config.values.kinds import ServicePort
 from meshlb.model import POSITIONS, Address, BackendState
 from meshlb.outcomes import Reason
 from meshlb.proxy.listeners.udp import REFUSED_MAX
 from meshlb.proxy.listeners.udp_flow import KEPT_BYTES_MAX
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from meshlb.upstream.backend import ALL_ADDRESSES
+from meshlb.upstream.discovery.pod_source import PodSource
 from tests.peers.harness.network import Network
 from tests.runtime.proxy.listeners.udp_rig import (
     BY_ADDRESS,
@@ -188,16 +194,20 @@ async def test_datagrams_that_wait_for_a_backend_go_elsewhere_when_it_is_cut_off
         assert await rig.backends["s2"].hear() == b"line"
 
 
+def with_tcp_clients(rig: UdpRig, checked: socket.socket) -> Settings:
+    settings = rig.plane.settings
+    check = {"protocol": "tcp", "port": checked.getsockname()[1], "timeout_s": 9.0}
+    health = settings.pools["app"].health.model_copy(update={**check, "failures": 1})
+    app = settings.pools["app"].model_copy(update={"health": health})
+    by_tcp = settings.listeners[0].model_copy(update={"name": "tcp", "protocol": "tcp"})
+    changes = {"pools": {"app": app}, "listeners": (*settings.listeners, by_tcp)}
+    return settings.model_copy(update=changes)
+
+
 async def test_a_closed_port_diverts_flows_until_it_opens_while_a_tcp_check_passes(unhurried):
     async with running("s1", "s2", pool=BY_ADDRESS, is_probed=False) as rig:
         with socket.create_server(("127.0.0.1", 0)) as server:
-            settings = rig.plane.settings
-            check = {"protocol": "tcp", "port": server.getsockname()[1], "timeout_s": 9.0}
-            health = settings.pools["app"].health.model_copy(update={**check, "failures": 1})
-            app = settings.pools["app"].model_copy(update={"health": health})
-            by_tcp = settings.listeners[0].model_copy(update={"name": "tcp", "protocol": "tcp"})
-            changes = {"pools": {"app": app}, "listeners": (*settings.listeners, by_tcp)}
-            await rig.plane.apply(settings.model_copy(update=changes))
+            await rig.plane.apply(with_tcp_clients(rig, server))
             first, late, idle = (rig.client(f"127.0.0.{number}") for number in (1, 2, 3))
             rig.backend("s2").set_admin_state(BackendState.DRAINING)
             for client in (first, late, idle):
@@ -212,6 +222,109 @@ async def test_a_closed_port_diverts_flows_until_it_opens_while_a_tcp_check_pass
             assert len(rig.table.claims) == 3  # No pin has moved.
             start_again(rig)
             await rig.exchange(idle, "s1")
+
+
+async def pass_a_check(clock: MockClock) -> None:
+    for _ in range(16):
+        clock.jump(0.5)
+        await wait_all_tasks_blocked()
+
+
+async def upgrade(rig: UdpRig) -> None:
+    """Hand the flows over to backends of which nothing is known, as in a new process."""
+    listener, settings = rig.plane.listeners.current[0], rig.plane.settings
+    parcels = release_flows(rig.plane)
+    empty = settings.pools["app"].model_copy(update={"backends": ()})
+    await rig.plane.apply(settings.model_copy(update={"pools": {"app": empty}}))
+    await rig.plane.apply(settings)
+    listener.park()
+    adopt_flows(rig.plane, parcels)
+    listener.unpark()
+
+
+@pytest.mark.parametrize(
+    ("last", "is_upgraded"), [("", False), ("", True), ("backup = true\nsticky = false", False)]
+)
+async def test_a_diverted_flow_returns_only_once_its_port_is_open(unhurried, last, is_upgraded):
+    async with running("s1", "s2", pool=BY_ADDRESS, is_probed=False, last=last) as rig:
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            await rig.plane.apply(with_tcp_clients(rig, server))
+            client = rig.client()
+            await rig.exchange(client, "s1")
+            await send_while_stopped(rig, client, b"line")
+            await pass_a_check(unhurried)
+            assert await rig.backends["s2"].hear() == b"line"
+            source = rig.backends["s2"].peer
+            if is_upgraded:
+                await upgrade(rig)
+            await pass_a_check(unhurried)
+            await rig.exchange(client, "s2")
+            assert rig.backends["s2"].peer == source, "the flow was ended too early"
+            start_again(rig)
+            await pass_a_check(unhurried)
+            assert rig.flows == 0, "the flow stays at its stand-in"
+            await rig.exchange(client, "s1")
+            assert not any(rig.dropped.values())
+
+
+async def test_a_flow_that_a_firewall_has_diverted_returns_once_the_port_answers(unhurried):
+    async with running("s1", "s2", pool=BY_ADDRESS, is_probed=False) as rig:
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            await rig.plane.apply(with_tcp_clients(rig, server))
+            await rig.send(rig.client(), b"line")
+            await rig.backends["s1"].hear()
+            listener = rig.plane.listeners.current[0]
+            (flow,) = listener.flows
+            flow.on_error(OSError(errno.EHOSTUNREACH, "prohibited"))
+            await pass_a_check(unhurried)
+            assert rig.backend("s2").connections == 1
+            await rig.exchange(rig.client(), "s1")
+            listener.sum_up()
+            await pass_a_check(unhurried)
+            assert rig.backend("s2").connections == 0
+
+
+async def test_an_upgrade_does_not_end_a_flow_whose_pin_has_moved(unhurried):
+    async with running("s1", "s2", pool=BY_ADDRESS, is_probed=False) as rig:
+        await rig.exchange(rig.client(), "s1")
+        key = rig.table.claims[0].key
+        rig.table.pins[key] = replace(rig.table.pins[key], backend="s2")
+        await upgrade(rig)
+        await pass_a_check(unhurried)
+        assert rig.backend("s1").connections == 1
+
+
+async def test_a_port_that_has_answered_is_not_one_way_after_an_upgrade():
+    async with running("s1", "s2", is_probed=False) as rig:
+        await rig.exchange(rig.client(), "s1")
+        await rig.send(rig.client(), b"line")
+        await rig.backends["s2"].hear()
+        await upgrade(rig)
+        assert not rig.backend("s1").udp_port.is_one_way
+        assert rig.backend("s2").udp_port.is_one_way
+
+
+class NoPods(PodSource):
+    def pods(self, source):
+        return ()
+
+    def standing(self, source):
+        return 0.0, ""
+
+
+async def test_a_reload_that_is_dropped_gives_a_pool_no_tcp_clients():
+    async with running(is_probed=False) as rig:
+        rig.plane.backend_watch.discoverer.open_pods = NoPods
+        service = ServicePort("shop", "app", "53")  # Reloads keep only the pools of Services.
+        app = rig.plane.settings.pools["app"].model_copy(update={"discover": service})
+        settings = rig.plane.settings.model_copy(update={"pools": {"app": app}})
+        await rig.plane.apply(settings)
+        by_tcp = settings.listeners[0].model_copy(update={"name": "tcp", "protocol": "tcp"})
+        wanted = settings.model_copy(update={"listeners": (*settings.listeners, by_tcp)})
+        (await rig.plane.prepare(wanted)).close()
+        assert not rig.plane.pools["app"].has_tcp_clients
+        await rig.plane.apply(wanted)
+        assert rig.plane.pools["app"].has_tcp_clients
 
 
 def unreachable_count(rig: UdpRig) -> int:
