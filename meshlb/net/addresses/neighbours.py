@@ -38,6 +38,7 @@ _UNREAD_MAX: Final = 1_000
 
 _ETHERNET: Final = 1
 _ARP: Final = 0x0806
+_ARP_FRAME_BYTES: Final = 42
 _ARP_HEAD: Final = struct.pack("!HHBB", _ETHERNET, 0x0800, 6, 4)
 _BROADCAST: Final = b"\xff" * 6
 _REQUEST, _REPLY = 1, 2
@@ -274,6 +275,8 @@ def _receive(sock: socket.socket) -> tuple[bytes, str]:
         return message, sender[0].partition("%")[0] if is_question else ""
     name, _, kind = sender[:3]
     if kind == socket.PACKET_OTHERHOST or name != sock.getsockname()[0]:
+        return b"", ""
+    if len(message) < _ARP_FRAME_BYTES:  # Virtual links do not pad a truncated frame.
         return b"", ""
     is_from_somebody = message[14:20] == _ARP_HEAD and any(message[28:32])
     return message, str(IPv4Address(message[28:32])) if is_from_somebody else ""

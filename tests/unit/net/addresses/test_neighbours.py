@@ -16,6 +16,8 @@ from meshlb.net.addresses.neighbours import (
     _MESSAGE_BYTES_MAX,
     NeighbourMachine,
     Neighbours,
+    _arp,
+    _listening_to_arp,
     _receive,
 )
 from tests.peers.harness.backends import tool
@@ -225,3 +227,16 @@ def test_only_the_announcement_of_another_machine_is_a_claim(address: str, lengt
             assert not neighbours.was_claimed(ip, index)
             take(stranger)
             wait_until(lambda: neighbours.was_claimed(ip, index), "the claim is heard")
+
+
+def test_a_truncated_arp_frame_is_ignored() -> None:
+    frame = _arp(b"\x02own..", bytes((10, 77, 0, 9)), bytes((10, 77, 0, 101)), operation=1)
+    with Network() as network, (host := network.host()).entered():
+        host.ip("link set lo up")
+        with _listening_to_arp("lo") as sock:
+            sock.setblocking(True)
+            for length in range(15, len(frame)):
+                sock.send(frame[:length])
+                assert _receive(sock) == (b"", "")
+            sock.send(frame)
+            assert _receive(sock) == (frame, "10.77.0.9")
