@@ -349,15 +349,15 @@ def common(some: Iterable[str], others: Iterable[str]) -> tuple[str, ...]:
 
 def outside(some: Sequence[str], others: Iterable[str]) -> tuple[str, ...]:
     """Return the networks in `some` that do not lie within one of `others`."""
-    hidden = _within(some, others)
+    hidden = set(_within(some, others))
     return tuple(each for each in some if each not in hidden)
 
 
-def _within(some: Iterable[str], others: Iterable[str]) -> set[str]:
+def _within(some: Iterable[str], others: Iterable[str]) -> list[str]:
     """Return the networks in `some` that lie within one of `others`."""
     known = {ipaddress.ip_network(each) for each in others}
     lengths = {each.prefixlen for each in known}
-    return {
+    return [
         text
         for text in some
         for own in [ipaddress.ip_network(text)]
@@ -366,4 +366,4 @@ def _within(some: Iterable[str], others: Iterable[str]) -> set[str]:
             for length in lengths
             if length <= own.prefixlen
         )
-    }
+    ]

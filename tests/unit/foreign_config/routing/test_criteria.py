@@ -1,6 +1,6 @@
 """Networks as routes write them."""
 
-from meshlb.foreign_config.routing.criteria import network
+from meshlb.foreign_config.routing.criteria import common, network
 
 
 def test_bits_behind_the_mask_are_left_out_and_names_are_no_networks() -> None:
@@ -8,3 +8,8 @@ def test_bits_behind_the_mask_are_left_out_and_names_are_no_networks() -> None:
     assert network("10.1.2.3") == "10.1.2.3"
     for text in ("office.example", "10.0.0.0/33", "::ffff:10.0.0.0/104", "unix:", "", "10/8"):
         assert network(text) is None
+
+
+def test_common_networks_keep_their_order() -> None:
+    addresses = tuple(f"10.0.0.{last}" for last in range(20))
+    assert common(addresses, ["10.0.0.0/8"]) == common(["10.0.0.0/8"], addresses) == addresses
