@@ -97,10 +97,10 @@ def _adding(key: bytes, member: bytes, more: float, conditions: _Conditions) -> 
     def change(scores: Scores) -> tuple[bool, Reply]:
         before = scores.get(member)
         after = (before or 0.0) + more
-        if math.isnan(after):
-            raise CommandError("ERR resulting score is not a number (NaN)")
         if not conditions.allow(before, after):
             return False, None
+        if math.isnan(after):
+            raise CommandError("ERR resulting score is not a number (NaN)")
         scores[member] = after
         return True, after
 
