@@ -17,6 +17,7 @@ import click
 from meshlb import __version__
 from meshlb.cli.exit_codes import (
     CommandUsageError,
+    ConnectionLostError,
     NodeRefusedError,
     NodeUnreachableError,
     print_error,
@@ -217,6 +218,8 @@ class AdminClient:
         may_change = method != "GET" and not path.startswith(PREVIEW)
         try:
             return self._answer(method, *self._exchange(method, path, body, timeout_s))
+        except ConnectionLostError:
+            raise
         except NodeRefusedError as error:
             if error.code not in ("", "undecided") or isinstance(error, NodeUnreachableError):
                 may_change = False
@@ -275,11 +278,13 @@ class AdminClient:
             fields["Content-Type"], content = f"application/{kind}", body
         elif body is not None:
             fields["Content-Type"], content = "application/json", json.dumps(body).encode()
+        failure = NodeUnreachableError
         try:
             if any(self.tls) and not (self._is_secure or self._socket_path):
                 self._check_plain_is_allowed(timeout_s)
             with closing(self._connection(timeout_s)) as connection:
                 connection.connect()
+                failure = ConnectionLostError
                 with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
                     # A node that refuses a long body answers, and closes, before reading it all.
                     connection.request(method, target, content, fields)
@@ -291,7 +296,7 @@ class AdminClient:
             if isinstance(error, ssl.SSLError) and (fault := _tls_fault(error)):
                 raise NodeRefusedError(f"{self.address}: {fault}", code="tls_failed") from None
             reason = (isinstance(error, OSError) and error.strerror) or str(error)
-            raise NodeUnreachableError(f"{self.address}: cannot be reached: {reason}") from None
+            raise failure(f"{self.address}: cannot be reached: {reason}") from None
         except IncompleteRead:
             raise NodeRefusedError(f"{self.address}: the response was cut off") from None
         except HTTPException:

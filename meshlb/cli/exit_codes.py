@@ -51,6 +51,10 @@ class NodeUnreachableError(NodeRefusedError):
     """Nothing accepts connections at the node's admin address."""
 
 
+class ConnectionLostError(NodeUnreachableError):
+    """The connection ended without a response, so the node may have carried out the request."""
+
+
 class IncompleteChangeError(click.ClickException):
     """A change is not in force at a live node yet, or a copy has left keys out; exit code 4."""
 

@@ -226,3 +226,16 @@ def test_a_refusal_that_comes_before_the_whole_file_was_sent_is_shown() -> None:
         with pytest.raises(NodeRefusedError, match="the file is too long"):
             client.send("POST", "/v1/push", body=bytes(30_000_000))
         thread.join()
+
+
+def test_a_change_may_have_been_made_if_the_connection_ends_after_the_request(free_port) -> None:
+    class Closing(Quiet, BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            pass
+
+    with in_thread(HTTPServer(("127.0.0.1", 0), Closing)) as server:
+        for port, may_have_changed in (free_port, False), (server.server_port, True):
+            client = AdminClient(f"127.0.0.1:{port}", token=None)
+            with pytest.raises(NodeRefusedError):
+                client.send("POST", "/v1/reload")
+            assert client.may_have_changed is may_have_changed
