@@ -9,6 +9,10 @@ network is a third one (see `network_vote`). It also votes at a site that is cut
 A member *seeks* a free address that it wants to take, and is *able* to have one that it could
 serve. The caller runs `Holder.step` periodically, and passes the voters' replies to `answered`.
 
+A *pair* is a cluster with exactly two voters (`VOTERS`). The network votes by a probe of the
+*neighbours* (ARP or NDP): silence counts as a lease. A *local* address is one that only the members
+of a site can have, and its *rivals* are those of them that might get it from a majority.
+
 Spec: protocol/spec/addresses.md, A1, A5, A6, A11 to A13, A16 and A21 to A23.
 """
 
@@ -89,6 +93,8 @@ REST_ROUNDS_MAX: Final = 6
 
 @dataclass(slots=True)
 class _Asked:
+    """One lease request of this member, and the answers so far."""
+
     at: float
     voters: VotersList
     named: frozenset[str]
@@ -102,6 +108,8 @@ class _Asked:
 
 
 class _Member(NamedTuple):
+    """The latest lease request of another member, and when it arrived."""
+
     said: LeaseRequest
     at: float
     able_since: float
@@ -317,6 +325,7 @@ class Holder:
         return now >= self._free_since.get(address, now) + ORPHANED_S
 
     def _stands_in(self, address: str, now: float) -> bool:
+        """Return whether this member still keeps an orphaned address from fitter members."""
         return now < self.history[address].since + self._stand_ins.get(address, 0.0)
 
     def _yielded(
@@ -408,9 +417,11 @@ class Holder:
                 self._leave(address)
 
     def _lacks_rival(self, asked: _Asked, address: str) -> bool:
+        """Return whether some rival has not granted the lease of `address`."""
         return not self._site.rivals.get(address, frozenset()) <= asked.answers[address]
 
     def _leave(self, address: str) -> None:
+        """Stop seeking `address` for a random number of requests."""
         self._rests[address] = 1 + self._draw(REST_ROUNDS_MAX)
 
     def answered(
@@ -481,6 +492,7 @@ class Holder:
             return is_yielded
         if has_it:
             self.had_last.discard(address)
+        # If both only seek the address, the one with the lower hardware address goes on.
         if not has_it and not is_first:
             return False
         self._network.refused(address)
@@ -494,6 +506,7 @@ class Holder:
     def _leased(
         self, asked: _Asked, voter: NodeName, leased: Iterable[str], now: float
     ) -> tuple[str, ...]:
+        """Count the leases of `voter`; return the addresses that have just got enough votes."""
         renewed = []
         for address in sorted(leased):  # The order of a set would differ from process to process.
             answers = asked.answers.setdefault(address, set())
@@ -531,6 +544,8 @@ class Holder:
             return not answers.isdisjoint(names)
         if address not in self._site.rivals or self._lacks_rival(asked, address):
             return False
+        # Members within reach must consent: to a renewal those that hold the address too, and to a
+        # take-over all that could have it.
         return self._me in answers and all(
             name in answers
             for name, member in self._recent(now).items()

@@ -5,6 +5,10 @@ request has a load-balancer cookie for web1, and a Socket.IO `sid` that web2 has
 knows that id, so it outranks the cookie. This module only reads the stick table; `backend_chooser`
 makes pins.
 
+`SessionFinder.find` does both steps: `by_rules`, and then the search for such an *issued id*. A
+*room* is a key that many clients share (`shared = true`), such as a document's name. *Related*
+pools have the same backends, so a client without a session in one follows its session in another.
+
 Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
 """
 
@@ -56,7 +60,7 @@ class FoundSession:
     place: int = 0
     """The index of the rule in the order in which rules are tried."""
     position: int = 0
-    """The index of the value among the cookies of its name, with and without quotes."""
+    """The index of the value among those tried; application cookies are also tried requoted."""
     cookie: LbCookie | None = None
     """The load-balancer cookie that has the key; None if the key is from elsewhere."""
     cookie_rule: KeyRule | None = None
@@ -100,6 +104,7 @@ class SessionFinder:
         later = dict(rules_of_first_visits(rules, takes_connections=takes_connections))
         asked = rules_asked(rules, takes_connections=takes_connections)
         self._asked = tuple((place, rule, later.get(rule)) for place, rule in enumerate(asked))
+        """(index, rule, `FoundSession.cookie_rule`) for each rule, in the order of trying."""
         self._soap_place = next((at for at, r, _ in self._asked if r.by is StickyBy.SOAP), None)
         self.id_rules = tuple(rules_before_cookies(rules))
         self.learning_rules = tuple(rule for _, rule, _ in self._asked if rule.learn)
@@ -276,6 +281,7 @@ class SessionFinder:
     # Ids of rules with `learn`
 
     def _is_issued(self, session: FoundSession, now: float) -> bool:
+        """Return whether a backend is known or presumed to have issued the key of `session`."""
         key, until = self._presumed
         if self.has_begun(session, now) or (session.key == key and now < until):
             return True

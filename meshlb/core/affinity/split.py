@@ -6,13 +6,16 @@ sealed its cookie. So it needs no record of its own, and stays where it is when 
 ends to split. Only a new session is drawn by weight.
 
 Pools share no keys, so their claims cannot keep two nodes from choosing two versions. A *version
-pin* does that. It names a pool in place of a backend, and is claimed first:
+pin* does that. It names a pool in place of a backend, and is claimed before the session's pin:
 
 - for a new key, under a key of the split. It lasts until all nodes have the session's own pin.
-- for a session that leaves its version, in place of its pin there. That pin therefore cannot take
-  the session back, and the decisions that are remembered for it end at all nodes.
+- for a session that leaves its version, in place of its pin in the old pool. So that pool cannot
+  take the session back, and all nodes drop their cached decisions for it.
 
 Like the chooser, a split never waits. A pool is *open* if new sessions can begin in it.
+
+`choose` returns a pool, and perhaps a proposal. The caller *claims* that (has the cluster agree on
+it), and passes the resulting pin to `agreed`. For *rooms* and issued ids, see `sessions`.
 
 Decision: docs/adr/0061-a-session-belongs-to-the-pool-that-has-its-pin.md.
 """
@@ -217,7 +220,7 @@ class Split(Generic[V]):
     ) -> tuple[V, Proposal | None]:
         """Return the pool for `request`, and the claim that has to confirm it; see `agreed`.
 
-        Nothing changes before the last look-up.
+        No state changes until all stick-table look-ups are done.
 
         Args:
             request: None for a client without HTTP.
@@ -234,6 +237,7 @@ class Split(Generic[V]):
                 return pool, None
             kept = (other for known, other in others if self._keeps(known, other, failed))
             return self._move(session, pool, failed, next(kept, None))
+        # Only version pins remain: the session has left these pools. Follow its latest move.
         if left := [each for each in sessions if each[0].backend]:
             session, pool = max(left, key=lambda each: each[0].pinned_at)
             if (target := self._named_by(session.backend, failed)) is not None:
@@ -333,7 +337,7 @@ class Split(Generic[V]):
     def _move(
         self, session: PoolSession, pool: V, failed: Collection[V], target: V | None = None
     ) -> tuple[V, Proposal]:
-        """Propose to replace the session's pin in `pool` by one that outlasts its cookie."""
+        """Move a session out of `pool`: propose a version pin that outlasts its cookie there."""
         by_hash = NO_BACKEND if target else self._by_hash(session.found.key, failed)
         target = target or self.draw(1, failed, moves=True)[0]
         rule, key, name = session.found.rule, session.found.key, version_name(target.name)

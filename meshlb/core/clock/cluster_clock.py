@@ -11,6 +11,12 @@ If all three wall clocks jump, the date follows them, and the value still has it
 * A member that has just started only *guesses* the clock, until it hears one that is set, or enough
   wall clocks to set one. Its *doubt* is the downtime that it assumes meanwhile, but cannot verify.
 * Each cluster has its own clock. A member that joins another cluster *switches* to its clock.
+* The *generation* grows each time that a majority sets the clock, as after a restart of all
+  members. It decides between two clocks; see `rank`.
+* A *step* is a jump of this member's clock, for which stored expiry times may need a correction.
+
+The caller sends `report` to the peers, passes their reports to `hear`, and calls `review`. It then
+stores `to_save` together with `take_steps`.
 
 Spec: protocol/spec/broadcast.md, B11; protocol/spec/values.md, "Time".
 """
@@ -116,6 +122,7 @@ class ClusterClock:
         """How far the clock is ahead of monotonic time."""
         doubt_ms = round(guess_ms - stored.certain_ms)
         self._steps: list[ClockStep] = []
+        # The previous process assumed a longer downtime, so the guess has stepped back.
         if doubt_ms < stored.doubt_ms - DATE_OFF_MS:
             by_ms = doubt_ms - stored.doubt_ms
             self._steps.append(ClockStep(StepCause.NEW_GUESS, by_ms, int(guess_ms), doubt_ms))
@@ -229,6 +236,7 @@ class ClusterClock:
                 quorum = majority_of(len(readings))
             self._correct_date(votes, quorum, now)
             return
+        # The clock is still a guess, so it follows a jump of this member's wall clock.
         if not is_sole and abs(own.clock_ms(now) - self._clock_ms(now)) > DRIFT_MS:
             self._step(own.clock_ms(now) - now * 1000, StepCause.NEW_GUESS, now)
         self._correct_date([own], 1, now)
@@ -259,7 +267,7 @@ class ClusterClock:
         self._confirmed_offset_ms, self._lowest_offset_ms = None, theirs.offset_ms
 
     def _adopt(self, reading: _Reading, votes: list[_Reading], quorum: int, now: float) -> None:
-        """Adopt the clock of another member, unless a majority's or a later one is known."""
+        """Adopt a peer's clock if this member only guesses, or if it outranks ours (E51)."""
         clock_id, (generation, clock_ms, date_ms), _ = reading.report
         ahead_ms = clock_ms - reading.at * 1000
         used = [each.report.name for each in votes]
@@ -295,6 +303,7 @@ class ClusterClock:
         if not (is_agreed or has_all or now >= self._disputed_since + DISPUTE_S):
             return
         clock_ms = resumed_ms(earliest_ms, last_ms=last_ms, offset_ms=offset_ms)
+        # A wall clock that is before the last saved time is slow, and must not give the date.
         is_possible = earliest_ms >= min(last_ms, known.date_ms) - DRIFT_MS
         date_ms = earliest_ms if is_possible else latest_ms
         self._generation, self._id = generation + 1, max(1, int(clock_ms))

@@ -6,6 +6,10 @@ the lease to order, when to renew, how long to back off after a failure, and whi
 were split off. The functions here compute the next record; `node.acme.orders` does the I/O.
 
 Times are in milliseconds since 1970, by the clock that all members share.
+
+A node asks `next_step` what is due, and takes the lease with `held`. It records the result with
+`issued`, `advised` or `failed`, each of which releases the lease. If only some names fail,
+`outcasts` picks them, `without` splits them off, and `inherited` starts their own record.
 """
 
 import enum
@@ -84,7 +88,7 @@ SPLIT_PAUSE_MS: Final = SECOND_MS
 """The pause between an order that has failed for some names and the order for the others."""
 
 RETRY_PAUSES_S: Final = PAUSES_S[:4]
-"""The pauses after which an operator may have a failure retried, by the number of failures."""
+"""The shorter pauses that `hastened` applies, by the number of failures in a row."""
 
 PERSISTENT_FAILURES: Final = 6
 """The failures in a row after which one name, or the order under way, is suspected as the cause.
@@ -225,7 +229,7 @@ def shares(hosts: Sequence[str], issuance: Issuance) -> list[tuple[str, ...]]:
     certificates for them that are valid for days.
     """
     split_off = [frozenset(line.split()) for line in issuance.apart.splitlines()]
-    # A release up to 0.2.0.dev0 also writes the value, and drops `split_off`.
+    # A release up to 0.2.0.dev0 also writes the value, and drops `apart`.
     if issuance.chain and not split_off:
         split_off.append(frozenset(hosts).difference(issuance.names.split()))
     split_off.append(frozenset(host for host in hosts if as_ip(host) is not None))
@@ -363,8 +367,8 @@ def outcasts(names: Sequence[str], blamed: Collection[str]) -> tuple[str, ...]:
 def without(issuance: Issuance, names: Sequence[str], *, soon_ms: int | None = None) -> Issuance:
     """Leave `names` out of the next order, since they have a certificate of their own.
 
-    Pass the current time as `soon_ms` only if nothing else speaks against ordering the rest; the
-    same node then does so after `SPLIT_PAUSE_MS`. See also `inherited`.
+    To order the remaining names after only `SPLIT_PAUSE_MS`, pass the current time as `soon_ms`.
+    That replaces any back-off. See also `inherited`.
     """
     split_off = "\n".join(filter(None, [issuance.apart, " ".join(names)]))
     after = replace(issuance, order="", order_key=b"", digests={}, apart=split_off)

@@ -7,6 +7,15 @@ these parts, and saves their state before it returns effects; `events` describes
 A member is *alone* if it reaches no majority, and *abstains* if it stops voting, as when its disk
 fails. It is *whole* once it has caught up with a majority. For *stray* records, see `state`.
 
+A *step* is one call of `receive_all`, `handle_timer` or `abstain`; `_finished` collects its
+effects. An effect that is `at_once` need not wait for the disk. The other parts are:
+
+* `electorate` changes the list of voters, and `restores` detects disks restored from snapshots.
+* `copying` catches up with other voters, and `listing` does so for keys that a client lists.
+* `leases` allow local reads, and `Delegate` makes changes for members that abstain.
+* `upkeep` expires values and removes tombstones (*deletions*).
+* `guesses` corrects expiry times that were stored while the cluster's clock was unknown.
+
 Spec: protocol/spec/values.md.
 """
 
@@ -159,7 +168,7 @@ class Agreement:
         """The connected members that have the feature ABSTENTION."""
         self._event_at = 0.0
         """When the last event came, apart from reads, writes and periodic ones."""
-        self._joiners: dict[NodeName, MessageAssembler] = {}
+        self._joiners: dict[NodeName, MessageAssembler] = {}  # These reassemble large messages.
         self._agreed = defaultdict[tuple[NodeName, bool], list[RequestNumber]](list)
         """Requests that this member agrees to, answered together at the end of the step.
 
@@ -409,6 +418,7 @@ class Agreement:
         | ProcessLagged,
         now: float,
     ) -> None:
+        """Handle news about the surroundings: streams, members, the clock, or a process pause."""
         if isinstance(event, PeerConnected):
             self._joiners[event.peer] = MessageAssembler()
             self._has_gap |= event.peer in self._member.quorum.names
@@ -677,6 +687,7 @@ class Agreement:
         return is_copying or self._proposer.needs_deletions(now)
 
     def _records_received(self, sender: NodeName, told: Records, now: float) -> None:
+        """Handle records that `Listing` or `Copying` has requested, or that came unrequested."""
         if told.request > FIRST_REQUEST:
             self._listing.receive(sender, told)
         elif told.request:
@@ -751,7 +762,7 @@ class Agreement:
         self._continue_copying(now)
 
     def _count_voters(self, now: float) -> None:
-        """Check whether enough voters can be reached, and which ones."""
+        """Tell the proposer which voters it can reach, and whether it is alone or read-only."""
         others = self._electorate.others()
         if set(others) != set(self._proposer.near):  # Else keep the proposer's better order.
             others.sort(key=lambda name: (name < self._name, name))  # Not all ask the same one.
@@ -775,6 +786,7 @@ class Agreement:
             state = Abstentions(is_short, is_read_only=True, delegates=self._delegates())
         elif is_alone:
             has_compared = self._copying.has_compared(member.abstainers.keys() & others)
+            # If a majority is connected but cannot vote, its records may still be newer than ours.
             must_look = (
                 not self._proposer.refuses_alone
                 and len(others) + 1 >= member.quorum.needed

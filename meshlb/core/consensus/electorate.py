@@ -31,6 +31,11 @@ A member's cluster is identified by the *origin* of its list, an id that is chos
 and after the loss of most voters, and by the origins that this one descends from. No member leaves
 its own cluster for another while that cluster may still have a majority.
 
+`Agreement` calls `consider` periodically, and `_next` applies the table above. A list is adopted in
+`decided` after this member's own proposal, or in `receive` from a peer. A *spare* is a member that
+could vote but does not, and an *heir* is a voter that is back under a new name. Where `now` is not
+a time, it is this member's present `VoteState`; `said` is a member's reported state.
+
 Spec: protocol/spec/values.md, "Voters".
 """
 
@@ -183,11 +188,14 @@ class Electorate:
         self.due_at = 0.0
         """When to call `consider`."""
         self._wanted: Value | None = None
+        """The list that this member will propose when its turn comes; see `TURN_S`."""
         self._wanted_since = 0.0
         self._crowded_since = 0, 0.0
         """(list number, time at which a zone first seemed to have too many votes in that list)."""
         self._few_since: float | None = None
+        """Since when this member has been without the majority; None while it has it."""
         self._had_enough = False
+        """Whether it has had the majority since its start or its last pause."""
         self._streams_until = 0.0
         """Until when `has_majority` may still date from before this process was paused."""
         self._is_patience_over = False
@@ -619,6 +627,7 @@ class Electorate:
         self._given_up &= self._away.keys()  # A voter that is back was not lost.
 
     def _next(self, now: float) -> NextVoters | None:
+        """Return the list that ought to follow the present one; None if no change is due."""
         if not self.number:
             return self._first()
         voters, quorum = self._member.state.voters, self._member.quorum
@@ -627,6 +636,7 @@ class Electorate:
             return self._of_those_left(left)
         if len(self._whole().intersection(quorum.names)) < quorum.needed:
             return None
+        # Members adopt only later lists, so outnumber a cluster whose members are to join ours.
         rival = self._highest_of_others()
         if rival >= self.number and not self._would_join_any:
             return self._following(voters, above=rival)
@@ -702,6 +712,7 @@ class Electorate:
         if not named:
             return None
         whole = len(self._whole().intersection(voter.name for voter in (*left, *renamed)))
+        # With so few caught-up voters left, some majority may have included none of them.
         is_loss_possible = whole <= len(voters) - self._member.quorum.needed
         number = (self.number // LEAP + 1) * LEAP
         # The new origin tells a voter that has survived unseen that it was left out.

@@ -25,6 +25,15 @@ another voter, its `delegate`, for a compare-and-swap. Without a delegate it can
                 ▲ ╲──▶ REPLACE ──────────────────────────────────────────────────────▶ done
                 └─────────┘ the value has changed meanwhile
 
+`start` queues a change, `_begin` chooses its path, and `_ask` sends the request of a phase.
+`_voted` counts the answers, and passes a majority to `_looked`, `_prepared` or `_accepted`.
+`_finish` or `_give_up` then ends the changes. Further terms:
+
+* The `REGISTERS` are two internal keys whose value is the next list of voters (see `electorate`).
+  They always need a vote, so leases, delegates and changes made alone do not apply to them.
+* A *survey* is a LOOK at all voters, by a member that cannot hold a vote (see `Abstentions`).
+* The *machine* is the `Agreement`, which makes changes of its own, such as expiry.
+
 Spec: protocol/spec/values.md, "Proposers" and "Sick members".
 """
 
@@ -100,7 +109,7 @@ BACKOFF_S_MAX: Final = 0.25
 """The limit to which that back-off doubles."""
 
 BACKOFF_TRIPS: Final = (1.0, 2.0)
-"""The range of the shortest back-off, in round trips of the requests that were outbid.
+"""A back-off lasts at least a random number of round trips from this range.
 
 The winner needs one more round trip. Where members are slow or far apart, proposers that came back
 earlier would outbid each other for ever.
@@ -269,6 +278,7 @@ class Proposer:
         """The round trip of the last outbid request; it takes two slow ones to raise back-offs."""
         self.timers = KeyTimers[ValueKey]()
         self._owned: OrderedDict[ValueKey, Ballot] = OrderedDict()
+        """The keys that this node has written, with the ballot; the next write may skip PREPARE."""
         self.founders = NO_QUORUM
         """The members that decide on the next list of voters when the voters cannot."""
         self.near: list[NodeName] = []
@@ -344,6 +354,7 @@ class Proposer:
         return self._guesses.is_correcting if self.is_alone else self._guesses.is_apart
 
     def _begin(self, attempt: _Attempt, now: float) -> None:
+        """Start or restart an attempt, by the cheapest path that is safe."""
         if attempt.phase is REPLACE:  # Only the delegate knows whether that has taken effect.
             attempt.phase = BACKOFF
             self._give_up(attempt, [asked for asked in attempt.waiting if asked.tried], now)
@@ -362,6 +373,7 @@ class Proposer:
         attempt.quorum = self._quorum_of(attempt.key)
         known = attempt.known = self._acceptor.known(attempt.key)
         is_changed = self._compute(attempt, known, now)
+        # This is a plain read, unless an earlier ACCEPT of these changes may still take effect.
         if not is_changed and not any(map(_TRIED, attempt.waiting)):
             attempt.computed = len(attempt.waiting)
             if _is_untouched(known, self._leases.attempt_of(attempt.key, now)):
@@ -405,6 +417,7 @@ class Proposer:
         return self.founders if key == FOUNDING_KEY else self._member.quorum
 
     def _is_recent(self, attempt: _Attempt, record: Record) -> bool:
+        """Return whether `record` was accepted under the present list of voters."""
         return list_of(record.accepted) == attempt.quorum.number
 
     def _look(self, attempt: _Attempt, now: float) -> None:
@@ -590,6 +603,7 @@ class Proposer:
             self._vote_too(attempt, attempt.message, now)
         elif not attempt.is_refused:
             pass
+        # Back off once so many have refused that no majority is left.
         elif len(attempt.answers) - len(done) > len(quorum.names) - quorum.needed:
             self._back_off(attempt, now)
         elif answer.vote is Vote.OUTBID:  # The others may stay silent.
@@ -607,6 +621,7 @@ class Proposer:
         )
 
     def _looked(self, attempt: _Attempt, done: list[RecordAnswer], now: float) -> None:
+        """Use the newest record if a majority has it with no write pending; else keep asking."""
         quorum, record = attempt.quorum, attempt.known
         count = sum([answer is AGREED for answer in done])
         is_survey = self._asks_all and attempt.key not in REGISTERS
@@ -655,6 +670,7 @@ class Proposer:
             self._prepare(attempt, now)
 
     def _prepared(self, attempt: _Attempt, done: list[RecordAnswer], now: float) -> None:
+        """Propose on top of the newest record, once its writer can no longer read it by lease."""
         assert isinstance(attempt.message, Prepare)
         newest = max(done, key=_ACCEPTED)
         if awaited := self._also_awaited(attempt, newest, now):
@@ -750,8 +766,9 @@ class Proposer:
         return may_be_alone and state.is_short and state.is_read_only and not state.delegates
 
     def _begin_without_votes(self, attempt: _Attempt, now: float) -> None:
+        """Start with a delegate, or else with a survey; give up if neither is possible."""
         state = self.abstentions
-        # Only a new ballot could settle an earlier attempt. Offers need one as well.
+        # Settling an earlier ACCEPT needs a new ballot, and so does offering a stray record.
         stuck = [asked for asked in attempt.waiting if asked.tried or asked.base is not None]
         if stuck and state.is_read_only:
             self._give_up(attempt, stuck, now)

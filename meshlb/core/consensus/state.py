@@ -5,6 +5,9 @@ records. A *store* is one life of a member's database, and has a random id: a wi
 one. *Stray* records are not covered by the present voters, such as those from a former cluster.
 `LocalMember` holds this state, and all else that the parts of `Agreement` share.
 
+The *list* is the numbered list of voters, and its *origin* identifies the cluster; see
+`electorate`.
+
 Spec: protocol/spec/values.md.
 """
 
@@ -33,9 +36,9 @@ STORE_BITS: Final = 63
 """The size of the random number that tells a store from those that its member had before."""
 
 OUTDATED: Final = 1 << STORE_BITS
-"""The bit that a list sets in the store of a voter for which deletions are no longer kept.
+"""The bit that a list sets in a voter's store id once tombstones are no longer kept for it.
 
-No member has such a store. So the voter still counts for the size of a majority, but in every
+No real store has that id. So the voter still counts for the size of a majority, but in every
 release it has to remove its records before it votes again.
 """
 
@@ -207,8 +210,8 @@ class LocalMember:
     Attributes:
         name, state: the member's name, and what it keeps on disk.
         quorum: the members that vote on values and on the next list of voters.
-        notes: the keys that need attention later.
-        effects: what this step has asked for so far.
+        notes: the keys that await expiry, repair, or the removal of their tombstones.
+        effects: the effects that `Agreement` will return at the end of the present call.
         abstains: why this member does not vote on changes; empty while it does.
         abstainers: the connected members that abstain, and whether each still takes records.
         unfit: see `FitnessChanged`.
@@ -231,6 +234,7 @@ class LocalMember:
         self.unfit: frozenset[NodeName] = frozenset()
         self._store, self._rng = store, rng
         self._written = (-1, 0, 0, 0)
+        """The fields that `may_ask` needs, as it last saw them on disk."""
         packed, new_store = store.load_state(), rng.getrandbits(STORE_BITS) | 1
         self.state = _unpack(packed) if packed else VoteState(new_store)
         self._saved: tuple[Any, ...] = _contents(self.state) if packed else ()
@@ -283,6 +287,7 @@ class LocalMember:
         return bool(written == _vote(self.state))
 
     def save(self) -> None:
+        """Pass the state to the store if it has changed; the next commit writes it."""
         contents = _contents(self.state)
         if contents != self._saved:
             if self._store.is_state_written:
@@ -305,6 +310,7 @@ class LocalMember:
 
 
 def _unpack(packed: bytes) -> VoteState:
+    """Read what `VoteState.fields` has written; fields added later are nested in the first one."""
     added, store, number, origin, voters, is_whole, stray, reserved, floor, following, founding = (
         msgpack.unpackb(packed, use_list=False)
     )
