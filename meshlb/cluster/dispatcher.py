@@ -6,6 +6,10 @@ and tells the pins which peers are connected. Nothing here waits or reads a cloc
 stores nothing, so the effects of an event are carried out at once; `MembershipTimers` runs its
 timers in `meshlb.cluster.member_loop`.
 
+Frames arrive at `deliver`, datagrams at `receive_datagram`, and periodic work starts in `upkeep`.
+All effects of the membership (SWIM) go through `_perform`. A bug under `fatal` stops the node;
+under `Contained` it is only reported. Their argument names the part that has failed.
+
 Spec: protocol/spec/membership.md, protocol/spec/replication.md.
 """
 
@@ -256,7 +260,7 @@ class Dispatcher:
 
     @fatal("the member loop")
     def voters_changed(self, now: VotersProven) -> None:
-        """Apply new voters that the cluster has agreed on, or newly proven ones."""
+        """Apply a change of the voters, or of those that are *proven*: present with their store."""
         self._perform(self._membership.set_voters(now.voters, now.proven, self._now()))
         self.value_peers.view_changed()
 
@@ -274,6 +278,7 @@ class Dispatcher:
 
     @fatal("the member loop")
     def _review_ties(self) -> None:
+        """Look for members that reach a third one but not each other; see `membership.ties`."""
         if effects := self._membership.review_ties(self.fitness.cut_peers(), self._now()):
             self._perform(effects)
         self.fitness.tie = self._membership.ties.tie
@@ -458,6 +463,7 @@ class Dispatcher:
             return
         members, others, pins, values = sort_messages(messages)
         is_alive = not members and self._membership.heard_on_stream(peer)
+        # Even a frame without SWIM messages shows that a suspected peer is alive.
         if members or (not is_alive and self._signs.is_news(peer, self._now())):
             self._reachability.by_stream(peer, link.peer.address, members, self._now())
             self.fitness.heard(peer, Way.STREAM, members)

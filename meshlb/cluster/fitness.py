@@ -10,6 +10,11 @@ Nothing here waits, so the simulator runs it too.
 
 Fitness is a hint: members may disagree for a moment, and no promise depends on it.
 
+A member's *report* has its readings, the duties that it *offers* to take over, and those that it
+has given up. A *trouble* is a failing check that the judge blames on a member or a line. In a
+*tie*, two sides reach a third member but not each other (see `meshlb.core.membership.ties`). `tick`
+sends the pings that test lines, and calls `review`, which judges and publishes the report.
+
 Spec: protocol/spec/fitness.md.
 """
 
@@ -144,7 +149,7 @@ class Fitness:
         return self._judge.diagnoses
 
     def strained(self) -> set[NodeName]:
-        """Return the members that are slow, out of descriptors, or failing where most work."""
+        """Return the members that are slow, out of descriptors, or fail a check that most pass."""
         return {
             each.members[0]
             for each in self._judge.diagnoses
@@ -206,6 +211,7 @@ class Fitness:
             self._judge.restore(Report(reasons=reasons), self._judge.timers())
 
     def _own_report(self, now: float, offered: Duty) -> Report:
+        """Report failing readings, and healthy ones that help to place the blame for a peer's."""
         for duty, is_able in self._offers.items():
             if is_able():
                 offered |= duty
@@ -441,6 +447,7 @@ class ReportExchange:
             if is_for_all or is_doubted or not self._transport.is_linked(name):
                 self._transport.datagram(self._authors[name].address, short)
             cut = {each.member for each in readings if each.check is Check.LINE_CUT}
+            # Of the members that `name` still reaches, the first few by name relay its report.
             if cut and me in sorted({me, *peers} - cut - {name})[:RELAYS_MAX]:
                 for other in sorted(cut.intersection(peers) - {name}):
                     self._transport.stream(other, _posted(self._postings[name]))

@@ -8,6 +8,10 @@ other members, the tasks that wait for datagrams and streams on their behalf, an
 that measures the lag of the event loop. A member that leaves first lets its peers read all that it
 knows, and then announces that it leaves.
 
+The cluster replicates *pins* (stick-table entries, each agreed on by a *claim*), *values* (the data
+of Redis clients) and *overrides* (operators' commands, such as a drain). A node is *in sync* once
+it has the whole stick table.
+
 Spec: protocol/spec/pins.md, W2.
 """
 
@@ -100,9 +104,9 @@ class Mesh:
         broadcasts, best_effort: messages between members, with acknowledgements and without; in a
             node without a cluster, they reach nobody.
         fitness: the duties that sick members have given up, and why.
-        clock, table: the stick table, for the proxy, and its time.
+        table, clock: the stick table as the proxy uses it, and the clock by which pins expire.
         loop: runs the rounds of membership, pins and values.
-        pins: the agreement on pins; what it has repaired, and what moved after partitions.
+        pins: claims, replicates and repairs pins.
         disk: writes the small files in `data_dir`; the node runs it once the table is in sync.
         overrides: operators' latest overrides of backend states and settings.
         value_streams: the streams to the other members, for the agreement on values.
@@ -555,6 +559,7 @@ class ClusterMember:
         self._pins.leave()
         await _until(lambda: not self._pins.has_unacknowledged())
         if for_good:
+            # Do not wait for the member that has resigned because it is sick.
             excused = self.membership.ownership.excused
             self.dispatcher.leave()
             await _until(

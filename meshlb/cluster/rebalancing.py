@@ -149,6 +149,7 @@ class ClusterLoad(NamedTuple):
     ready: dict[NodeName, NodeLoad]
     not_ready: dict[NodeName, str]
     older: tuple[NodeName, ...]
+    """The nodes whose release cannot rebalance this kind."""
     without: tuple[NodeName, ...]
     """The nodes that serve no clients of this kind."""
     silent: tuple[NodeName, ...]
@@ -214,6 +215,7 @@ class Rebalancer:
         self._surveyed: dict[NodeName, KindCounts] = {}
         self._schedule = RebalanceSchedule()
         self._automatic_leader: tuple[NodeName | None, float] = None, -math.inf
+        """The last node with a lower name and `auto` that has sent a survey, and when."""
         mesh.broadcasts.handle(SURVEY, self._answer)
         mesh.broadcasts.handle(REPORT, self._receive_report)
         mesh.broadcasts.handle(PROGRESS, self._receive_progress)
@@ -312,6 +314,11 @@ class Rebalancer:
     # Surveys
 
     async def _survey(self, kind: ConnectionKind) -> ClusterLoad:
+        """Ask all nodes for their connections, and group them by whether they can take part.
+
+        Each node that can rebalance (`able`) reports its WebSockets. Those that know further kinds
+        (`newer`) send a second report with the `rest`.
+        """
         async with self._surveying:
             live = [member for member in self._mesh.proxies() if member.is_live]
             able = {m.name: m.boot_id for m in live if Feature.REBALANCE in m.versions.features}

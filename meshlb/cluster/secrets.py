@@ -5,6 +5,9 @@ A secret is rotated without downtime in three steps: `install` it on all members
 they would cut a member off, unless forced. So once a change is on disk, a node reports its keyring
 on every stream, and on each new one.
 
+The *book* (`KeyBook`) holds the configured secrets and all overrides; the keyring follows from it.
+Each change goes through `_adopt` (use the new book), `save` (write it) and `_report` (tell peers).
+
 The configured `secrets_file` can add secrets to the keyring. The node writes changes back to that
 file, but only from the first whole rotation on: in releases up to 0.4.1 only operators write it,
 and clusters may share it.
@@ -112,6 +115,7 @@ class ClusterKeys:
         self._wall_ms = self.clock_ms = wall_ms
         self._listeners = [on_change]
         self._unapplied: list[Callable[[], None]] = []
+        """The listeners that have yet to apply the latest change."""
         self._reports: dict[NodeName, KeyringState] = {}
         self._book = KeyBook.of(configured)
         kept = file.load() or self._book.state()
@@ -211,6 +215,7 @@ class ClusterKeys:
         if state == before and keyring == self.keyring:
             return
         self.keyring, self._is_saved = keyring, False
+        # The hash key of a backup is dated 1 ms before the one that it replaces.
         is_restored = state.hash_key_born_ms == before.hash_key_born_ms - 1
         if before.hash_key != state.hash_key and before.hash_key_born_ms and not is_restored:
             _log.warning(
@@ -298,6 +303,7 @@ class ClusterKeys:
         return True
 
     def _report(self, state: KeyringState, in_file: tuple[KeyId, ...] | None) -> None:
+        """Publish `state` after an attempt to save it; `in_file` is None if that has failed."""
         is_saved, state = in_file is not None, self._for_peers(state, in_file or self.state.in_file)
         self._is_saved &= is_saved
         if not is_saved and self.state.sealing in state.held:
@@ -322,6 +328,7 @@ class ClusterKeys:
     def _configured(
         self, secrets: tuple[bytes, ...], theft: Theft | None, gone: Collection[KeyId] = ()
     ) -> KeyBook:
+        """Return the book with these configured `secrets`; lock down if `theft` is not over."""
         book = replace(self._book, configured=secrets)
         self.theft = None if theft is None or self._is_over(book, theft) else theft
         self.note = None if self._is_witness else theft
@@ -411,6 +418,7 @@ class ClusterKeys:
             self._has_stolen_links = self._is_saved = False
             self.save()
         reports = filter(None, map(self.report, links))
+        # A peer that still has such links reports no overrides, and so no `use`.
         self.is_locked_down = self._book.use is not None and any(it.use is None for it in reports)
 
     # Operators' commands ----------------------------------------------------------------

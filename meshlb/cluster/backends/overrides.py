@@ -30,7 +30,7 @@ from meshlb.wire.topics import PayloadCodec
 
 OVERRIDES_MAX: Final = MESSAGES_PER_FRAME_MAX
 """The number of states and settings with an override: as many as fit one batch, on a stream and on
-disk. Beyond it, those that have no effect give way; if there are none, a new one is refused."""
+disk. Beyond it, those without effect are evicted; if there are none, a new one is refused."""
 
 ABSENT_S_MAX: Final = 7 * 86_400
 """How long an override outlasts its subject: long enough for the repair of a machine."""
@@ -304,6 +304,7 @@ class Overrides:
                     entry.is_vouched = True
             if is_vouched:
                 entry.is_vouched, entry.absent_s = True, 0
+                # If the sender's override is outdated, make ours due at the next review.
                 entry.quiet_s = 0 if override == entry.override else VOUCH_EVERY_S
         return new
 
@@ -314,6 +315,8 @@ class Overrides:
         members with full tables would pass them back and forth without end.
         """
 
+        # The lowest rank is evicted first. 0: no member has had the subject lately; 1: a member
+        # has, but it is not here; 2: a reset; 3: an override that is in force here.
         def worth(subject: Subject) -> tuple[int, ...]:
             entry, is_incumbent = self._latest[subject], subject not in added
             override = entry.override

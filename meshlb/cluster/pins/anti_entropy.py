@@ -92,6 +92,7 @@ SCAN_PINS: Final = 512
 
 RepairMessage = Digest | BucketHashes | BucketsDiffering | BucketKeys | BucketPins
 Positions = dict[NodeName, tuple[BootId, int]]
+"""How far each member's log was read: its boot id, and the last sequence number."""
 Records = list[tuple[SessionKey, Pin]]
 
 
@@ -124,9 +125,13 @@ class OwnComparison:
     told: int = 0
     """The number of buckets that the peer has named; any beyond `BUCKETS` are ignored."""
     todo: deque[tuple[BucketNumber, int]] = field(default_factory=deque)
+    """The buckets still to check, each with the peer's hash of its live records."""
     has_all: bool = False
+    """Whether the peer has named all buckets that differ."""
     has_client_done: bool = False
+    """Whether this node has sent its final, empty `BucketKeys`."""
     ranges_open: int = 0
+    """The number of `BucketKeys` that the peer has yet to answer."""
 
 
 class RepairSchedule:
@@ -522,6 +527,7 @@ class ComparisonClient:
                 first = _after(upto)
 
     def _repair(self, asked: OwnComparison, message: BucketPins) -> None:
+        """Replicate the pins that the peer lacks, and those that have won against the peer's."""
         found = len(message.pins) + len(message.wanted)
         asked.differing += found
         self._counters.keys_repaired += found
@@ -556,6 +562,7 @@ class _PeerComparison:
     heard_at: float
     todo: deque[BucketNumber]
     is_told: bool = False
+    """Whether the hashes of all differing buckets have been sent."""
     differing: int = 0
 
 
@@ -654,6 +661,7 @@ class ComparisonServer:
                 theirs.pop(key, None)
             if not is_alike and pin.expires_at > now:
                 pins.append(record_from_pin(key, pin, now=now))
+        # A full table asks for no keys, as they would only evict other pins.
         return pins, () if self._store.room.would_displace(math.inf) else tuple(theirs)
 
 

@@ -5,7 +5,7 @@ them to other backends. So it first *pulls* (fetches) a peer's table, and is the
 also have no *gap*: no missed entries of a peer's replication log.
 
 `judge` is the rule, as a pure function of the present situation. `TableSync` tracks that situation,
-and acts on the decision. A node may own slots only once
+and acts on the decision. A node may own *slots* (shares of the keys to decide on) only once
 
 * every address to join by has been tried, as a member may be there, or `DISCOVERY_S_MAX` has
   passed. The limit is `LINKS_S_MAX` while a node has accepted a connection but not answered yet,
@@ -88,7 +88,7 @@ class SyncSituation:
     untried: int
     """The number of seed addresses not tried yet, plus the names that have not resolved yet."""
     is_accepted: bool
-    """Whether one of these addresses accepts connections."""
+    """Whether one of the untried addresses has accepted a connection."""
     may_be_sought_s: float = 0.0
     """How long to wait for members to dial this node; see `Membership.may_be_sought_s`."""
     exclusions: Collection[RefusalByPeer]

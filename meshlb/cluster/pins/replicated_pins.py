@@ -6,13 +6,16 @@ handled as they come; their effects leave with the next round of `meshlb.cluster
 a commit without a flush. Within a round the replication log is sent before the messages, so that a
 *marker* ("you now have all my pins") never overtakes the pins that were confirmed before it.
 
+`claim_soon` and `receive_frame` feed the *claim machine*, which is the pure protocol, and collect
+its effects. In a round, the loop then calls `decide`, `commit`, `tell` and `answer`.
+
 `CatchingUp` chooses among three ways to get a peer's table:
 
 * a *copy* replaces this node's table, if that is empty or out of date and not in use yet;
 * tables that can only differ a little are *compared*;
 * otherwise the peer sends all its records in *chunks*, and each record is merged.
 
-Nothing here waits or reads a clock of its own. All times are table time.
+Nothing here waits or reads a clock of its own. All times are table time (`meshlb.core.pins.pin`).
 
 Spec: protocol/spec/pins.md; protocol/spec/replication.md, R21 and "Copies".
 """
@@ -112,7 +115,7 @@ class ReplicatedPins(Machine[Effect]):
         healed_partitions, history: what moved as partitions healed, and what happened to each key.
         catching_up: chooses how to get a peer's table.
         serving: sends this node's table to peers.
-        buckets: the sums of the table; code that drops records from the store has to update them.
+        buckets: the table's checksums; code that drops records from the store has to update them.
         counters: the counters of the mesh.
         lane: its place in the loop.
         wake: makes a round run soon, as there may be something to send.
@@ -179,6 +182,7 @@ class ReplicatedPins(Machine[Effect]):
     def claim_soon(self, proposal: Proposal, on_done: Callable[[Pin], None]) -> None:
         """Claim a pin; `on_done` is called at the end of a round."""
         now = self._now()
+        # A client must not undo `meshlb unpin`, for example with the old proxy's cookie.
         if proposal.by_hash == ANY_IF_UNPINNED:
             known = self._store.get(proposal.key)
             if known is not None and known.is_tombstone:
@@ -186,6 +190,8 @@ class ReplicatedPins(Machine[Effect]):
         elif proposal.by_hash and self.claims.may_decide_alone(proposal.key, now):
             proposal = self.hashed(proposal)
         self._token += 1
+        # `room` bounds the pins on disk, and keeps further ones in memory. When space is short, a
+        # key that a client may have made up gets only a brief lifetime.
         room = self._store.room
         if room.counts:
             proposal = self._use_pins_in_memory(proposal)
@@ -208,6 +214,8 @@ class ReplicatedPins(Machine[Effect]):
         name = proposal.by_hash
         if name == ANY_BACKEND:
             return replace(proposal, backend=self.choose_by_hash(proposal))
+        # `name` is a pool of a split. A new session's version pin belongs to the pool that it
+        # names, whereas that of a move stays in the old pool; see `meshlb.core.affinity.split`.
         is_first = pool_named_by(proposal.backend) == proposal.pool
         return replace(
             proposal, backend=name, pool=pool_named_by(name) if is_first else proposal.pool

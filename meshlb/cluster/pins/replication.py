@@ -4,8 +4,9 @@ Each member numbers its changes in a *log*, and sends them in batches, the *delt
 node has A's log up to entry 40 when their stream breaks. On the next stream A continues at 41. If
 A's log no longer reaches back that far, this node has a *gap*, and *pulls* a whole table.
 
-The view marker of a peer with a gap is held back until a pull has filled the gap: the barrier (see
-`meshlb.core.pins.slots`) relies on having everything that was logged before the marker.
+After a change of the view, a peer sends a *marker*: "you now have all my pins". A node waits for
+markers before it decides on keys that it has taken over (see `meshlb.core.pins.slots`). So the
+marker of a peer with a gap is held back until a pull has filled the gap.
 
 A pull merges chunks of records, compares the two tables, or replaces this node's table by a *copy*.
 A copy arrives as *runs* of packed records, and takes three steps, each of them bounded:
@@ -67,7 +68,7 @@ REPLAY_PINS: Final = 512
 three if all are new."""
 
 DEFERRED_MAX: Final = 64
-"""The most log entries that wait for another reason to send; a larger batch would save no more."""
+"""The most log entries that `append_deferred` holds back; a larger batch would save no more."""
 
 EARLIER_PEER: Final = NodeName("")
 """Stands for the peer of a pull that started before this start of the node."""
@@ -80,6 +81,7 @@ class _Pull:
     peer: NodeName
     request: int
     from_synced: bool
+    """Whether the peer was in sync, that is, had the cluster's whole table."""
     fills: frozenset[NodeName]
     """The gaps that the end of the pull fills."""
     heard_at: float
@@ -116,7 +118,7 @@ class Replication:
         self._coalescing = Coalescing()
         self._flushed_seq = 0
         self.deferred = 0
-        """How many unsent log entries are no reason to `flush`."""
+        """How many unsent log entries can wait until something else causes a `flush`."""
         self._deferred_max = DEFERRED_MAX
         self.gaps: set[NodeName] = set()
         """The peers with log entries that are missing here."""

@@ -7,8 +7,8 @@
 * `BestEffortBroadcasts` owns broadcasts without acknowledgements. Each goes once to every member
   with a stream, in order, and only when the stream has room, so that a flood of them delays no
   claim. A member that reads too slowly misses the payloads that are queued for it. Once it has
-  caught up, it is announced like a member with a new stream, so that the sender can first bring it
-  up to date.
+  caught up, the callbacks of `watch` treat it like a member with a new stream, so that the sender
+  can first bring it up to date.
 
 After `meshlb keys rotate --stolen`, a thief may be a member until the secrets are replaced. In that
 *lockdown*, both classes drop the messages of topics that do not set `in_lockdown`.
@@ -60,12 +60,14 @@ changed anything."""
 
 OnPeer = Callable[[NodeName], object]
 Deferral = Callable[[Callable[[], None]], None]
+"""Takes a function, and calls it now or later."""
 
 MaySkip = Callable[[Collection[NodeName]], bool]
 
 IsRefused = Callable[[Topic[Any]], bool]
 
 _PART: Final = "messages between members"
+"""The name under which bugs in handlers are reported."""
 
 MALFORMED: Final = (ValueError, TypeError, WireError)
 """The exceptions that a payload from a faulty member may cause."""
@@ -137,6 +139,7 @@ class Broadcasts:
         self._under_way: dict[int, _UnderWay] = {}
         self._handled: OrderedDict[tuple[NodeName, BootId, int], None] = OrderedDict()
         self._streams: dict[NodeName, object] = {}
+        """A token for each peer's present stream, by which a deferred ack notices a new stream."""
         self._numbers = 0
         self._slots = trio.Semaphore(UNDER_WAY_MAX)
 

@@ -12,6 +12,9 @@
   starts with a datagram and continues over the stream if no answer comes, and an answer returns the
   way the probe came.
 
+To *seal* is to encrypt and authenticate, and to *open* is the reverse. A peer is *introduced* when
+a stream to it opens, and *proven* once it has echoed the nonce of a challenge.
+
 Spec: protocol/spec/sealing.md, "Datagrams"; protocol/spec/membership.md, P1 and P4.
 """
 
@@ -80,6 +83,7 @@ class DatagramPort:
         self._counters = counters
         self._nonces: dict[tuple[NodeName, BootId], int] = {}
         self._latest: dict[Address, bytes] = {}
+        """The plaintext of the last datagram to each address, for `_repeat`."""
 
     def introduce(self, name: NodeName, boot_id: BootId) -> None:
         """Accept datagrams of a member started as `boot_id`, once it has answered a challenge."""

@@ -1,5 +1,8 @@
 """All streams of a node to other members: accepted or dialled, at most one to each.
 
+A *link* is a TCP stream whose handshake has authenticated the peer. Both `_dial` and `_accepted`
+run that handshake in `_greet`, and then stay in `_run_link` until the link ends.
+
 * `Links` owns the listening side, dialling, the limits on unfinished handshakes, and which of two
   links to one member stays. It asks `LinkEvents` which peers to admit, and reports what opened,
   closed and arrived.
@@ -193,6 +196,7 @@ class Links:
         self._half_open = Strangers(HALF_OPEN_MAX)
         self._dialling: set[Address] = set()
         self._brief_links: dict[Address, int] = {}
+        """How many links in a row to each address have ended within `BRIEF_S`."""
         self._renewing: dict[Address, Link] = {}
         self._nursery: trio.Nursery | None = None
 

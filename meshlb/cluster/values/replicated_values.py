@@ -13,6 +13,11 @@ While the disk accepts no writes, this member abstains: it does not vote, other 
 write for its clients, and it tries the disk again every second. The same happens if the disk is so
 slow that too much waits for it, or if the agreement finds that others would wait for this member.
 
+A command goes from `change_soon` into the queue of events. In each *round*, the loop calls `decide`
+(run the agreement), `commit` (write the store), `tell` (send to peers) and `answer` (end commands).
+`_lane` is this object's handle in that loop. Clients give expiry times as *dates*, and the store
+has them by the cluster's clock; `frame` has the offset (see `core.clock.cluster_clock`).
+
 Spec: protocol/spec/values.md.
 """
 
@@ -143,7 +148,7 @@ UNWRITTEN_BYTES_MAX: Final = 128 * 1024 * 1024
 of values. Beyond them the node acts as if the disk were full."""
 
 DELETIONS_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The room for deletions at a node without Redis clients, such as a witness. Other nodes have
+"""The space for tombstones at a node without Redis clients, such as a witness. Other nodes have
 their `max_total` for that, and this is its default."""
 
 SLOW_S: Final = 1.0
@@ -381,7 +386,7 @@ class ReplicatedValues(Machine[Effect]):
                 await trio.sleep(LACKS_POLL_S)
         finally:
             del self._listing[token]
-            self.receive(RangeAsked(token, after, 0))
+            self.receive(RangeAsked(token, after, 0))  # A limit of 0 cancels the request.
         if not answers:
             raise NoMajorityError("too few members answer; nothing was changed")
         if isinstance(answers[0], ListedKeys):
@@ -580,7 +585,7 @@ class ReplicatedValues(Machine[Effect]):
         return now
 
     def decide(self, now: float, late_s: float) -> tuple[list[Effect], list[Effect]] | None:
-        """Pass collected events and due timers to the agreement."""
+        """Run the agreement; return the effects for now, and those that wait for the commit."""
         if not self._is_running:
             return None
         if self._note_time(now, late_s) < self._goes_on_at:
@@ -863,6 +868,7 @@ class _Command(ChangeAsked):
         self._is_write = False
         self._seen: Value | object | None = _NOTHING_SEEN
         self._made: tuple[Value | None, Any] = None, None
+        """The new value and the answer for `_seen`, cached because the proposer may ask again."""
 
     def outcome(self, stored: Value | None) -> tuple[Value | None, Any]:
         """Resolve the value, change it, and check the limits; an error becomes the answer."""
