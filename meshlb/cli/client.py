@@ -141,6 +141,7 @@ class AdminClient:
         self.address, self._token, self._for_programs = address, token, for_programs
         self._socket_path = ""
         self.is_change_incomplete = False
+        """Whether some member has yet to apply a change that this client has requested."""
         self.may_have_changed = False
         """Whether this client has requested a change that the node may have applied."""
         self._warned: set[str] = set()
@@ -221,6 +222,7 @@ class AdminClient:
         except ConnectionLostError:
             raise
         except NodeRefusedError as error:
+            # After a time-out (no code) or "undecided", the node may still have applied it.
             if error.code not in ("", "undecided") or isinstance(error, NodeUnreachableError):
                 may_change = False
             raise

@@ -3,6 +3,10 @@
 The checks read the raw TOML document, so that their faults are reported together with those of
 single values. They skip values of a wrong type, which the schema reports. For TLS, see
 `certificates.tls_faults`.
+
+`faults` runs each function in `CHECKS`. A *place* is the path of an option, such as `("listener",
+0, "bind")`. `paths.find` yields the place and the value of each match of a pattern, and
+`paths.show` formats a place for a message.
 """
 
 import ipaddress
@@ -55,6 +59,7 @@ def _value(place: OptionPath, raw: Any) -> Any:
 
 
 def _keys(table: object) -> Mapping[str, Any]:
+    """Return `table`, or an empty table if it has another type."""
     return table if isinstance(table, Mapping) else {}
 
 
@@ -190,6 +195,7 @@ def _recognized_by(pool: object) -> str:
 
 
 def _key_source(rule: Document) -> str:
+    """Describe where a sticky rule finds its key, such as `app-cookie SID`."""
     if (by := _value(("pool", "any", "sticky", 0, "by"), rule.get("by"))) is None:
         return str(rule.get("by"))
     kind = KINDS[by]
@@ -198,6 +204,7 @@ def _key_source(rule: Document) -> str:
 
 
 def _key_form(rule: Document) -> str:
+    """Describe the options that must be equal for two rules to share pins, such as ` (shared)`."""
     options = [option for option in ("shared", "ignore_case") if rule.get(option)]
     for option, whole in (("ipv4_prefix", 32), ("ipv6_prefix", 128)):
         options += [f"{option} {rule[option]}"] if rule.get(option, whole) != whole else []
@@ -209,6 +216,7 @@ def _key_forms(pool: Document) -> dict[str, str]:
 
 
 def _routes(document: Document) -> Iterator[str]:
+    """Check each listener's routes, and find those that an earlier route shadows."""
     for place, listener in paths.find(document, "listener.*"):
         listener = _keys(listener)
         routes = _list(listener.get("routes"))
@@ -221,6 +229,7 @@ def _routes(document: Document) -> Iterator[str]:
             other = "split" if listener.get("protocol") in ("tcp", "udp") else "routes"
             yield f"{paths.show(place, 'pool')}: required, unless the listener has `{other}`"
         seen: dict[tuple[object, ...], OptionPath] = {}
+        # The routes that take every request below their (host, path).
         whole: dict[tuple[str, str], OptionPath] = {}
         for index, route in enumerate(map(_keys, routes)):
             here = (*place, "routes", index)
@@ -423,6 +432,7 @@ def _sticky_rules(document: Document) -> Iterator[str]:
                 shown = paths.show(here, "partitioned")
                 yield f'{shown}: requires `same_site = "none"`'
             known_by: tuple[str, ...] = (str(rule.get("by")), str(rule.get("name")))
+            # Rules may differ in `regex` alone, but an earlier one without it shadows them all.
             if "regex" in rule and known_by not in seen:
                 known_by += (str(rule["regex"]),)
             if known_by in seen:
@@ -830,6 +840,7 @@ def _health_checks(document: Document) -> Iterator[str]:
 
 
 def _drains_always(place: OptionPath, health: Document) -> bool:
+    """Return whether every status that passes the health check also drains the backend."""
     stated = (health.get("status", "200-399"), health.get("drain_status"))
     if not all(texts := [_value((*place, "status"), each) for each in stated]):
         return False

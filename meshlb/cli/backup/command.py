@@ -1,4 +1,10 @@
-"""`meshlb backup` and `meshlb restore`: their options, and the order of their steps."""
+"""`meshlb backup` and `meshlb restore`: their options, and the order of their steps.
+
+`place` is the FILE or URL argument. A file is a series of encrypted *frames* (see `archive`): the
+cluster's state with its overrides ("orders"), configuration files, pins and values. A copy from or
+to Redis runs in *passes*, each of which copies what has changed since the last. A `Tally` collects
+the counts and failures for the summary.
+"""
 
 import base64
 import os
@@ -237,7 +243,7 @@ def _save_file(
             archive.write_frames(file, key, _frames(cluster, frames, tally))
         if place != "-" and not tally.total("pins") + tally.total("values"):
             archive.check_is_empty(Path(place), key)
-        if new_key:  # Only now, or the repetition of a failed job would take it for the right one.
+        if new_key:  # Write it last, or the retry of a failed backup would trust a leftover key.
             if os.path.lexists(new_key):
                 raise ArchiveError(f"another command has just made {new_key}; repeat this one")
             write_files(new_key.parent, {new_key.name: (PRIVATE, base64.b64encode(key) + b"\n")})
@@ -398,6 +404,8 @@ def _copy_redis(
 
 
 def _key(options: CopyOptions, *, is_backup: bool = False, may_be_new: bool = False) -> bytes:
+    """Return the key in `--key-file`; with `may_be_new`, an unsaved new one if that is missing."""
+    # All options but these two are for Redis.
     if any(options._replace(force=False, key_file=None)):
         raise CommandUsageError(
             "--state, --match, --trust-state, --password-file and --redis-… need a redis:// URL"

@@ -1,6 +1,10 @@
 """What a drill has found, with its verdict, as JSON and as text. Pure.
 
 How each session fared is judged in `meshlb.testbed.judgement`.
+
+`build` makes a `Report` with a check for each promise to the sessions. The `with_…` functions and
+`concluded` add further checks, and `lines` formats the result. A *violation* is a promise that was
+broken for one session. *Model clients* retry as real clients would; see `clients`.
 """
 
 import math

@@ -2,6 +2,11 @@
 
 A session is one simulated user. After each response the drill asks the nodes for its pin, so it
 first finds out which key they pin by, such as a cookie. `meshlb.testbed.judgement` has the verdict.
+
+A drill calls `try_nodes`, `start` and `wait_until_open`, and causes its fault. Then it calls `end`,
+waits for `is_settled`, and takes the `final_report`. In each *turn* that the pacer gives it, a
+session tries nodes until one responds. A *room* is a group of sessions that share a key, and so
+must share a backend. For *model clients*, see `clients`.
 """
 
 import math
@@ -389,6 +394,7 @@ class SessionGroup:
             failure = first_of(failures)
         if failure is not None:
             self._rooms[session.name].forget(session)
+            # If the request had been served, its open connection has failed only now.
             was_open = self._in_flight.pop(record, None) is None
             self._failed(record, url, failure, trio.current_time() if was_open else sent_at)
             if is_response(failure):

@@ -1,6 +1,10 @@
 """What happened when during a drill: its fault, its requests, and what the nodes noticed. Pure.
 
 Times are passed in as seconds of one clock, and come out as seconds since the drill started.
+
+A request is *served*, *unanswered*, or *worse*: answered, but with a server error or less well than
+before. `TimelineRecorder` counts it twice: in an *interval*, which is one bar of a chart, and in a
+*phase*: before, during or after the fault.
 """
 
 import math
@@ -21,10 +25,11 @@ EVENTS_MAX: Final = 1_000
 """The most events, and changes of state, that are kept. Later events are only counted."""
 
 SLOWER_BY_S: Final = 0.25
-"""A response is slow if it takes this much more than twice the slowest one before the fault."""
+"""A response is slow above this margin plus twice the highest latency before the fault."""
 SLOW_RESPONSES_MIN: Final = 5
 STALL_S: Final = 2.0
-"""A fault has an effect only with that many slow responses, or one that is `STALL_S` slower yet."""
+"""Latency counts as an effect of the fault if at least `SLOW_RESPONSES_MIN` responses (and a tenth
+of all) are slow, or if one exceeds the threshold for slow ones by `STALL_S`."""
 
 STATES: Final = (
     *("unknown", "alive", "up"),

@@ -1,4 +1,7 @@
-"""The admin API's answers as people read them: tables, lines, durations and times."""
+"""The admin API's answers as people read them: tables, lines, durations and times.
+
+Marks such as `#` and `?` before a column's name control its layout; see `cli.console.Column`.
+"""
 
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus

@@ -2,6 +2,13 @@
 
 The new release (`ours`) is compared with the old one (`theirs`). Both are also compared with the
 *past*, the counts from before the rollout: a bad database migration would make them fail alike.
+
+A rollout calls `note_past` first, and `judge` for each step. Each poll of the `Meter` ends a
+*period*, whose counts are one `Tally`. `Comparison` defines the results, such as "scarce". Suppose
+web1 gets the new release, and sessions move there. Their first 401s are *excused* if later clients
+fare well. The step passes after `observe_s` if web1 is within the limits set by the other backends.
+
+A *handicap* is how many times slower than the others a machine is even with the same release.
 """
 
 import math
@@ -81,7 +88,7 @@ class Meter:
 class MoveExcuse:
     """The time in which some backends may refuse the clients that the rollout has moved to them.
 
-    It begins with the first 4xx status after a move, because a room first waits for its old server.
+    It begins with the first 4xx status after a move, as shared keys wait for their old backend.
 
     Attributes:
         is_due: whether clients have moved, and none has been refused since.
@@ -145,6 +152,7 @@ class ReleaseWatch:
             each.failing for pool in pools for each in self._cluster.backends(pool).values()
         )
         has_recovered = lately.clients and compare([ever], [lately], limits).is_worse
+        # If the pools have lately got worse or better, their long-term counts would mislead.
         self._past = summed(
             (_websockets_of(ever) if self._was_failing or has_recovered else ever, lately)
         )
@@ -224,7 +232,7 @@ class ReleaseWatch:
             if tend(is_due and is_scarce and not is_fine) or awaits_old:
                 deadline = max(deadline, now + self.timeout_s)
             elif is_due and is_fine and not meter.missing:
-                if now >= shown_at or not self._may_hang(new):
+                if now >= shown_at or not self._may_hang(new):  # Hanging requests are counted late.
                     return Comparison(result, found)
             elif now >= deadline:
                 raise _timed_out(

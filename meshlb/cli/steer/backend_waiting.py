@@ -3,6 +3,9 @@
 This is `--wait` of `meshlb drain` and `meshlb ready`. Each *look* polls a backend's *remainder*:
 the requests, tunnels and pins that all nodes still have there. The command requests each step of a
 move, so the move stops if this process ends.
+
+In the code, `left` is a remainder, and `place` a `BackendKey`. `left.order` is the state that an
+operator has set: "up", "draining" or "maintenance".
 """
 
 import math
@@ -70,6 +73,7 @@ def wait_for_empty(
     while True:
         lefts = look()
         is_empty = all(left.empty for left in lefts)
+        # An empty backend gets its second look even after the deadline.
         if was_empty if is_empty else time.monotonic() >= deadline:
             return lefts
         if was_empty := is_empty:
@@ -136,6 +140,7 @@ class BackendWait:
             is_empty = self._become_empty(timeout_s, lambda: None)
             if not is_empty and move_s is not None:
                 self._move(move_s)
+                # The empty range moves no pins, but closes all tunnels up to its end.
                 is_empty = self._become_empty(finish_s, lambda: self._move_part(1.0, 1.0))
         except (KeyboardInterrupt, NodeRefusedError) as error:
             with suppress(NodeRefusedError):
