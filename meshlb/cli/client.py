@@ -141,7 +141,7 @@ class AdminClient:
         self.address, self._token, self._for_programs = address, token, for_programs
         self._socket_path = ""
         self.is_change_incomplete = False
-        """Whether some member has yet to apply a change that this client has requested."""
+        """Whether the answer to any change has named members that had not applied it yet."""
         self.may_have_changed = False
         """Whether this client has requested a change that the node may have applied."""
         self._warned: set[str] = set()

@@ -278,7 +278,7 @@ class Dispatcher:
 
     @fatal("the member loop")
     def _review_ties(self) -> None:
-        """Look for members that reach a third one but not each other; see `membership.ties`."""
+        """Stand aside or return if a tie calls for it; see `membership.ties`."""
         if effects := self._membership.review_ties(self.fitness.cut_peers(), self._now()):
             self._perform(effects)
         self.fitness.tie = self._membership.ties.tie

@@ -211,7 +211,7 @@ class Fitness:
             self._judge.restore(Report(reasons=reasons), self._judge.timers())
 
     def _own_report(self, now: float, offered: Duty) -> Report:
-        """Report failing readings, and healthy ones that help to place the blame for a peer's."""
+        """Build a report of failing readings, and of healthy ones whose check fails at a peer."""
         for duty, is_able in self._offers.items():
             if is_able():
                 offered |= duty

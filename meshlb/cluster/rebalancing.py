@@ -316,8 +316,8 @@ class Rebalancer:
     async def _survey(self, kind: ConnectionKind) -> ClusterLoad:
         """Ask all nodes for their connections, and group them by whether they can take part.
 
-        Each node that can rebalance (`able`) reports its WebSockets. Those that know further kinds
-        (`newer`) send a second report with the `rest`.
+        Each node that can rebalance reports its WebSockets. Newer releases send a second report
+        with the other kinds of connections.
         """
         async with self._surveying:
             live = [member for member in self._mesh.proxies() if member.is_live]

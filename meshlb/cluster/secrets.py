@@ -418,7 +418,7 @@ class ClusterKeys:
             self._has_stolen_links = self._is_saved = False
             self.save()
         reports = filter(None, map(self.report, links))
-        # A peer that still has such links reports no overrides, and so no `use`.
+        # A peer that may still have links under stolen secrets reports no overrides, so no `use`.
         self.is_locked_down = self._book.use is not None and any(it.use is None for it in reports)
 
     # Operators' commands ----------------------------------------------------------------

@@ -404,7 +404,7 @@ def _copy_redis(
 
 
 def _key(options: CopyOptions, *, is_backup: bool = False, may_be_new: bool = False) -> bytes:
-    """Return the key in `--key-file`; with `may_be_new`, an unsaved new one if that is missing."""
+    """Read `--key-file`. If the file is missing and `may_be_new`, return a new, unsaved key."""
     # All options but these two are for Redis.
     if any(options._replace(force=False, key_file=None)):
         raise CommandUsageError(

@@ -25,7 +25,7 @@ EVENTS_MAX: Final = 1_000
 """The most events, and changes of state, that are kept. Later events are only counted."""
 
 SLOWER_BY_S: Final = 0.25
-"""A response is slow above this margin plus twice the highest latency before the fault."""
+"""A response is slow if it exceeds twice the highest latency before the fault by this much."""
 SLOW_RESPONSES_MIN: Final = 5
 STALL_S: Final = 2.0
 """Latency counts as an effect of the fault if at least `SLOW_RESPONSES_MIN` responses (and a tenth

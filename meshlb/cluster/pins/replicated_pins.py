@@ -215,7 +215,7 @@ class ReplicatedPins(Machine[Effect]):
         if name == ANY_BACKEND:
             return replace(proposal, backend=self.choose_by_hash(proposal))
         # `name` is a pool of a split. A new session's version pin belongs to the pool that it
-        # names, whereas that of a move stays in the old pool; see `meshlb.core.affinity.split`.
+        # names. A moved session's stays in the old pool; see `meshlb.core.affinity.split`.
         is_first = pool_named_by(proposal.backend) == proposal.pool
         return replace(
             proposal, backend=name, pool=pool_named_by(name) if is_first else proposal.pool

@@ -60,7 +60,7 @@ changed anything."""
 
 OnPeer = Callable[[NodeName], object]
 Deferral = Callable[[Callable[[], None]], None]
-"""Takes a function, and calls it now or later."""
+"""A function that calls its argument now or later."""
 
 MaySkip = Callable[[Collection[NodeName]], bool]
 

@@ -11,7 +11,7 @@ serve. The caller runs `Holder.step` periodically, and passes the voters' replie
 
 A *pair* is a cluster with exactly two voters (`VOTERS`). The network votes by a probe of the
 *neighbours* (ARP or NDP): silence counts as a lease. A *local* address is one that only the members
-of a site can have, and its *rivals* are those of them that might get it from a majority.
+of a site can have, and its *rivals* are the members there that might get it from a majority.
 
 Spec: protocol/spec/addresses.md, A1, A5, A6, A11 to A13, A16 and A21 to A23.
 """
@@ -417,7 +417,6 @@ class Holder:
                 self._leave(address)
 
     def _lacks_rival(self, asked: _Asked, address: str) -> bool:
-        """Return whether some rival has not granted the lease of `address`."""
         return not self._site.rivals.get(address, frozenset()) <= asked.answers[address]
 
     def _leave(self, address: str) -> None:

@@ -60,7 +60,7 @@ class FoundSession:
     place: int = 0
     """The index of the rule in the order in which rules are tried."""
     position: int = 0
-    """The index of the value among those tried; application cookies are also tried requoted."""
+    """The index of the value among the cookies of its name, with and without quotes."""
     cookie: LbCookie | None = None
     """The load-balancer cookie that has the key; None if the key is from elsewhere."""
     cookie_rule: KeyRule | None = None

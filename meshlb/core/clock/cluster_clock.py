@@ -12,7 +12,7 @@ If all three wall clocks jump, the date follows them, and the value still has it
   wall clocks to set one. Its *doubt* is the downtime that it assumes meanwhile, but cannot verify.
 * Each cluster has its own clock. A member that joins another cluster *switches* to its clock.
 * The *generation* grows each time that a majority sets the clock, as after a restart of all
-  members. It decides between two clocks; see `rank`.
+  members. Of two clocks, the later generation normally wins; see `rank`.
 * A *step* is a jump of this member's clock, for which stored expiry times may need a correction.
 
 The caller sends `report` to the peers, passes their reports to `hear`, and calls `review`. It then
@@ -267,7 +267,7 @@ class ClusterClock:
         self._confirmed_offset_ms, self._lowest_offset_ms = None, theirs.offset_ms
 
     def _adopt(self, reading: _Reading, votes: list[_Reading], quorum: int, now: float) -> None:
-        """Adopt a peer's clock if this member only guesses, or if it outranks ours (E51)."""
+        """Adopt a peer's clock if it wins by its rank, or because a majority uses it (E51)."""
         clock_id, (generation, clock_ms, date_ms), _ = reading.report
         ahead_ms = clock_ms - reading.at * 1000
         used = [each.report.name for each in votes]

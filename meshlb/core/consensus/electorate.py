@@ -636,7 +636,7 @@ class Electorate:
             return self._of_those_left(left)
         if len(self._whole().intersection(quorum.names)) < quorum.needed:
             return None
-        # Members adopt only later lists, so outnumber a cluster whose members are to join ours.
+        # Members adopt only later lists, so ours needs a higher number for others to join.
         rival = self._highest_of_others()
         if rival >= self.number and not self._would_join_any:
             return self._following(voters, above=rival)

@@ -354,7 +354,7 @@ class Proposer:
         return self._guesses.is_correcting if self.is_alone else self._guesses.is_apart
 
     def _begin(self, attempt: _Attempt, now: float) -> None:
-        """Start or restart an attempt, by the cheapest path that is safe."""
+        """Start or restart an attempt, and choose its first phase."""
         if attempt.phase is REPLACE:  # Only the delegate knows whether that has taken effect.
             attempt.phase = BACKOFF
             self._give_up(attempt, [asked for asked in attempt.waiting if asked.tried], now)
