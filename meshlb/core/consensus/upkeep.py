@@ -10,7 +10,12 @@ by which member:
   for an absent voter, `Electorate` marks it as outdated, and nobody waits for it any longer.
 * Changes made by a minority are agreed on once a majority can be reached.
 * Records of a member without a vote are offered to the voters if these may lack them, and then
-  removed, because such a member would not hear of deletions.
+  removed, because such a member would not hear of deletions. These records are *stray*.
+
+`Upkeep.run` works through the to-do lists in `DueKeys` (the *notes*). They are bounded, so a scan
+of all records (a *walk*) refills them. A key is *stale* if its record may differ from the
+majority's. `Deletions` forgets tombstones in three messages: `DeletionsCheck`, `DeletionsKnown`,
+and `Forget`.
 
 Spec: protocol/spec/values.md, "Copies and upkeep".
 """
@@ -91,7 +96,7 @@ class Upkeep:
         self._clock = clock
         self._guesses = guesses
         self._has_spared = False
-        """Whether a value was not deleted, because it had expired only by a guess."""
+        """Whether an expired value was kept because the clock may be wrong; see `guesses`."""
         self._start = start
         self.due_at = 0.0
         """When to call `run`."""
@@ -119,6 +124,7 @@ class Upkeep:
     ) -> bool:
         """Do what is due; return whether all stray records are gone.
 
+        `is_alone`: this member acts without a majority.
         `may_clear`: others have everything that this member may remove.
         """
         self.due_at = now + STEP_S
@@ -134,6 +140,7 @@ class Upkeep:
         ):
             return True
         if self._has_spared and not self._guesses.frame.is_guess:
+            # The clock is reliable now, so walk again to find the values that were kept.
             self._has_spared = self._is_walking = self._notes.is_complete = False
             self._notes.has_all_stale = False
             self._walked, self._walk_at = None, now
@@ -220,12 +227,13 @@ class Upkeep:
         if ends_ms <= wall_ms and (doubt_ms := self._guesses.doubt_ms(key, record.value)):
             ends_ms, self._has_spared = ends_ms + doubt_ms, True
         if is_due := ends_ms <= wall_ms:
-            self._start(now, ValueKey(key), _read, None)
+            self._start(now, ValueKey(key), _read, None)  # Reading an expired value deletes it.
             ends_ms = wall_ms + TURN_MS * (len(voters) + 1)
         self._notes.expires(key, ends_ms)
         return is_due
 
     def _turn(self, key: bytes, voters: tuple[NodeName, ...]) -> int:
+        """Return how many voters get to delete `key` first; the hash spreads that work."""
         if self._name not in voters:
             return len(voters)
         return (voters.index(self._name) + zlib.crc32(key)) % len(voters)
@@ -242,6 +250,7 @@ class Upkeep:
             if key.startswith(NOTE_KEYS):  # No voter contradicts the guess.
                 self._guesses.drop(key)
             elif record.value is not None if is_foreign else record.accepted.stamp:
+                # The voters may lack it: it is from another cluster, or a minority's change.
                 base = ZERO if is_foreign else record.accepted
                 token = self._start(now, ValueKey(key), _put(record.value), base)
                 self._offered[token] = key, record
@@ -288,9 +297,11 @@ class Deletions:
         """Whether tombstones were dropped from `DueKeys`, to stay on disk for an outdated voter."""
 
     def _is_kept(self, key: bytes) -> bool:
+        """Return whether a tombstone must stay because an outdated voter may offer its key."""
         return self._member.quorum.has_outdated and began_in_minority(self._acceptor.known(key))
 
     def _age(self, now: float) -> None:
+        """Start the next period if due. A tombstone two periods back is `FORGET_AFTER_S` old."""
         if now >= self._period_ends_at:
             self._period_ends_at = now + FORGET_AFTER_S
             self._notes.period += 1

@@ -9,6 +9,9 @@ datagrams, on the TCP stream, and now and then in a large datagram. Their answer
 a blocked protocol and a wrong MTU apart. A test ends once the link has been good for a while. A
 node tests only a few links at a time, so its traffic does not grow with the cluster.
 
+The caller reports pings to `LineSensor.pinged` and `answered`, sends those that `next_round`
+returns, and collects the faults from `readings`.
+
 Spec: protocol/spec/fitness.md, "Sensors".
 """
 
@@ -105,16 +108,19 @@ class _LineTest:
     """The test of one link. It counts rounds, not seconds, because this process may be paused."""
 
     doubted_at: float
+    """When the link last looked bad; the test ends `GOOD_S` later."""
     samples: dict[int, _Sample] = field(default_factory=dict)
     unanswered: list[int] = field(default_factory=lambda: [0] * len(Way))
     """By transport: the rounds since its last answer in which another transport was answered."""
     silent_rounds: int = 0
+    """The rounds since the last answer by any transport."""
     rounds: int = 0
     fault: Check | None = None
     amount: int = 0
+    """The size of `fault`: a loss in percent, a delay in milliseconds, or else 0."""
 
     def next_round(self, now: float, *, may_pad: bool) -> list[Way]:
-        """Return the transport of each ping to send in this round."""
+        """Return the transport of each ping of this round; `may_pad` allows a large one."""
         self.samples = {s.seq: s for s in self.samples.values() if s.sent_at > now - WINDOW_S}
         ways = [*[Way.DATAGRAM] * SMALL_PINGS, Way.STREAM]
         if may_pad and (self.unanswered[Way.LARGE] or not self.rounds % ROUNDS):
@@ -131,6 +137,7 @@ class _LineTest:
         count = ROUNDS * (SMALL_PINGS if way is Way.DATAGRAM else 1)
         trips = [s.round_trip_s for s in self.samples.values() if s.way is way]
         trips = sorted([each for each in trips if each < math.inf][-count:])
+        # Hysteresis: three quarters must be slow to begin a fault, and half to keep it.
         if len(trips) < count or trips[count // (2 if self.fault else 4)] < slow_s:
             return 0
         return round(1_000 * trips[count // 2])
@@ -166,8 +173,10 @@ class LineSensor:
         """The oldest unanswered ping by member and transport, apart from those of tests."""
         self._was_late: dict[NodeName, bool] = {}
         self._large_at: dict[NodeName, float] = {}
+        """When each member was last sent a routine large ping; -inf if its first one is due."""
         self._next_large_at = -math.inf
         self._settled: Collection[NodeName] = ()
+        """The members whose links are not tested; see `leave_to_others`."""
         self._sequence = itertools.count(FIRST_TEST_PING)
         self.usual: dict[NodeName, UsualLine] = {}
         self.tests: dict[NodeName, _LineTest] = {}
@@ -221,6 +230,7 @@ class LineSensor:
             self._doubt(peer, now)
 
     def _learn(self, peer: NodeName, sample: _Sample, now: float) -> None:
+        """Update the link's baseline, and schedule the first large ping to a new peer."""
         known = usual = self.usual.get(peer) or UsualLine()
         trip_s, age_s = sample.round_trip_s, now - usual.seen_at
         if trip_s < usual.round_trip_s or age_s > USUAL_KEPT_S:
@@ -246,6 +256,7 @@ class LineSensor:
         return peer in self.usual and now < self.usual[peer].large_at + USUAL_KEPT_S
 
     def _doubt(self, peer: NodeName, now: float) -> None:
+        """Prolong the test of the link to `peer`, or begin one if that is allowed."""
         if peer in self.tests:
             self.tests[peer].doubted_at = now
         elif len(self.tests) < TESTS_MAX and peer not in self._settled:

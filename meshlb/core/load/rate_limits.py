@@ -15,6 +15,9 @@ Two rules keep that fair and cheap:
 - *Only what matters is reported.* A client that stays below the share of one process, everywhere,
   cannot exceed the limit, and is not reported to anybody: see `Bucket.heat`.
 
+`Limits` has one `Limit` for each configured limit, and that has one `Bucket` for each client. The
+proxy calls `Limit.admit`. `Limits.news` makes the reports, and `Limits.receive` counts them.
+
 Spec: protocol/spec/broadcast.md, B18 and B92.
 """
 
@@ -85,10 +88,11 @@ class Bucket:
         level: the requests that have not leaked yet.
         credit: what an empty bucket could have leaked lately; requests that are reported late use
             it up before they raise the level.
-        heat: a second level, which falls only at the share of one process.
-        untold: requests admitted here that the others have not heard of; as long as they need not,
-            these leak too.
-        is_news: whether the others are about to be told.
+        heat: a second level, which falls at the rate divided by the number of processes. The
+            client's requests are reported while it is above `Limit._warm`.
+        untold: requests admitted here that the others have not heard of. This count leaks like
+            `level`, unless a report is due.
+        is_news: whether the bucket is queued for the next report.
     """
 
     at: float
@@ -144,6 +148,7 @@ class Limit:
         self._burst = burst
         self._buckets = {}
         self._older: dict[bytes, Bucket] = {}
+        """The buckets not used since the last `_rotate`; a use moves one back to `_buckets`."""
         self._rotate_at = -math.inf
         self._to_report: dict[bytes, Bucket] = {}
 
@@ -163,6 +168,7 @@ class Limit:
         self._warm = capacity / (2 * processes) if processes > 1 else 0.0
         self._heat_max = self._warm + capacity
         self._rotate_s = min(self._heat_max * processes / self._rate_per_s, AGE_S_MAX)
+        # Two generations of 7/16, and 1/8 that survives a rotation, add up to `keys_max`.
         self._recent_max = max(1, keys_max * 7 // 16)
         self._kept_max = keys_max // 8
 
@@ -386,7 +392,7 @@ class Limits:
         Args:
             part: the part of each limit that is for these processes.
             processes: how many there are.
-            owed_s: how much others have admitted unheard, as the time in which it leaks.
+            owed_s: the requests that others admitted but could not report, in seconds of the rate.
         """
         if (processes, part) != self.side:
             for limit in list(self._limits.values()) if owed_s else ():

@@ -191,7 +191,10 @@ class MemberProber:
         """Returns a member that is known to reach a target which this node does not reach."""
 
     def rest(self, now: float, *, pinged_at: float) -> None:
-        """Probe less if all is calm: all members have answered, and get a ping at `pinged_at`."""
+        """Begin or extend a rest, unless there has been recent trouble.
+
+        Call it once all members have answered the majority's pings; the next go out at `pinged_at`.
+        """
         interval_s = self._timings.probe_interval_s
         is_calm = now >= self._disturbed_at + CALM_INTERVALS * interval_s
         if is_calm and self._probe is None and not self._health.score:
@@ -209,6 +212,7 @@ class MemberProber:
             if self._probe is None or self._probe.target != name:
                 self.rotation.hasten(name)
         if self._probe is None and silent:
+            # Backdate the probe: the ping that has timed out was its first step.
             self._begin(now - timings.ping_timeout_s)
         elif self._probe is None:
             self._next_at = min(self._next_at, now + timings.probe_interval_s * self._rng.random())
@@ -285,6 +289,7 @@ class MemberProber:
         self._outbox.stream(target.name, Ping(probe.seq, target.name))
 
     def _conclude(self) -> NodeName | None:
+        """End the current probe; return its target if that has stayed silent."""
         probe, self._probe = self._probe, None
         if probe is None or probe.heard:
             return None

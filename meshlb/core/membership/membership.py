@@ -15,6 +15,11 @@ is declared dead unless it refutes in time. `ViewChanged` then gives B's session
   the members that a new cluster is to have.
 * `TieBreaker` takes a strict node out of the majority if a side that it cannot reach has one too.
 
+A member is *synced* once it has the whole stick table. The *owners* are the synced, live members
+among which session keys are divided. A sick member *resigns* to give up its keys, and the loser of
+a tie *stands aside* (see `ties`). A *boot* is one run of a node's process. A *report* (`told`) is a
+`MemberUpdate`; `_apply` merges it into the view, and `_review` then emits any `ViewChanged`.
+
 Spec: protocol/spec/membership.md.
 """
 
@@ -85,6 +90,7 @@ class Membership:
         size: how many members found the cluster; 0 if no operator has set it.
         size_before: how many members the cluster had when this node was last in the majority,
             under 0.1.0 without voters.
+        met: the `Member.since` of each member that the previous process knew.
         is_strict: whether `mode = "strict"`.
     """
 
@@ -315,6 +321,7 @@ class Membership:
             return []
         stands_aside = self.ties.review(cut, now, has_majority=self.has_majority)
         if stands_aside != self.me.stands_aside:
+            # An odd term means "resigned", so adding 2 starts a new term without changing that.
             me = replace(self.me, stands_aside=stands_aside, term=(self.me.term + 2) % TERMS)
             # If the other side returns at the same time, a voter says so ahead of its answer.
             self._majority.disregard_answers()
@@ -473,6 +480,7 @@ class Membership:
     # Reports on members.
 
     def _report_received(self, told: MemberUpdate, path: ReturnPath, now: float) -> None:
+        """Merge a peer's report, and spread any news: at once if it is urgent, else by gossip."""
         if told.incarnation > INCARNATION_MAX:
             return
         if told.name == self._name:
@@ -503,7 +511,8 @@ class Membership:
         ):
             self._outbox.announce(told)
         elif change.before is not None and change.before.term != change.after.term:
-            self._outbox.announce(told)  # New pins wait until all know, and its own link is bad.
+            # New pins wait until all know the new term, and that member's own link may be bad.
+            self._outbox.announce(told)
         elif change.before is not None or told.state is not MemberState.LEFT:
             self._outbox.gossip(told)
 
@@ -520,6 +529,7 @@ class Membership:
         return replace(told, state=MemberState.SUSPECT)
 
     def _receive_about_me(self, told: MemberUpdate, path: ReturnPath, now: float) -> None:
+        """Refute a report that accuses this node, or that describes an earlier boot of it."""
         me = self.me
         earlier_boot = told.boot_id != me.boot_id
         if earlier_boot and told.address != me.address and told.state <= MemberState.SUSPECT:

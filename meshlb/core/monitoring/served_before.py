@@ -14,6 +14,11 @@ each listener, and the file `served` in `data_dir` carries the result through a 
   moment's trouble, however long it goes on.
 * A client counts as refused if it gets an unusual redirect, waits five times as long as usual and
   more than 0.75 s, or is disconnected within 0.5 s where connections used to last.
+
+`ServedBefore.remarked` is called once for each interval (a *step*). It judges each sample, and then
+extrapolates the remarks to all clients of the step. A *service* is a pool, or else a route or
+listener. A *family* is the pages that differ only in an id, such as `/item/1` and `/item/2`. A
+*symptom* is a sign of trouble in a served response: `REDIRECTED`, `SLOW` or `BRIEF`.
 """
 
 from collections import Counter, OrderedDict, defaultdict
@@ -84,11 +89,13 @@ class _Page:
     """How one page has been served."""
 
     good: int = 0
+    """The number of responses without a symptom; `usual_s` is their smoothed duration."""
     usual_s: float = 0.0
     symptoms: dict[str, int] = field(default_factory=dict)
     """How often each symptom, such as `Remark.SLOW`, has set in."""
     pool: str = ""
     worse_since: float | None = None
+    """When the first symptom or refusal since the last good response came."""
 
     def add_good(self, took_s: float = 0.0, times: int = 1) -> None:
         self.good, self.worse_since = self.good + times, None
@@ -144,12 +151,15 @@ class ServedBefore:
         self._pages = OrderedDict[tuple[str, int], _Page]()
         self._addresses = OrderedDict[tuple[str, int], None]()
         self._queries = OrderedDict[tuple[int, int], None]()
+        """The (page, query) checksums that were served."""
         self._affected = OrderedDict[tuple[str, str, int], dict[int, float]]()
+        """By (listener, outcome, page): when each client address last had that outcome."""
         self._symptoms = OrderedDict[TrafficScope, set[Remark]]()
         self._users = OrderedDict[TrafficScope, set[int]]()
         """Up to two addresses that each service has served."""
         self._streaks = OrderedDict[tuple[TrafficScope, str], _Streak]()
         self._latest: dict[tuple[TrafficScope, str], tuple[float, list[Remarks]]] = {}
+        """By (service, outcome): the time and the remarks of the latest samples; see `CARRY_S`."""
         self._in_outage: Collection[TrafficScope] = ()
         self._now = 0.0
 
@@ -251,6 +261,7 @@ class ServedBefore:
         return family if family and family.good >= FAMILY_MIN else None
 
     def _are_cut_short(self, place: TrafficScope, long_lived: int, brief: int) -> bool:
+        """Record how many connections lasted or were brief; return whether brief is unusual."""
         checksum = crc32(f"{place.pool}/{place.route}".encode())
         page = self._known_page(place, checksum) or self._touch(place, checksum)
         if long_lived:
@@ -286,6 +297,7 @@ class ServedBefore:
         )
 
     def _judge_served(self, place: TrafficScope, sample: ClientSample, *, loops: bool) -> Remarks:
+        """Learn from a served client; return remarks if its redirect or delay is unusual."""
         own, took_s = self._known_page(place, sample.page), sample.took_ms / 1000
         page = own or self._family(place, sample)
         symptoms = _lru_entry(self._symptoms, place.service, set())
@@ -329,6 +341,7 @@ class ServedBefore:
         return (symptom, Remark.LOST) if is_lost else (symptom,)
 
     def _judge_refused(self, place: TrafficScope, sample: ClientSample, *, lies: bool) -> Remarks:
+        """Return the remarks on a refused client; `lies` if its outcome is in `false_claims`."""
         outcome, has_pages = sample.outcome, (place.listener, _ANY) in self._pages
         page = self._known_page(place, sample.page) if sample.page else None
         if sample.page and has_pages and not (page or self._family(place, sample)):

@@ -4,6 +4,11 @@ Suppose three nodes see that a pool is down (a *finding*): the operator should g
 without a majority. So every node queues a *notice*, and drops it once another node has posted it.
 The node with the lowest *ticket* number posts. A node takes the highest number when it starts and
 when a post fails, so the role stays with a node that reaches the receiver.
+
+`Outbox.observe` compares the current findings with their latest notices, and queues a start or an
+end once the difference has lasted long enough. A finding that gets worse or better has another
+start. The posting node (the *sender*) takes notices from `due` and `bundle`, and reports the result
+to `note_posted` or `note_failure`.
 """
 
 import json
@@ -155,16 +160,23 @@ class Outbox:
         self.peers: dict[str, SenderState] = {}
         self.posted: dict[str, Notice] = {}
         self.queue = [(each, now) for each in queued]
+        """The notices that wait, each with the time at which it was queued."""
         self._differs_since: dict[tuple[str, bool, int], float] = {}
+        """When each change that is not queued yet was first seen, by (id, is_start, trend)."""
         self._last_found_at: dict[str, float] = {}
         self.deferred: dict[str, DeferredMail] = {}
         self._seen: set[str] = set()
+        """The findings that this node has detected during its first `RECOVER_S`."""
         self._rejections: dict[str, int] = {}
 
     def observe(
         self, found: Mapping[Notice, float], muted: Collection[str], now: float, *, is_cut_off: bool
     ) -> None:
-        """Queue what has changed; `found` has the delay of each finding that is not muted."""
+        """Queue what has changed; `found` has the delay of each finding that is not muted.
+
+        `is_cut_off` means that this node is in a minority. It then reports no improvement, and ends
+        only the findings that are about itself alone.
+        """
         if not self.state.ticket and now - self._started_at >= LISTEN_S:
             self._go_last(failures=0)
             self._announced_at = now + ANNOUNCE_S if self.peers else now
@@ -357,6 +369,7 @@ def _is_news(notice: Notice, last: Notice | None) -> bool:
 
 
 def _trend(start: Notice, last: Notice) -> int:
+    """Return 1 if `start` is worse than `last`, -1 if better, else 0; severity decides first."""
     has_extents = all("course" in json.loads(each.finding) for each in (start, last))
     new, old = ((each.is_error, each.course.extent if has_extents else 0) for each in (start, last))
     return (new > old) - (new < old)

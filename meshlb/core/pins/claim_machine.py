@@ -12,6 +12,12 @@ caller has to give when it carries them out.
 A message from this node to itself never leaves the machine, so a node sends claims to itself just
 as it does to others. `now` is table time in seconds throughout (see `pin`).
 
+The *owners* are the members that can be a primary or backup. After a change of the view, each sends
+a *marker* behind its earlier pins, and no new pin is agreed on until all markers are here (the
+*barrier*). A sick member that has given up its keys is *excused*. If it is one of only two owners,
+it stays an owner but is *unawaited*: see `_pin_ahead`. A claim is *hedged* if it goes to the backup
+because the primary is silent. A *provisional* pin was made without agreement.
+
 Spec: protocol/spec/pins.md, "Claims", "Barrier" and "Time and leaving".
 """
 
@@ -85,8 +91,8 @@ class ClaimMachine:
         self._departed: set[NodeName] = set()
         """The peers that left the view but whose stream is still open."""
         self._losers: frozenset[NodeName] = frozenset()
-        """The members that stand aside. A winner that reaches one passes on the pins of both sides.
-        """
+        """The members that have lost a tie (see `membership.ties`). While this node reaches one of
+        them, it relays the pins of both sides."""
         self._stalled_at = math.inf
         """With two owners: when the sick one counts as stalled, unless it sends something."""
 
@@ -244,13 +250,14 @@ class ClaimMachine:
             self._advance_barrier(partial(self._node.barrier.receive, sender, message.view_id), now)
 
     def _prepare(self, sender: NodeName, asked: Replicate, now: float) -> None:
-        """Hold a pin; claims that were hedged earlier get it at once, as later ones would."""
+        """As backup, hold the primary's proposed pin, and answer waiting hedged claims with it."""
         self._backup.prepare(sender, asked, now)
         if self._primary.is_awaited(key := asked.pin.key) and self._backup.held.get(key):
             self._backup.hedged(key, now)
             self._primary.pin_changed(key, now)
 
     def _merge(self, records: Iterable[PinRecord], now: float, *, is_late: bool = False) -> None:
+        """Merge a peer's pins. With `is_late`, others may miss them, so announce the new ones."""
         for record in records:
             if not record.expires_in_ms:
                 continue  # it has expired at its sender, so it has no grace period here

@@ -72,7 +72,10 @@ class ReplicationLog:
         self.last_seq = 0
         """The number of the latest entry."""
         self._trimmed_seq = 0
+        """The entries up to this number have been dropped."""
         self._old_seq = self._marked_seq = 0
+        """The values of `last_seq` at the last two *marks*, which `trim` sets every `ENTRY_S`. So
+        the entries up to `_old_seq` are at least that old."""
         self._mark_at = -math.inf
         """When the entries up to `_marked_seq` become old."""
         self._marks_to_wait = 0
@@ -126,7 +129,7 @@ class ReplicationLog:
             if entry is not None and seq > old_seq and entry[1].expires_at > now:
                 break
             self._trim_next()
-        if len(self._entries) < min(before, SHORT_LOG_ENTRIES):  # Only a copy of a dict is smaller.
+        if len(self._entries) < min(before, SHORT_LOG_ENTRIES):  # Dicts shrink only when copied.
             self._entries, self._seq_by_key = dict(self._entries), dict(self._seq_by_key)
         return self._trimmed_seq == stop_seq
 
@@ -297,8 +300,11 @@ class VersionVector:
 
     def __init__(self) -> None:
         self._covered: dict[NodeName, tuple[BootId, int]] = {}
+        """By origin: the (boot id, sequence number) that this node has reached through `cover`."""
         self._told: dict[NodeName, dict[NodeName, tuple[BootId, int]]] = {}
+        """By peer and then origin: the (boot id, sequence number) that the peer has reported."""
         self._ahead_since: dict[tuple[NodeName, NodeName], float] = {}
+        """By (peer, origin): since when the peer has been ahead on that origin's log."""
 
     def update(self, peer: NodeName, positions: Iterable[Position]) -> None:
         """Record that `peer` has read the log of each origin up to its position in `positions`."""

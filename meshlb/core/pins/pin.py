@@ -3,6 +3,9 @@
 Suppose both sides of a partition pin one session, to web1 and to web2. Afterwards, every node has
 to keep the same one of these pins, in whichever order it learns of them.
 
+To make a pin, a node (the *claimer*) sends a `Proposal` in a *claim* to the member that decides on
+the key (its *primary*); see `claim_machine`. A *touch* extends a pin's life when a request uses it.
+
 *Merge.* The identity of a pin is everything but its lifetime. If two pins of a key have different
 identities, the greater one wins. They are compared by epoch, rank, earliest stamp and claimer, then
 by every other field, so that the order is total. If they have the same identity, the merged pin

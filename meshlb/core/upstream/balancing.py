@@ -198,16 +198,21 @@ class RoundRobin:
         """Start as many turns into the round as `find_place` returns at the first choice."""
         self._find_place: FindPlace | None = find_place
         self._credit: dict[BackendName, tuple[int, int]] = {}
+        """By backend: (its credit, nginx's `current_weight`; the sum of all shares at the time)."""
         self._seen: Sequence[Any] = ()
+        """The latest list of candidates, to which `_shares`, `_equals` and `_total` belong."""
         self._shares: Sequence[int] = ()
         self._equals: list[_Equals] = []
         self._total = 0
         self._unused: list[Any] = []
+        """The choices that were put back; they are handed out again first."""
         self._used = 0
         """The choices among the present candidates that were not put back."""
         self._rescaled: dict[BackendName, tuple[int, int]] = {}
+        """The credits as they were before they were scaled to the present sum of shares."""
         self._entered_by: FindPlace | None = None
-        """With `_rescaled`, the state before those choices; restored if all are put back."""
+        """The `find_place` that `_skip_turns` has used up for the present candidates. It and
+        `_rescaled` are restored if all choices are put back."""
 
     def choose(self, candidates: Sequence[C], key: bytes = b"") -> C | None:
         """Return the next backend in turn; among equals, the first in order. `key` is ignored."""
@@ -302,6 +307,7 @@ class RoundRobin:
         return chosen
 
     def _put_together(self, candidates: Sequence[C]) -> None:
+        """Group the candidates by weight, and copy their credits into the heaps for `_next`."""
         by_weight: dict[int, _Equals] = {}
         for place, (candidate, weight) in enumerate(zip(candidates, self._shares, strict=True)):
             if weight <= 0:
@@ -343,10 +349,13 @@ class LeastConnections:
         self._among_equals = RoundRobin(find_place)
         self._seen: Sequence[Any] | None = None
         self._idlest: list[Any] = []
+        """The shortlist of a large pool, good for `_left` more choices; see `LOOKED_AT_MAX`."""
         self._left = 0
         self._looks = 0
         self._was_idlest: dict[BackendName, int] = {}
+        """By backend: the number (`_looks`) of the last shortlist that it was on."""
         self._turns = RoundRobin(find_place)
+        """The round robin over all candidates, which gives cold backends their turns."""
         self._turn: Candidate | None = None
         self._all: Sequence[Any] = ()
         self._warm: Sequence[Any] = ()
@@ -566,10 +575,11 @@ HASHED_MAX: Final = 64
 
 
 def weights_that_fit(weights: Mapping[N, int], free: Mapping[N, int], moving: int) -> dict[N, int]:
-    """Return weights by which `moving` connections of rooms go to backends with `free` ones.
+    """Return weights that spread `moving` connections over backends with `free` capacity.
 
-    A room cannot avoid a full backend later. So `weights` stay only if each backend has space for
-    its part, or if all are full. Otherwise the backends that have that space are preferred.
+    This is for *rooms*: keys whose many clients must share a backend, even if it fills up later.
+    So `weights` stay only if each backend has space for its part, or if all are full. Otherwise the
+    backends that have that space are preferred.
     """
     total = sum(weights.values()) or 1
     parts = {name: moving * weights.get(name, 0) / total for name in free}

@@ -12,6 +12,10 @@ Forwarded is read from its end, because the nearest proxy has written the last e
 is that of RFC 7239 section 4, a little more lenient: some proxies leave out the quotes that an IPv6
 address or a port needs. Anybody may have written the text in front of an element, but no such text
 can hide the element, for example by an open quote.
+
+`Forwarding.facts` is the entry point. In the code, `stated` is the forwarding headers by name, the
+*list* is `X-Forwarded-For`, the *elements* are `Forwarded`, and an *account* is the `StatedClient`
+that one of these two describes.
 """
 
 import re
@@ -73,8 +77,8 @@ class StatedClient:
 
     Attributes:
         hops: the addresses from the client's own to the one in front of the nearest proxy.
-        is_final: whether the first hop is not a trusted proxy, or the element before it names no
-            address.
+        is_final: whether the search has ended at an untrusted hop, or at an item that is not an
+            address. False if the header names only trusted proxies.
         proto: the protocol that the client speaks; None if no proxy states it.
         host: the host that the client asked for; None if no proxy states it.
     """
@@ -199,6 +203,7 @@ class Forwarding:
         return others, StatedClient()
 
     def _note(self, client: bytes, name: bytes) -> None:
+        """Record that the proxy `client` has sent the header `name` without the other one."""
         writes = self._writes.get(client)
         if writes is None:
             cache(self._writes, client, name, CLIENTS_MAX)
@@ -295,6 +300,7 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
 
 
 def _own(client: bytes, host: bytes, secure: bool) -> bytes:
+    """Return the `X-Forwarded-*` lines for a request without trusted forwarding headers."""
     lines = b"X-Forwarded-For: %b\r\nX-Forwarded-Proto: %b\r\n" % (client, _proto(secure))
     return b"%b%b%b\r\n" % (lines, _HOST_LINE, host) if host else lines
 

@@ -145,6 +145,7 @@ _EXTENSIONS = (
 )
 
 _ODD_EXTENSIONS = rb"[\t ]*+(?>(?:;[^\r\n\0]*+)?)"
+"""The *odd* patterns match the malformed size lines that are tolerated in responses."""
 
 _size_line = re.compile(rb"([0-9A-Fa-f]{1,15})" + _EXTENSIONS + rb"\r\n").match
 
@@ -252,7 +253,7 @@ class ChunkedReader:
             default, whether any receiver may.
 
     Attributes:
-        is_expensive: whether the last piece took many steps.
+        is_expensive: whether more than `CHUNKS_PARSED_MAX` chunks of the last piece were parsed.
         trailers: with `decode`, the trailer lines that may be forwarded, each with its CRLF.
     """
 
@@ -285,6 +286,7 @@ class ChunkedReader:
         )
         self._kept: list[bytes] = []
         self._kept_to = 0
+        """For a corrected response: `_kept` replaces the current piece up to this offset."""
         self._state = _State.SIZE
         self._left_bytes = 0
         self._line = b""

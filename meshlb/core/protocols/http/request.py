@@ -15,6 +15,9 @@ that browses a site sends different request lines with the same fields, and the 
 clients differ only in their cookies. So heads, fields (`RequestFields`) and cookies
 (`RequestCookies`) are remembered separately, and most requests cost one regex and a few look-ups in
 dicts.
+
+`RequestParser.parse` is the entry point, and returns a `RequestHead`. A *block* is the head after
+its request line (see `fields`).
 """
 
 import re
@@ -475,7 +478,7 @@ class RequestHead:
         cookies: the values of the Cookie fields, as they are forwarded.
         lb_cookies: the values of the load-balancer cookies; the pools of one host may have one
             each.
-        is_without_id: it has been found to neither have nor ask for an id that a backend issues.
+        is_without_id: whether it is known to neither carry nor ask for a backend's session id.
         is_final_recipient: whether it must not be forwarded any further (Max-Forwards).
         forwarded: the client's `Forwarded` and `X-Forwarded-*` fields, as pairs of lower-case name
             and value, with repeated fields combined. Trust them only if they come from a trusted
@@ -703,6 +706,7 @@ class RequestParser:
         if at < 0:
             at = block.rfind(b"\ncookie: ")  # the form in which proxies that speak HTTP/2 send it
         if at >= 0:
+            # Cut out the cookie's value, so that different clients share one cached block.
             begin, end = at + len(b"\nCookie: "), block.find(b"\r", at)
             fields = self._fields_of(block[:begin] + block[end:])
             if len(fields.cookies) == 1:

@@ -14,6 +14,10 @@ client that waits for its responses. The owner of the session decides how many a
 streams whose data nobody reads never block the others, and the amount of data that they hold is
 bounded. A stream starts with a small window, which grows as its data is used, out of a reserve that
 all streams share.
+
+The *owner* is the code that does the connection's I/O. Received data is *used* once the owner has
+consumed it and called `acknowledge`. Numbers such as (6.8) are sections of the RFC. `WINDOW_MAX`,
+2**31 - 1, also serves as the highest stream id, and as the mask that clears the reserved bit.
 """
 
 import math
@@ -232,12 +236,16 @@ class Http2Session:
 
     _out: bytearray
     _begun: bytes
+    """The received start of an incomplete frame or preface."""
     _awaits: bytes
+    """The client's preface while it is still expected; otherwise empty."""
     _decoder: Decoder
     streams: dict[int, StreamState]
     _last_data: tuple[int, int, int] | None
     _block_of: int
+    """The stream whose header block (`_block`) awaits a CONTINUATION; 0 if there is none."""
     _latest: int
+    """The highest stream id that the peer has opened; `_next` is the id for our next request."""
     _next: int
     lent_streams: int
     _streams_max: int
@@ -247,7 +255,9 @@ class Http2Session:
     useless_frames: int
     _send_window: int
     _first_send_window: int
+    """The peer's SETTINGS_INITIAL_WINDOW_SIZE."""
     _widest_send_window: int
+    """The peak of `_send_window`; a WINDOW_UPDATE that raises it counts as useless."""
     _receive_window: int
     _unacknowledged_bytes: int
     _window_bytes: int
@@ -259,6 +269,7 @@ class Http2Session:
     has_received_goaway: bool
     is_closing: bool
     _owes_table_size: bool
+    """Whether the next header block has to announce that we use no dynamic HPACK table."""
 
     def __init__(
         self,
@@ -480,6 +491,7 @@ class Http2Session:
         return by
 
     def _give_back(self, size_bytes: int, *, at_once: bool = False) -> None:
+        """Return bytes to the connection's receive window; WINDOW_UPDATEs are batched."""
         self._unacknowledged_bytes += size_bytes
         due_bytes = 1 if at_once else self._window_bytes >> 1
         if self._unacknowledged_bytes >= due_bytes:

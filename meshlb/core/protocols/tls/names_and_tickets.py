@@ -309,8 +309,9 @@ class TicketKeys:
         """Create the keys of a listener.
 
         Args:
-            secrets: at least one secret. The first one seals; those of equal length open. The
-                others are only for cookies: a thief could forge tickets with them.
+            secrets: at least one secret. The first one encrypts (*seals*) tickets, and all that are
+                as long as the first decrypt (*open*) them. Secrets of another length are only for
+                cookies: if they opened tickets, a thief could forge tickets with them.
             purpose: identifies the listener, because what one listener has verified about a client,
                 such as its certificate, must not be accepted by another one.
         """
