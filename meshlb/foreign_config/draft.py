@@ -4,6 +4,11 @@ Each reader fills a `Draft` with dicts of meshlb's options, such as `{"connect_t
 Durations are in seconds, and are clamped to their range when the file is written. `Draft.finish`
 then repairs what would be invalid: a route to an empty pool answers 503, for example, and a
 listener without its certificate is commented out.
+
+A *reader* converts the file of one other proxy, such as HAProxy. Whatever it cannot convert is
+*lost*, and gets a *note* for the user, in which `instead` is the advice. A lost access rule must
+fail closed: it is recorded as a `LostRule`, and `closing` later *closes* its `Places` by refusing
+everybody there. A `place` of the type `SourceLine`, in contrast, is a line of the old file.
 """
 
 import functools
@@ -250,7 +255,7 @@ class Draft:
         members: the addresses of the machines that share them, for `join`, if they are known.
         defaults: the advice for each default of the old proxy that meshlb does not share.
         mapped: the IPv4 addresses whose clients the old proxy accepts on an IPv6 socket.
-        is_part: it is for an Ingress snippet, so route options must not move to the listener.
+        is_part: whether this is an Ingress snippet, whose options must stay on their routes.
         lost: the access rules whose places `closing` will close.
     """
 
@@ -395,6 +400,7 @@ class Draft:
         """Set `mapped_ipv4` if the old proxy hashed IPv4 clients as `::ffff:a.b.c.d`."""
         if "hash" not in (old := pool.options.get("old_proxy", {})) or old.get("hash_of") == "key":
             return
+        # For each IPv4 listener that uses the pool: whether its clients had mapped addresses.
         forms = {
             each.bind in self.mapped
             and not each.options.keys() & {"proxy_protocol", "trusted_proxies"}
@@ -435,6 +441,7 @@ class Draft:
                 self.notes.add(listener.place, "clients that ask for another server name", instead)
 
     def _finish_routes(self, listener: ListenerDraft) -> None:
+        """Drop invalid and duplicate routes, and move what the rest share to the listener."""
         kept: dict[tuple[object, ...], Row] = {}
         without_backend = 0
         for position, route in enumerate(listener.routes):

@@ -6,6 +6,11 @@ value is the advice for a note.
 
 Routing uses patterns that are easy to read, and may differ in case. Where access depends on a test,
 it becomes a regular expression instead, or `unknown`.
+
+`condition_of` is the entry point. It splits a condition into *tests*, such as `path_beg /a`, and
+`_known` converts each; `routing.criteria` defines the result. `method` mostly means HAProxy's match
+method (`-m beg`). The *bias* says in which direction a conversion may err: the test of a `deny` (1)
+may match more requests than in HAProxy, and that of an `allow` (-1) fewer. Negation flips it.
 """
 
 import re
@@ -103,7 +108,7 @@ _OF_PLACE: Final = re.compile(
     r"req.(?:ssl|len)|\S*(?:host|path|uri|payload|agent|accept|upgrade|proto|scheme|visitor)",
     re.IGNORECASE,
 )
-"""Matches tests of what is asked for, and how. Any other test may be about who asks."""
+"""Matches tests of the requested resource or the protocol. Any other may identify the client."""
 
 _OF_LOAD: Final = re.compile(
     r"(?:(?P<spare>nbsrv|srv_is_up|connslots)|"
@@ -248,8 +253,9 @@ def _test(words: Sequence[str], client: ClientContext) -> Condition:
 def unknown(test: str, client: ClientContext, instead: str = "") -> Condition:
     """Return the criterion for a test that routes cannot express.
 
-    Its name says what it is about: `address`, `who`, or `load`, which holds only in overload or
-    failure. The bias follows, so that a test does not cancel out its negation in another rule.
+    Its name is a kind and the bias, as in `who 1`. The kind is `address`, `who` (the client's
+    identity), `load` (true only in overload or failure), or empty. The bias keeps a test from
+    cancelling out its negation in another rule.
     """
     usual = f"routes cannot test `{test}`; left out"
     if re.search(r"\bx-forwarded-|\bforwarded\)", test, re.IGNORECASE):
@@ -260,6 +266,7 @@ def unknown(test: str, client: ClientContext, instead: str = "") -> Condition:
     holds = True
     load = _OF_LOAD.match(test.replace("get_gp", "rate") if client.counts_rates else test)
     if load and not re.search(r"(?:req|conn)_\S+ (?:gt 0|ge [01])$", test):  # These always hold.
+        # Overload is spare capacity below a bound, or a counter that is not below one.
         kind, holds = "load", bool(load["spare"]) == bool(load["below"])
     return one_of([Criterion("unknown", instead or usual, f"{kind} {client.bias}", holds=holds)])
 
@@ -322,6 +329,8 @@ def _of_text(
         is_same = SAME_HOST.issuperset(converters)
         found = _hosts(method, values, is_exact=is_exact) if is_same else None
         has_port = {*converters} <= {"lower"}
+        # HAProxy sees the port in Host, and a route's `host` does not. So an access rule may have
+        # to fall through, and test Host like any other header.
         if not (has_port and (client.bias < 0 or (client.bias and found is None))):
             return found
     if what == "path" or (what == "url" and (method == "beg" or (method == "str" and client.bias))):

@@ -1,6 +1,11 @@
 """Converts the servers of a `backend` or `listen` section into a pool.
 
 It reads `server`, `cookie`, `stick`, `balance`, health checks and server time-outs.
+
+`add_pool` is the entry point. `given` is always a server's options by name, including those of
+`default-server`. Lines and options are marked as *used* when they are converted; the rest may get a
+*note* for the user, with the advice `instead`. The pool's `old_proxy` describes HAProxy's cookie or
+hash, so that existing clients keep their backends after the migration.
 """
 
 import os
@@ -105,6 +110,8 @@ def _with_defaults(common: Mapping[str, str], own: Mapping[str, str]) -> dict[st
 
 @dataclass(slots=True)
 class _Reader:
+    """Fills one pool; see `add_pool`. `known` has the settings and state of the whole file."""
+
     notes: Notes
     pool: PoolDraft
     lines: Sequence[Line]
@@ -113,6 +120,7 @@ class _Reader:
     has_cookies: bool = False
     checked: list[ServerCheck] = field(default_factory=list)
     added: list[tuple[dict[str, str], Options]] = field(default_factory=list)
+    """For each backend: (its HAProxy options, with its name under the key ""; its new options)."""
     unused: list[tuple[str, Line, str]] = field(default_factory=list)
     """The options of servers, each with its line and advice, until they are marked as used."""
     used: set[str] = field(default_factory=set)
@@ -123,6 +131,7 @@ class _Reader:
                 self.notes.add(line.place, f"{word} of a server", instead)
 
     def _take(self, *words: str) -> Line | None:
+        """Return the last line that begins with `words`, if any, and mark it as used."""
         return take(self.known.used, self.lines, *words)
 
     # Servers -------------------------------------------------------------------------------

@@ -1,7 +1,17 @@
 """Converts the rules of HAProxy into the routes of one listener, in the same order.
 
 Denials and redirects come first, then each `use_backend`, then `default_backend`. A rule that no
-route can express becomes a note, and closes its place if it may have kept clients out.
+route can express is *lost*, and becomes a note for the user. If it may have kept clients out, its
+place is *closed*: all requests that it might have matched are refused.
+
+`ListenerRoutes.read` turns each rule into a `Condition` (an OR of *cases*; see `routing.criteria`)
+and a `Target`, and `rows` returns a route for each case. Routes are a flat list, so a backend's
+rules are combined with `first`, the condition that leads to it. If `use_backend api if A` leads to
+`http-request deny if B`, the routes are "A and B: refuse", and then "A: pool api".
+
+An *answer* is a response of the proxy itself, a *choice* is a `use_backend` or `default_backend`,
+and an *edit* is a rule that changes the request. HAProxy's later rules see an edit, but routes
+match only what the client sent. For `bias` and `is_exact`, see `ClientContext`.
 """
 
 import re
@@ -170,7 +180,7 @@ class ListenerRoutes:
     _own_places: set[SourceLine] = field(init=False)
     _buffers_all: bool = field(init=False)
     _has_guards: bool = field(init=False)
-    """Whether access depends on which backend is chosen."""
+    """Whether a backend may refuse requests, so that access depends on which one is chosen."""
     _denied: dict[str, Condition] = field(init=False)
     """Where each backend may refuse requests."""
 
@@ -298,12 +308,13 @@ class ListenerRoutes:
         turn = access.rule_set_of(line)
         for each in section.edits:
             is_later = each.place.file == line.place.file and each.place >= line.place
+            # The edit is in an earlier rule set, or in the same one and not below `line`.
             if (access.rule_set_of(each), is_later) < (turn, True):
                 found[each] = section
         return found
 
     def _changes(self, line: Line, section: ProxySection) -> tuple[str, Condition]:
-        """Return a pattern for the tests of `line` that follow an edit, and the edited requests."""
+        """Return (a regex for the tests of `line` that edits affect, the requests they edit)."""
         tests = "\n".join(map(" ".join, tests_in([line], section.acls)))
         earlier, changed, where = list[str](), list[str](), NEVER
         for edit, owner in self._edits_before(line, section).items():
@@ -319,7 +330,10 @@ class ListenerRoutes:
         return "|".join(changed), where
 
     def _may_hold(self, line: Line, section: ProxySection, client: ClientContext) -> Condition:
-        """Return where a condition may hold, also after edits; or may fail, if a match admits."""
+        """Return the requests that may match `line`, allowing for earlier edits.
+
+        For an `allow` (a negative bias), return the requests that may fail to match instead.
+        """
         changed, edited = self._changes(line, section)
         plain = self._condition(line, section, client)
         if not changed:
@@ -357,8 +371,9 @@ class ListenerRoutes:
         if any(
             each.holds and (each.option == "over" or each.name[:4] == "load") for each in unknown
         ):
-            closes = False
+            closes = False  # A rate limit or an overload rule is not access control.
         elif target.section:
+            # Choosing a backend by an address, or for a lack of credentials, is access control.
             closes = any(
                 each.name.startswith("address")
                 or (not each.holds and (each.option == "from" or each.name[:3] == "who"))
@@ -420,6 +435,7 @@ class ListenerRoutes:
             used.mark(line, at=section.lines)
         if page and self.is_http:
             self._add(page[1], at_page)
+            # A made-up rule finds the requests that a rewrite may lead to the stats page.
             behind_edits = Line(page[1].place, ("redirect", "if", "{", "path", page[0], "}"))
             if page[1].is_closed and (edited := self._changes(behind_edits, section)[1]):
                 self.close(page[1], _AFTER_EDIT, all_of([first, edited]))
@@ -567,7 +583,7 @@ class ListenerRoutes:
         self._add(target, possible if options else condition, paths)
 
     def _denied_by(self, section: ProxySection) -> Condition:
-        """Return where a backend may refuse requests, other than for their rate."""
+        """Return the requests that a backend may refuse, other than for their rate."""
         rules = (each for each in section.rules if each.place not in self._own_places)
         return tuple(
             case

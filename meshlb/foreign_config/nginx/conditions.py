@@ -6,6 +6,11 @@ listener, such as `$scheme`, are evaluated during the import.
 A test that routes cannot express becomes an `unknown` criterion, which may or may not hold. Each
 condition is worked out twice: as routes approximate it, and *strictly*, where it is unknown for all
 requests for which that approximation may be wrong. Access rules follow the strict one.
+
+`Variables` evaluates a server symbolically: `assign` follows each `set`, and `condition_of`
+converts an `if`. After `set $a 0; if ($request_method = POST) { set $a 1; }`, the `Values` of `$a`
+are `[(method is POST, "1"), (ALWAYS, "0")]`. A later `if ($a)` thus becomes "method is POST".
+`routing.criteria` defines conditions and their cases.
 """
 
 import contextlib
@@ -91,7 +96,7 @@ _is_about_spelling = re.compile(r"\\\?|%|//|\\\.\\\.").search
 _lists_words = re.compile(r"\^?(?:\((?:\?:)?)?\w{3,}(?:\|\w{3,})*\)?\$?").fullmatch
 
 Values = Sequence[tuple[Condition, str]]
-"""The values of a variable; the first whose condition holds is in force, and the last always is."""
+"""A variable's (condition, text) pairs. The first match applies; the last pair always matches."""
 
 
 class IfCondition(NamedTuple):
@@ -213,7 +218,8 @@ class Variables:
         """Read the blocks `map` and `geo`.
 
         `known` has the variables with the same value for all requests, and `hidden` those for which
-        meshlb sees another value than nginx did. No `set` settles the value of those in `written`.
+        meshlb sees another value than nginx did. Modules or regex captures may overwrite those in
+        `written`, so their strict value is unknown. `work` is the budget; see `WORK_MAX`.
         """
         self._maps = {
             each.words[-1].lstrip("$").lower(): each
@@ -224,8 +230,9 @@ class Variables:
         self._cached: dict[str, Values] = {}
         """The values of each `map` at its first use, which nginx keeps if its source changes."""
         self._texts: dict[str, frozenset[str]] = {}
-        """What is assigned to each variable that is taken to be empty at first."""
+        """The possible texts of each variable that only conditional `set`s define, including ""."""
         self._work_left = [work]  # All branches share it.
+        # The key is (the variable's name, whether these are its strict values).
         self._assigned: dict[tuple[str, bool], Values] = {
             (name, strictly): [(ALWAYS, known[name])]
             for name in known
@@ -314,6 +321,7 @@ class Variables:
             raise TooManyCasesError
 
     def _values(self, text: str, strictly: bool, steps: int = 0) -> Values:
+        """Expand the variables in `text`, in all combinations; `steps` is the depth of maps."""
         found: Values = [(ALWAYS, "")]
         for piece in filter(None, re.split(r"(\$\{\w+\}|\$\d|\$\w+)", text)):
             values: Values = [(ALWAYS, piece)]
@@ -387,6 +395,7 @@ class Variables:
         return found
 
     def _passes(self, actual: str, operator: str, value: str, strictly: bool) -> Condition:
+        """Return the condition that `actual`, one expanded text, passes a test against `value`."""
         names = [braced or bare for braced, bare in _VARIABLE.findall(actual)] or ["0"]
         undecided = all_of(unknown(name, f"{actual} {operator} {value}") for name in names)
         kind, _, rest = names[0].partition("_")
@@ -407,7 +416,10 @@ class Variables:
 def _strict_comparison(
     found: Condition, undecided: Condition, name: str, operator: str, value: str
 ) -> Condition:
-    """Make a comparison unknown for the requests in which nginx may have read something else."""
+    """Make a comparison unknown for the requests in which nginx may have read something else.
+
+    `found` is the comparison as routes make it, and `undecided` is the same test as an unknown.
+    """
     is_expression, unusual = operator.startswith("~"), NEVER
     if name.startswith("arg_") or name == "ssl_server_name":
         return undecided  # nginx takes the first parameter, in either case, and does not decode it.

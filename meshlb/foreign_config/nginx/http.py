@@ -2,6 +2,10 @@
 
 Each `listen` address becomes one listener, with the routes and certificates of all its servers.
 `routes` converts what a server does to a request, `pools` the upstreams, and `stream` TCP and UDP.
+
+`_Http.read` first groups the servers by address (`ListenSocket`), and then converts each group. A
+`Loss` is an access rule that cannot be converted. Its place is *closed*: all requests that it might
+have matched are refused until the user has reviewed it (see `closing`).
 """
 
 import os
@@ -122,6 +126,7 @@ class ListenSocket:
     losses: dict[int, list[Loss]] = field(default_factory=dict)
     """The rules that cannot be kept at this address, by the `id` of their server."""
     taken: dict[str, ServerBlock] = field(default_factory=dict)
+    """Like `owners`, but also with the hosts of names that nginx ignores; see `add_name`."""
 
     def add_name(self, hosts: tuple[str, ...], server: ServerBlock) -> str | None:
         """Give `server` the hosts of one name, or return the first one that is taken.
@@ -161,7 +166,7 @@ def read(text: str, start: SourceLine, draft: Draft) -> None:
 
 
 def _close_wider_listeners(draft: Draft) -> None:
-    """Close a listener for all addresses if it takes the clients of a restricted one for one."""
+    """Close a wildcard listener that would get the clients of a restricted one on its port."""
 
     def rules(listener: ListenerDraft) -> list[object]:
         return [listener.options, *(row.options for row in listener.routes)]
@@ -357,10 +362,11 @@ class _Http:
                 where = all_of([hosts, answer.where])
                 if answer.loss is None:
                     rules.add(where, answer)
-                else:  # It hides no route, because the user will remove it.
+                else:  # Keep the routes behind this refusal, because the user will remove it.
                     rules.routes += [(case, answer) for case in rules.untaken(where)]
                     self._places_of(answer.loss)
             if turn not in (_BEFORE_EXPRESSIONS, _LAST):
+                # A request for these hosts must not fall through to another server's routes.
                 rules.add(hosts, RouteDraft(hosts, refusal(NOT_FOUND), self.http.place))
         for case, answer in _needed(rules.routes):
             options = options_of(case, answer.options)
@@ -372,7 +378,7 @@ class _Http:
         listener.options["first_route_wins"] = True
 
     def _places_of(self, loss: Loss) -> list[Requests]:
-        """Return the list of the places to close for a loss, which gets one note for all."""
+        """Register a loss once, and return its list of places to close, for the caller to fill."""
         key = loss.line.place, loss.line.text, loss.instead
         if key not in self.closed:
             self.closed[key] = []
@@ -454,6 +460,7 @@ class _Http:
 
 _BEFORE_EXPRESSIONS: Final = (3, -1)
 _LAST: Final = (4, 0)
+"""Sort keys next to those of `lookup_order`: for `lost_names`, and for the default server."""
 
 
 def _refuses_by_query(line: Directive) -> bool:

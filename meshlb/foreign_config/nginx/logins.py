@@ -1,6 +1,11 @@
 """Converts the logins of nginx: `auth_basic` with a file, and `auth_request` with a service.
 
-They become a route's `users_file` and `auth`. If a login cannot be converted, its place is closed.
+They become a route's `users_file` and `auth`. If a login cannot be converted, `HttpBlock.lose` has
+its location refuse everybody, so that nothing is left unprotected.
+
+`ServerAccess.gates` is the entry point. It combines logins with `allow`, `deny`, `satisfy` and
+`limit_except` into *gates*: pairs of a condition and route options. `deny 10.0.0.1;` next to
+`auth_basic` gives `[(from 10.0.0.1, refuse with 403), (ALWAYS, users_file)]`.
 """
 
 import re
@@ -33,7 +38,7 @@ LOGINS: Final = ("auth_basic", "auth_request")
 """The directives that this module converts, or notes if it cannot."""
 
 Gates = Sequence[tuple[Condition, Options]]
-"""The refusal or the login for each kind of client; the first match is in force."""
+"""Conditions, each with a refusal, a login, or `{}` for free access; the first match applies."""
 
 _ALL_LOG_IN: Final = (
     "everybody has to log in now: write a route with `from` for clients that did not have to"
@@ -121,6 +126,7 @@ class ServerAccess:
         return [each for each in found if each[0]]
 
     def _by_method(self, scope: Scope) -> Gates:
+        """Return the gates of one scope, with those of its `limit_except` blocks in front."""
         found = self._by_address(scope)
         for limit in scope.own("limit_except"):
             known = len(self.http.losses)
@@ -130,14 +136,17 @@ class ServerAccess:
                     self.http.losses.append(loss)
                 elif each.name != "auth_basic_user_file":
                     self.http.lose(each, REFUSED)
+            # The rules lost within this block concern only the methods that it restricts.
             self.http.losses[known:] = [e._replace(where=others) for e in self.http.losses[known:]]
             inner = inner[:-1] if inner[-1:] == found else inner
             found = [*((all_of([others, where]), each) for where, each in inner), *found]
         return found
 
     def _by_address(self, scope: Scope) -> Gates:
+        """Return the gates for `allow`, `deny` and the login of one scope."""
         rules, login = scope.group("allow", "deny"), self._login(scope)
         skips_login = is_either(scope) and bool(login)
+        # With `satisfy any`, allowed addresses skip the login, and all others may still log in.
         found = allowed(rules) if skips_login else refused(rules)
         if found == ALWAYS:
             return [(ALWAYS, {} if skips_login else refusal(403))]

@@ -1,6 +1,10 @@
 """Converts the backends of nginx into pools: those of an `upstream`, or the one in `proxy_pass`.
 
 This covers `server`, balancing, `sticky` and TLS. `HttpBlock` keeps the pools of one `http` block.
+
+`HttpBlock.pool_for` makes each pool at its first use. `rules` are the pool's sticky rules. Its
+`old_proxy` describes nginx's hash or cookie, so that meshlb can *follow* it: existing clients keep
+their backends after the migration. Anything that is not converted gets a *note* for the user.
 """
 
 import hashlib
@@ -158,6 +162,7 @@ def _add_server(draft: Draft, pool: PoolDraft, server: Directive) -> Options | N
         why = "is marked as down in the old file; left out"
     if why or address is None:
         draft.notes.about(server, why)
+        # A placeholder keeps the positions of the other servers in nginx's hash.
         gap = {"name": "left-out", "cookie": "left-out", "weight": weight or 1}
         return None if "backup" in given else gap
     note_hidden_socket(draft.notes, server.place, address)
@@ -370,5 +375,5 @@ class HttpBlock:
         return self._pools[key]
 
     def lose(self, line: Directive, instead: str) -> None:
-        """Have the place that is being read closed, because `line` may have refused clients."""
+        """Record an unconverted access rule, so that the block being read refuses everybody."""
         self.losses.append(Loss(line, instead))

@@ -1,6 +1,9 @@
 """Parses the syntax of nginx: directives, blocks, and the files that they include.
 
 `ngx_conf_file.c` in nginx defines it. Only `include` and Lua blocks get special treatment.
+
+`Files.read` returns a tree of `Directive`s, with includes expanded. `Scope` looks directives up by
+nginx's rules of inheritance, and marks them as *used*, so that the rest can be reported.
 """
 
 import glob
@@ -59,6 +62,7 @@ _names_rules = re.compile(
     r"acl(?!e)|access|allow|auth(?!ors?\b)|deny|(?:black|block|white)list"
 ).search
 _ONE_LIST: Final = {"allow", "deny"}
+"""These are inherited together: a block that has either one inherits neither."""
 _KEYWORDS: Final = ("any", "off", "on", "optional")
 """Values that nginx accepts in either case."""
 
@@ -139,7 +143,7 @@ class Scope:
         return Scope((block, *self.blocks), self.usage, place)
 
     def peek(self, *names: str) -> Sequence[Directive]:
-        """Return the directives in force; a block inherits them only without its own."""
+        """Return these directives from the innermost block that has any, without marking them."""
         return next((found for each in self.blocks if (found := tuple(each.all(*names)))), ())
 
     def group(self, *names: str) -> Sequence[Directive]:
@@ -161,7 +165,7 @@ class Scope:
         return found[0] if found else None
 
     def value(self, name: str) -> str:
-        """Return the first argument of the directive in force; with others, it stays unused."""
+        """Return the first argument of the directive in force; mark it used if it has no more."""
         for found in self.peek(name)[-1:]:
             if not found.words[1:]:
                 self.usage.mark(found, at=self.place)
@@ -249,6 +253,11 @@ class Files:
     def _directive(
         self, place: SourceLine, words: list[str], depth: int, *, in_server: bool
     ) -> Iterator[Directive]:
+        """Yield a directive without a block, or for an `include`, the directives of its files.
+
+        If a missing file may have had access rules, the `include` itself is yielded, so that the
+        code that converts its block can refuse clients.
+        """
         if words[0] != "include" or len(words) != 2:
             yield Directive(place, words[0], tuple(words[1:]))
             return
@@ -261,7 +270,7 @@ class Files:
             has_sites = not in_server and (_is_site(words[1]) or named.parent.name in _SITE_FOLDERS)
             label = ROUTE_LOST if has_sites else ""
             if is_missing and may_refuse and (in_server or not _is_site(words[1])):
-                yield Directive(place, "include", (words[1],))  # Its block decides what is lost.
+                yield Directive(place, "include", (words[1],))
             elif not is_pattern:
                 self._notes.add(place, f"include {words[1]}", label + NO_SUCH_FILE)
             elif is_missing:
@@ -304,7 +313,7 @@ class Files:
         return candidates
 
     def _is_empty(self, pattern: str) -> bool:
-        """Return whether the folder of a pattern exists, so that nothing is missing."""
+        """Return whether a pattern without matches has its folder, so that no file is missing."""
         try:
             return os.path.isdir(self._candidates(pattern)[0].parent)
         except (OSError, ValueError):

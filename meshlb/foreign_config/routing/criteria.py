@@ -42,7 +42,8 @@ class Criterion:
     """One property that a request must have, or must not have.
 
     Attributes:
-        option: the option of a route; or `login`, `over` and `unknown`, which routes do not have.
+        option: the option of a route; or a test that routes do not have, such as `login`, `over`
+            (the client exceeds a rate) or `unknown` (the test cannot be converted).
         value: the value of that option; several networks or methods are a tuple.
         name: the name of the header, cookie or query parameter.
         is_exact: whether `value` is the whole path rather than a prefix.
@@ -109,7 +110,11 @@ def joined(case: Case, other: Case) -> list[Case]:
 
 
 def _intersection(case: Case, new: Criterion) -> Iterator[Case]:
-    """Yield the cases for requests that match `case` and `new`."""
+    """Yield the cases for requests that match `case` and `new`.
+
+    `new` is merged with a criterion on the same subject where possible: the prefixes `/a` and
+    `/a/b` give `/a/b`. A contradiction yields nothing, and two globs may yield several cases.
+    """
     for known in in_order(case):
         for plain, expression in ((known, new), (new, known)):
             is_matched = _is_matched(plain, expression)
@@ -221,6 +226,7 @@ def _has_path(criterion: Criterion, path: str) -> bool:
 
 
 def _sample_path(criterion: Criterion) -> str:
+    """Return a path that stands for all that `criterion` matches, to test others against."""
     text = criterion.value
     if criterion.is_exact:
         return str(text)
