@@ -3,9 +3,17 @@
 Each round translates the changed objects and applies the routes. Changes that arrive meanwhile are
 batched for the next round, up to a limit. Certificates are checked when nothing else is due.
 
-A bug costs one object, or else one site; see `failures`. If the data plane fails on the new routes,
+A bug affects only one object or site; see `failures`. If the data plane fails on the new routes,
 the changed sites are applied in halves until the faulty ones are found. Whatever has failed is
 tried again after a growing pause, and other changes do not wait for that.
+
+The *mirror* is the node's copy of the API server's objects. A *site* is the routes and certificates
+of one host. A faulty site is *held back*: it keeps its last good routes, or answers 503 if it is
+new or may have got a stricter access rule. `Contained` and `failed.contained` report an exception
+and suppress it, so the code after their block runs in that case too.
+
+`_note_change` marks an object as dirty and wakes `run`. Its `_round` calls `translate`, which feeds
+the dirty objects to the translator's thread, and then `_apply_usable`.
 """
 
 import math
@@ -103,7 +111,7 @@ class IngressController:
         routes: the routes that are in force, or are being applied.
         findings: which objects are rejected or only partly applied, and why.
         gateway_summary: the same in short, for the objects of the Gateway API.
-        certificates: what is known about the certificates in it.
+        certificates: the results of checking the sites' certificates.
         applied: set once the node has routes for the objects.
     """
 
@@ -139,7 +147,8 @@ class IngressController:
         self._fault = self._certificate_fault = self._config_error = ""
         self._in_force: IngressRoutes | None = None
         self._pending: dict[tuple[Kind, Name], Object | None] = {}
-        """The objects that have changed since the last round that applied or held back all."""
+        """The changed objects that may not be in force yet; None for a deleted one. After a
+        failure, they show which sites may have got stricter access rules."""
         self._translation_failed: set[str] = set()
         """The sites that are held back because of their translation."""
         self._apply_failed: set[str] = set()
@@ -336,7 +345,7 @@ class IngressController:
     async def _round(self, apply: _Apply) -> bool:
         """Translate and apply the changes; return False if the whole round has failed."""
         translator, failed = self._translator, self._translator.failed
-        # A site that is released must not be served from a half-done translation.
+        # A site that stops being held back must not be served from a half-done translation.
         all_at_once = self._in_force is None or bool(self._translation_failed)
         step = "translate", "the latest changes"
         with failed.contained(step, retry=lambda: None, sites=self._pending_sites):
@@ -349,7 +358,7 @@ class IngressController:
             self._reports.in_force = self.findings.gateway
             self.applied.set()
             if not translator.is_behind and not self._wakeup.is_set():
-                self._pending.clear()  # A site that they have closed stays so while it is held.
+                self._pending.clear()  # A site that answers 503 goes on doing so while held back.
         if succeeded and not failed and not self._apply_failed:
             self._fault = self._config_error = ""
         else:
@@ -411,6 +420,7 @@ class IngressController:
             restricted = await self._restricted_among(self._translation_failed | suspects)
             if not await apply_without(suspects):
                 return False
+        # Bisect: each group that can be applied leaves `suspects`, and so `_apply_failed` too.
         self._apply_failed = suspects
         # In a fixed order, many faulty sites could use up the attempts of every round.
         groups = [random.sample([*suspects], len(suspects))] if suspects else []

@@ -7,7 +7,9 @@ result, and when people who write an Ingress are not the operators of the nodes:
 - An object can name nothing of the node's own: no file, neither its admin API nor its loopback.
 - A pool is named after its Service, so that no other object can move its sessions.
 
-Must not know other hosts, nor where objects come from.
+`parts_of` splits an Ingress into one `HostIngress` for each host. `HostTranslator.translate` takes
+all parts of one host and calls `translate_host`, which gets pools and the files of Secrets from
+`_NodeSurroundings`. This module must not know other hosts, nor where objects come from.
 """
 
 import base64
@@ -78,6 +80,7 @@ class IngressEntry(NamedTuple):
     Attributes:
         match: the options for its path.
         path: None if it is for the whole host, or redirects to HTTPS.
+        is_guarded: whether it may refuse clients, as by an access rule or a rate limit.
     """
 
     owner: Name
@@ -108,7 +111,7 @@ class HostRoutes:
         entries: the plain and the secure routes without those of aliases.
         wishes: for each of `pools`, the objects that use it, with the settings that each asks for.
         passthrough: the pool to which TLS is passed through; None: it ends at the nodes.
-        client_check: see `Site`.
+        client_check: the host's own requirements for client certificates, if any.
         rejected: why objects are not served.
         notes: the parts of objects that have no effect.
     """
@@ -148,6 +151,7 @@ class HostTranslator:
             OSError: the file for a Secret cannot be written.
         """
         faulty: dict[Name, Finding] = {}
+        # Translate again, with the faulty objects rejected, until the schema finds no new one.
         while True:
             node, count = _NodeSurroundings(self), len(faulty)
             draft = translate_host(host, objects, node, self.config, faulty)
@@ -169,6 +173,7 @@ class HostTranslator:
             if name in used and ingress not in draft.rejected:
                 add_pool(made.pools, name, pool)
                 made.wishes.setdefault(name, []).append((ingress, pool))
+        # The cookie pools of one Service port follow each other's sessions.
         for cookies in node.cookies.values():
             for name in cookies.keys() & made.pools.keys():
                 made.pools[name] = with_related(
@@ -269,6 +274,7 @@ class _NodeSurroundings:
         return name
 
     def _name_of(self, pool: RemotePoolSettings) -> PoolName:
+        """Name a pool after its Service, or else after its addresses, which must be remote."""
         source = pool.discover
         if isinstance(source, ServicePort):
             words = [source.namespace, source.service, source.port]
@@ -405,7 +411,7 @@ class NamedObjects(Protocol):
 def parts_of(name: Name, obj: Object, objects: NamedObjects) -> Iterator[tuple[str, HostIngress]]:
     """Yield each host of an Ingress, with the part that is about it.
 
-    Only an object without rules has a part for any host because of its default backend.
+    A `defaultBackend` yields a part for the catch-all host "" only if the object has no rules.
     """
     spec, namespace = obj["spec"], name.namespace
     rules: dict[str, list[Object]] = {}

@@ -12,10 +12,14 @@ A collection is in one of these states (`CollectionState`):
     FAILING    the last known; `fault` says why         WATCHING once the failed request succeeds
     ABSENT     none: an optional kind gets 403 or 404   WATCHING once a list is complete
 
-A kind that has objects becomes ABSENT only after `UNDEFINED_S_MIN` of 404s.
+A kind is *undefined* if it gets 404, as when its CRD is not installed. If it has objects, it
+becomes ABSENT only after `UNDEFINED_S_MIN` of that.
 
-It begins in LISTING. A failed request leads from any state to FAILING or ABSENT, unless the failure
-is expected; `Mirror._take_failure` has the rules.
+A collection begins in LISTING. A failed request leads from any state to FAILING or ABSENT, unless
+the failure is expected; `Mirror._take_failure` has the rules.
+
+`Mirror.follow` adds collections, and `run` has a task in `_list_and_watch` for each, like an
+informer of client-go. Every change passes through `_set`, which calls the `listeners`.
 """
 
 import math
@@ -345,7 +349,7 @@ class Mirror:
             self._nursery = None
             for each in self._collections.values():
                 self._note_split_copy(each)
-            # After an upgrade, some clients are still here.
+            # Save in a thread: after an upgrade, this process still serves its remaining clients.
             with trio.CancelScope(shield=True), Contained("saved Kubernetes objects"):
                 await in_own_thread(self._save, self._take_unsaved())
             with trio.CancelScope(deadline=trio.current_time() + RETRY_S_MIN, shield=True):

@@ -2,6 +2,10 @@
 
 Each is served, not needed, noted (ignored with a warning), or rejected because ignoring it would
 let in clients that nginx refused. The table is the source of docs/annotations.md.
+
+The translation reads values through `Annotations`, which collects a `Finding` for each problem. A
+*guard* is a finding about an access rule that meshlb cannot enforce. A *switch*, such as
+`affinity`, enables other annotations, its *details*, such as `session-cookie-name`.
 """
 
 import re
@@ -258,7 +262,8 @@ class Annotations:
 
     def __init__(self, given: Mapping[str, str], defaults: Mapping[str, str]) -> None:
         """Take an object's annotations with their prefixes, and the controller's `defaults`."""
-        self.confined: Finding | None = None  # A lost rule of a snippet whose paths are closed.
+        self.confined: Finding | None = None
+        """A snippet's unenforceable access rule, for which only its own paths are refused."""
         self.findings: list[Finding] = []
         self._defaults, self._own = defaults, dict[str, str]()
         self._used: set[str] = set()
@@ -301,6 +306,7 @@ class Annotations:
             self.add(Finding(name, rule.advice, is_guard=rule.treatment is Treatment.REJECTED))
 
     def _asks_for_something(self, name: str) -> bool:
+        """Return whether an annotation has a value that is not harmless; True without a name."""
         value = self._own.get(name, "").lower()
         if name == "auth-snippet":
             return not {" ".join(each.split()) for each in value.split(";")} <= _SENT_ANYWAY
@@ -357,7 +363,8 @@ class Annotations:
             return
         if len(self.findings) < FINDINGS_MAX or (finding.is_guard and not self.unenforced):
             self.findings.append(finding)
-        elif finding.is_guard and (first := self.unenforced):  # The first one stands for the rest.
+        elif finding.is_guard and (first := self.unenforced):
+            # There is no room for this guard, so widen the first one to all requests.
             self.findings[self.findings.index(first)] = first._replace(where="[{}]")
 
     @property
