@@ -8,7 +8,8 @@ listener without its certificate is commented out.
 A *reader* converts the file of one other proxy, such as HAProxy. Whatever it cannot convert is
 *lost*, and gets a *note* for the user, in which `instead` is the advice. A lost access rule must
 fail closed: it is recorded as a `LostRule`, and `closing` later *closes* its `Places` by refusing
-everybody there. A `place` of the type `SourceLine`, in contrast, is a line of the old file.
+everybody there, unless the user opts out. A `place` of the type `SourceLine`, in contrast, is a
+line of the old file.
 """
 
 import functools

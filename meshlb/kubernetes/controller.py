@@ -420,7 +420,7 @@ class IngressController:
             restricted = await self._restricted_among(self._translation_failed | suspects)
             if not await apply_without(suspects):
                 return False
-        # Bisect: each group that can be applied leaves `suspects`, and so `_apply_failed` too.
+        # Bisect: each group that can be applied is removed from this set in place.
         self._apply_failed = suspects
         # In a fixed order, many faulty sites could use up the attempts of every round.
         groups = [random.sample([*suspects], len(suspects))] if suspects else []

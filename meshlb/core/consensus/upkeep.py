@@ -301,7 +301,7 @@ class Deletions:
         return self._member.quorum.has_outdated and began_in_minority(self._acceptor.known(key))
 
     def _age(self, now: float) -> None:
-        """Start the next period if due. A tombstone two periods back is `FORGET_AFTER_S` old."""
+        """Start the next period if due; tombstones are aged in periods of `FORGET_AFTER_S`."""
         if now >= self._period_ends_at:
             self._period_ends_at = now + FORGET_AFTER_S
             self._notes.period += 1

@@ -392,7 +392,7 @@ class Limits:
         Args:
             part: the part of each limit that is for these processes.
             processes: how many there are.
-            owed_s: the requests that others admitted but could not report, in seconds of the rate.
+            owed_s: an estimate of others' unreported requests, as the time they take to leak.
         """
         if (processes, part) != self.side:
             for limit in list(self._limits.values()) if owed_s else ():

@@ -341,7 +341,7 @@ class ServedBefore:
         return (symptom, Remark.LOST) if is_lost else (symptom,)
 
     def _judge_refused(self, place: TrafficScope, sample: ClientSample, *, lies: bool) -> Remarks:
-        """Return the remarks on a refused client; `lies` if its outcome is in `false_claims`."""
+        """Return the remarks on a refused client; `lies` means that it made a false claim."""
         outcome, has_pages = sample.outcome, (place.listener, _ANY) in self._pages
         page = self._known_page(place, sample.page) if sample.page else None
         if sample.page and has_pages and not (page or self._family(place, sample)):

@@ -257,7 +257,7 @@ class ClaimMachine:
             self._primary.pin_changed(key, now)
 
     def _merge(self, records: Iterable[PinRecord], now: float, *, is_late: bool = False) -> None:
-        """Merge a peer's pins. With `is_late`, others may miss them, so announce the new ones."""
+        """Merge a peer's pins; `is_late` means that other members may miss them."""
         for record in records:
             if not record.expires_in_ms:
                 continue  # it has expired at its sender, so it has no grace period here

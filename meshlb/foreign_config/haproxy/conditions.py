@@ -266,7 +266,7 @@ def unknown(test: str, client: ClientContext, instead: str = "") -> Condition:
     holds = True
     load = _OF_LOAD.match(test.replace("get_gp", "rate") if client.counts_rates else test)
     if load and not re.search(r"(?:req|conn)_\S+ (?:gt 0|ge [01])$", test):  # These always hold.
-        # Overload is spare capacity below a bound, or a counter that is not below one.
+        # Overload is spare capacity below a bound, or a counter above a bound.
         kind, holds = "load", bool(load["spare"]) == bool(load["below"])
     return one_of([Criterion("unknown", instead or usual, f"{kind} {client.bias}", holds=holds)])
 

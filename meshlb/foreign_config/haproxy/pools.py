@@ -110,7 +110,7 @@ def _with_defaults(common: Mapping[str, str], own: Mapping[str, str]) -> dict[st
 
 @dataclass(slots=True)
 class _Reader:
-    """Fills one pool; see `add_pool`. `known` has the settings and state of the whole file."""
+    """Fills one pool; `known` has the settings and state of the whole file."""
 
     notes: Notes
     pool: PoolDraft

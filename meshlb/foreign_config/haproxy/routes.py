@@ -314,7 +314,7 @@ class ListenerRoutes:
         return found
 
     def _changes(self, line: Line, section: ProxySection) -> tuple[str, Condition]:
-        """Return (a regex for the tests of `line` that edits affect, the requests they edit)."""
+        """Return a regex for the tests of `line` that edits affect, and the edited requests."""
         tests = "\n".join(map(" ".join, tests_in([line], section.acls)))
         earlier, changed, where = list[str](), list[str](), NEVER
         for edit, owner in self._edits_before(line, section).items():

@@ -1,7 +1,7 @@
 """Converts the logins of nginx: `auth_basic` with a file, and `auth_request` with a service.
 
 They become a route's `users_file` and `auth`. If a login cannot be converted, `HttpBlock.lose` has
-its location refuse everybody, so that nothing is left unprotected.
+its location *closed*: all clients are refused there (see `closing`).
 
 `ServerAccess.gates` is the entry point. It combines logins with `allow`, `deny`, `satisfy` and
 `limit_except` into *gates*: pairs of a condition and route options. `deny 10.0.0.1;` next to

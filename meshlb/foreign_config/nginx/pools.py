@@ -4,7 +4,7 @@ This covers `server`, balancing, `sticky` and TLS. `HttpBlock` keeps the pools o
 
 `HttpBlock.pool_for` makes each pool at its first use. `rules` are the pool's sticky rules. Its
 `old_proxy` describes nginx's hash or cookie, so that meshlb can *follow* it: existing clients keep
-their backends after the migration. Anything that is not converted gets a *note* for the user.
+their backends after the migration. A *note* tells the user about a setting that is not converted.
 """
 
 import hashlib
@@ -375,5 +375,5 @@ class HttpBlock:
         return self._pools[key]
 
     def lose(self, line: Directive, instead: str) -> None:
-        """Record an unconverted access rule, so that the block being read refuses everybody."""
+        """Record an unconverted access rule, so that the requests it covers are refused."""
         self.losses.append(Loss(line, instead))

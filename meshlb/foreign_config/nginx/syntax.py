@@ -165,7 +165,10 @@ class Scope:
         return found[0] if found else None
 
     def value(self, name: str) -> str:
-        """Return the first argument of the directive in force; mark it used if it has no more."""
+        """Return the first argument of the directive in force.
+
+        A directive with further arguments is not marked as used.
+        """
         for found in self.peek(name)[-1:]:
             if not found.words[1:]:
                 self.usage.mark(found, at=self.place)
@@ -313,7 +316,7 @@ class Files:
         return candidates
 
     def _is_empty(self, pattern: str) -> bool:
-        """Return whether a pattern without matches has its folder, so that no file is missing."""
+        """Return whether the folder of an unmatched pattern exists, so that no file is missing."""
         try:
             return os.path.isdir(self._candidates(pattern)[0].parent)
         except (OSError, ValueError):

@@ -257,7 +257,7 @@ class Http2Session:
     _first_send_window: int
     """The peer's SETTINGS_INITIAL_WINDOW_SIZE."""
     _widest_send_window: int
-    """The peak of `_send_window`; a WINDOW_UPDATE that raises it counts as useless."""
+    """The peak of `_send_window`; a WINDOW_UPDATE that sets a new peak counts as useless."""
     _receive_window: int
     _unacknowledged_bytes: int
     _window_bytes: int
