@@ -3,6 +3,10 @@
 The backlog holds the bytes that the kernel did not take. Code that feeds a stream stops reading its
 own source while the backlog is not empty, so the backlog stays below one read plus one head. A
 `ReactorStream` knows neither HTTP nor what is at its other end.
+
+The base class also has the hooks by which a node manages any client: `drain` and `cut` when it
+stops, and `park` and `detach` in an upgrade. A detached stream ends with `abandon` if the new
+process has taken its socket, and resumes with `attach` if not.
 """
 
 import contextlib

@@ -1,11 +1,16 @@
 """Translates `configuration-snippet` and `server-snippet`, with the importer's reader for nginx.
 
-A snippet is read in a server with one location, which leads to a stand-in for the object's pods.
-The routes to that stand-in are then combined with the object's own.
+These annotations of an Ingress (the *object*) hold raw nginx directives. `routes_of` wraps them in
+a `server` block whose one location proxies to `_PODS`, a stand-in for the object's pods, and
+converts that block to meshlb routes. `combined` then puts the object's own routes in place of the
+stand-in. For example, `location /admin { deny all; }` becomes a *refusal* (a route with `refuse`)
+in front of the route to the pods. A directive that cannot be translated becomes a `Finding`, which
+is added to `asked`, the object's annotations; `is_guard` marks a lost access rule.
 
-An exact or longer path wins over a prefix `location` of a `server-snippet`. A refusal yields only
-to paths of the snippet's namespace, and to regular expressions only if that namespace asks for them
-and the snippet has no `^~`. Its other locations come first, and a path that they hide gets a note.
+An exact or longer path wins over a prefix `location` of a `server-snippet`. If that location is a
+refusal, only paths from the snippet's own namespace can win, and regular expressions only if that
+namespace enables them and the snippet has no `^~`. Locations that are not prefixes come first, and
+a path that they hide gets a note.
 """
 
 import json
@@ -73,6 +78,8 @@ _depends_on_scheme = re.compile(r"\$\{?(?:scheme|https|server_port|ssl_protocol)
 _OF_THE_NODE: Final = frozenset(
     ("users_file", "files", "error_pages", "status_page", "ca", "cert", "key", "client_ca")
 )
+"""Options that would give an Ingress access to the node's files or status page."""
+
 _is_word = re.compile(r"[\w.-]+", re.ASCII).fullmatch
 _has_include = re.compile(r"\binclude\b").search
 _in_capitals = re.compile(r"\$\{?([A-Z][A-Z0-9_]*)", re.ASCII).findall
@@ -110,6 +117,7 @@ def _routes_for(
     except (UnreadableError, RecursionError) as error:
         asked.add(Finding(name, f"left out: {error}", is_guard=bool(may_refuse(text))))
         return [{"pool": _PODS}]
+    # `server_rewrites` translates these directives, so drop the reader's notes about them.
     elsewhere = tuple(f"{each.text}: " for each in rewrites_in(text)) if name == SERVER else ()
     draft.lost = [each for each in draft.lost if not f"{each.what}: ".startswith(elsewhere)]
     for each in _findings(name, draft, asked, is_reviewed=surroundings.is_reviewed):
@@ -149,8 +157,10 @@ def _findings(
 ) -> Iterator[Finding]:
     """Yield the notes of a snippet, and its lost access rules.
 
-    A node refuses nobody for a doubt. If a rule applied only to certain paths, as a `rewrite` does,
-    the node closes these paths, rather than reject the object and with it the whole host.
+    `is_reviewed` is true in an import, whose result an operator reads, and false in a running node.
+    A node only notes a directive that may not be an access rule at all (`LostRule.is_doubt`). If a
+    rule applied only to certain paths, as a `rewrite` does, the node refuses requests for these
+    paths, rather than reject the object and with it the whole host.
     """
     lost, draft.lost = draft.lost, []
     for rule in lost:

@@ -1,7 +1,13 @@
 """Reads Ingress objects of Kubernetes into a draft, by the translation that nodes use for them.
 
-The result is a static file, so Services become DNS names, and Secrets become mounted files. An
-access rule that cannot be enforced closes the routes of its object, by a line that can be removed.
+The result is a static file, so Services become DNS names, and Secrets become mounted files. If an
+access rule (a *guard*) cannot be enforced, the routes of its object are *closed*: they get a route
+in front that refuses everybody, which the operator can delete after a review.
+
+`_Reader.read` splits each Ingress by host, runs `translate_host` on each host, and adds the routes
+to the listeners of the *draft*, the meshlb configuration under construction. The translation calls
+back into `_Reader` for pools and Secrets. Its findings become *notes* for the operator: `place` is
+the input line, `what` the setting, and `instead` the advice.
 """
 
 import json
@@ -76,6 +82,7 @@ _OF_LISTENERS: Final = ("ssl-passthrough",)
 """The beginnings of the annotations that become options of a listener."""
 
 _is_near = re.compile(r"localhost:|127\.|\[::1\]|unix:|/").match
+"""Matches loopback addresses and Unix sockets."""
 
 
 def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> None:
@@ -195,6 +202,7 @@ class _Reader:
         config, place = ControllerConfig({"proxy-request-buffering": "on"}), ingresses[0].place
         drafts = {
             host: translate_host(host, self.hosts[host], self, config, {})
+            # Exact hosts come first, then wildcards, then the default host "".
             for host in sorted(self.hosts, key=lambda host: (not host, "*" in host))
         }
         for host, made in drafts.items():
@@ -428,7 +436,7 @@ class _Reader:
     def _close(
         self, name: Name, place: SourceLine, what: str, instead: str, guard: Finding | None = None
     ) -> None:
-        """Have the routes of an object closed, and those of its hosts if `guard` was for these."""
+        """Close the routes of an object, or all routes of its hosts if the rule covers them."""
 
         def places() -> Iterator[Requests]:
             if _annotation(self.objects[name], "ssl-passthrough").text.lower() == "true":
@@ -467,6 +475,8 @@ class _Reader:
         for host, routes in hosts.items():
             for each in routes:
                 name = each.options.get("host", "")
+                # A route for another name is kept only if no Ingress has that name as its host, and
+                # no earlier host has routes for it.
                 if name == host or (
                     name not in self.hosts and owners.setdefault(name, host) == host
                 ):

@@ -3,6 +3,10 @@
 The code that enforces a limit only counts. This module polls the counts, and logs when a limit is
 reached and when it no longer is; meanwhile `meshlb status`, `meshlb doctor` and a metric show it.
 docs/architecture.md lists the limits.
+
+There are two polls. `uses` yields a `LimitUsage` for each limit, from which `look` finds those that
+are *reached*. `fills` and `_measure_files` yield a `Fill` (so much used of so much) for each
+resource that fills up gradually, from which `look_ahead` finds those that are *near*.
 """
 
 import os
@@ -93,6 +97,7 @@ class ReachedLimits:
         self._parts = parts
         self._times: dict[tuple[str, str], int] = {}
         self._reached: dict[tuple[str, str], tuple[float, LimitUsage]] = {}
+        """The reached limits by (limit, where): when each was last seen so, and its use then."""
         self._near: dict[tuple[str, str], tuple[bool, Fill]] = {}
         """The near limits by (limit, where); the flag is True if two checks in a row agree."""
 

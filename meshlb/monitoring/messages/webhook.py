@@ -3,6 +3,12 @@
 All nodes know the same findings, but an operator wants each *notice* (a finding's start or end)
 only once. So nodes tell each other what they have posted, and keep that in a file across restarts.
 
+A *finding* is a problem that the cluster has detected, such as a pool without backends. `_observe`
+queues its notices in the `Outbox`, which also picks the one node that posts. `_post_when_due` sends
+them by HTTP or mail, and `_announce` tells the peers. The same loop sends the heartbeat, *renews*
+open alerts at Alertmanager, and retries *deferred* mail, which a relay has refused temporarily for
+some recipients.
+
 Spec: protocol/spec/broadcast.md, B72.
 """
 
@@ -122,6 +128,7 @@ class Webhook:
         self._announced = SenderState()
         self._observed: set[str] = set()
         self._checked: WebhookSettings | None = None
+        """The settings that were last validated; `_unusable` says what is wrong with them."""
         self._unusable, self._failure, self._failing_since = "", "", math.inf
         self._mesh.broadcasts.handle(WEBHOOK, self._receive, gone=self._lose)
         self._mesh.best_effort.watch(opened=self._send_all, closed=self._lose)
@@ -208,6 +215,7 @@ class Webhook:
                 await self._beat(self._checked)
             self._announce()
             queued = [each for each, _ in self._outbox.queue]
+            # Queued notices are saved without their last field, `serial`; see `_restore`.
             await self._file.save([*self._outbox.posted.values(), *(q[:-1] for q in queued)])
 
     def _deferred_at(self) -> float:
@@ -357,6 +365,7 @@ class Webhook:
     async def _post(
         self, settings: WebhookSettings, body: object, text: str = "", only: tuple[str, ...] = ()
     ) -> PostFailure | None:
+        """Post `body` or mail `text`; if `body` is None, only validate the settings."""
         limit = trio.move_on_after(POST_S_MAX)
         if self._is_mail and body is not None:
             limit = self._posting = trio.move_on_after(MAIL_S_MAX)
@@ -386,11 +395,13 @@ class Webhook:
         return await _in_thread(ping, self._ping_threads, trio.move_on_after(POST_S_MAX))
 
     def _announce(self, *posted: Notice) -> None:
+        """Tell the peers which notices this node has just posted, or that its state has changed."""
         if posted or self._outbox.state != self._announced:
             self._announced = self._outbox.state
             self._mesh.best_effort.post(WEBHOOK, WebhookNews(self._announced, False, posted))
 
     def _send_all(self, member: NodeName | None, *, wants_all: bool = False) -> None:
+        """Send all posted notices to `member`, or to all peers if it is None."""
         if self._settings is not None:
             state, posted = self._outbox.state, self._outbox.posted.values()
             brief = (each if each.is_start else each._replace(finding="") for each in posted)

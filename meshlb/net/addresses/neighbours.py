@@ -214,6 +214,7 @@ class Neighbours:
         ends_at, found = trio.current_time() + answer_s, dict[str, str]()
         waiting: list[tuple[_Listener, dict[bytes, str]]] = []
         try:
+            # The all-zero address is the key of the sockets that are not for one probed address.
             for nobody in (IPv4Address(0), IPv6Address(0)):
                 wanted = {ip.packed: str(ip) for ip in asked if ip.version == nobody.version}
                 if not wanted or (own is None and nobody.version == 4):
@@ -389,6 +390,7 @@ def _arp(own: bytes, sender: bytes, target: bytes, operation: int) -> bytes:
 
 def _read_arp(frame: bytes, address: bytes) -> tuple[bytes, bool] | None:
     """Parse an ARP frame; the machine that sends from the address has it, even in a request."""
+    # Offsets: 14 ARP header, 20 operation, 22 sender's MAC, 28 sender's IP, 38 target IP.
     is_arp, sender, sought = frame[14:20] == _ARP_HEAD, frame[28:32], frame[38:42]
     if not is_arp or (sender != address and (sender, sought) != (bytes(4), address)):
         return None
@@ -396,6 +398,7 @@ def _read_arp(frame: bytes, address: bytes) -> tuple[bytes, bool] | None:
 
 
 def _read_icmp(said: bytes, address: bytes) -> tuple[bytes, bool] | None:
+    # Offsets: 8 target IP, 24 link-layer option, 26 its MAC, 32 the nonce option of a probe.
     has_it = said[0] == _ADVERTISEMENT
     option = _TARGET_LINK_LAYER_ADDRESS if has_it else _SOURCE_LINK_LAYER_ADDRESS
     wants_it = said[32:34] == bytes((_NONCE, 1))

@@ -5,6 +5,14 @@ alone. Those of *sites* (hosts from Kubernetes objects) are built on demand.
 
 The defaults: TLS 1.3, and 1.2 with forward secrecy and authenticated encryption; no renegotiation,
 no compression, no early data. The machine's policy may allow less, see `tls_policy`.
+
+`ServerTls` has one SSL context for each certificate. A handshake begins in the default context. If
+there is a choice, OpenSSL calls back: `_note` stores what the ClientHello offers, and then the SNI
+callback `_choose` switches contexts. If hosts have their own rules for client certificates (a
+`ClientCheck` each), the SNI callback is `_choose_for_host`, which applies these too.
+
+A `TlsProof` records a client's handshake, so that `accepts` can recheck it after a reload. `_proof`
+and `PROOF_PROTOCOL` are unrelated: they answer the TLS-ALPN challenges of an ACME authority.
 """
 
 import functools
@@ -165,6 +173,7 @@ def _has_trusted_issuer(tls: ssl.SSLObject, certificate: bytes) -> bool:
     """
     known = _with_trusted_issuer.setdefault(tls.context, {})
     digest = hashlib.sha256(certificate).digest()
+    # A chain of one or two certificates has no intermediate CA.
     if len(verified_digests(tls)) in (1, 2):
         keep_newest(known, digest, None, VERIFIED_MAX)
     return digest in known
@@ -178,8 +187,10 @@ def _host_of(channel: TlsChannel) -> tuple[bytes, frozenset[bytes]]:
 class ServerTls:
     """The TLS settings of one listener, ready to use."""
 
-    _is_asked_for_proof = False  # By the latest ClientHello; so is the offer.
+    _is_asked_for_proof = False
+    """Whether the latest ClientHello is for an ACME challenge."""
     _offer: ClientOffer | None = None
+    """The versions, ciphers, signature schemes and curves of the latest ClientHello."""
     _check: ClientCheck
     _by_host: ChecksByHost
     _checks_by_host = False
@@ -212,7 +223,7 @@ class ServerTls:
             before: what the listener uses now; its contexts are kept where the files are the same.
             wall_clock: returns the time with which the dates of certificates are compared.
             compiled: the callbacks that handshakes use in place of those in Python.
-            sites: have further certificates; None if the listener serves no sites.
+            sites: the hosts from Kubernetes, with their certificates; None if it serves none.
 
         Raises:
             ConfigError: one of the files cannot be used.
@@ -282,7 +293,7 @@ class ServerTls:
 
     @property
     def guard(self) -> tuple[object, ...]:
-        """The requirements for clients, in a form that can be compared."""
+        """The requirements for clients, as a value that a reload compares to detect changes."""
         hosts = [self._check_of(host).digest for host in self._settings.hosts]
         return self._settings.min_version, self._check.digest, hosts
 
