@@ -6,6 +6,15 @@ This is the only place where proxy and cluster meet. The phases are
     serve
     drain, leave              on SIGTERM, Ctrl-C or `meshlb leave`; a second SIGTERM stops at once
     rest                      for an upgrade; if that fails, `process` starts another membership
+
+`Node.__init__` builds the parts. `Node.run` starts them, lets `_open_when_ready` admit clients, and
+ends in `_leave`, or in `_pause` for an upgrade. `Mesh` is the cluster side, and `Serving` the proxy
+side. *Values* are the key-value pairs on which a majority agrees: Redis data, certificates and the
+pushed configuration. In an upgrade, the old process sees the new one as its `successor`, and the
+new one sees the old one through its `inheritance`.
+
+`Contained`, `run_once` and `keep_running` log an exception as a bug in the named part, so that the
+rest of the node keeps running; `keep_running` also restarts that part.
 """
 
 import contextlib
@@ -113,7 +122,7 @@ ADDRESSES_FRACTION_MAX = 0.7
 """The part of `shutdown_timeout` that clients get to finish before floating addresses move."""
 
 ADDRESSES_CUT_S_MAX = 1.0
-"""How long cutting the remaining clients may take after that; the next holder tells any others."""
+"""How long cutting the remaining clients may take after that, before the addresses move anyway."""
 
 INHERIT_FRACTION_MAX = 0.5
 """The part of `shutdown_timeout` for which a node that stops during an upgrade waits for the
@@ -136,7 +145,9 @@ class ProcessParts:
     """The parts of this process that outlive a membership; see `process`."""
 
     serve_operators: "Callable[[Node], Awaitable[None]]"
+    """The task that serves the admin API."""
     inheritance: NodeHandoff | None
+    """The handover from the previous process; None without one, or once clients are accepted."""
     directory: StoreDirectory
     listening: ListeningSockets
     reactor: Reactor
@@ -233,7 +244,7 @@ class Node:
         """`_has_all` is set once the previous process, if any, has handed everything over."""
         self._has_all.set()
         self._reloads_due = 0
-        """The signals to reload that have not had their effect yet."""
+        """The number of SIGHUP reloads that are unfinished, or left to the next process."""
         self._reloads_before_upgrade = 0
         """How many reloads had succeeded when the next process was started."""
 
@@ -748,7 +759,7 @@ class Node:
         return self.parts.inheritance is not None or not self._has_all.is_set()
 
     def _settle(self) -> None:
-        """Note that no earlier process may have to resume as this node any more."""
+        """Tell the stores that no previous process can resume as this node any more."""
         self.store.allow_journal()
         if self.voting is not None:
             self.voting.settle()
@@ -834,6 +845,8 @@ class Node:
         parts.state = self._state()
 
     def _state(self) -> NodeState:
+        """Return the state that the next membership continues with, here or in a new process."""
+        # Trio's clock has another offset in each process, so pass on `time.monotonic` values.
         ahead_s, members = time.monotonic() - trio.current_time(), self.mesh.members()
         alive = {m.name: m.since + ahead_s for m in members if m.state is MemberState.ALIVE}
         state = NodeState(

@@ -7,6 +7,10 @@ A *room*, which is all clients of a shared key, is held back for longer: for as 
 member reaches its backend, and for `STALL_S_MAX` at a backend that keeps its connections. A *roll
 call* asks about no backend, only to find out whether all members answer.
 
+The stick table calls `check_move` before it repins a session. That sends a `ReachQuestion` to other
+members, which probe the backend (`_answer`). `_form` turns their answers into an `_Opinion`, which
+all sessions of that backend share for `VALID_S`.
+
 Spec: protocol/spec/addresses.md, A19; protocol/spec/pins.md, "Shared keys".
 """
 
@@ -84,15 +88,17 @@ class ReachQuestion(NamedTuple):
 
 QUESTION: Final = Topic("reach-question", ReachQuestion, in_lockdown=True)
 ANSWER: Final = Topic("reach-answer", tuple[int, bool], in_lockdown=True)
+"""The number of a question, and whether the sender can use the backend."""
 
 
 @dataclass(slots=True)
 class _Opinion:
     at: float = -math.inf
+    """When the members' answers were last evaluated."""
     kept_until: float | None = None
     """Until when pins stay; None if the backend is at fault."""
     stalled_at: float = -math.inf
-    """For rooms: since when no member has been known to reach the backend; else infinity."""
+    """Since when no member has reached the backend, for rooms; infinite while a member does."""
     waiting: list[Callable[[bool], None]] = field(default_factory=list)
 
     @property
@@ -113,6 +119,7 @@ class SecondOpinions:
     ) -> None:
         self._mesh, self._pools, self._watch = mesh, pools, watch
         self._opinions: dict[tuple[PoolName, BackendName, bool], _Opinion] = {}
+        """The latest opinions, by (pool, backend, whether it is for rooms)."""
         self._is_in_use, self._began_at = is_in_use, trio.current_time()
         self._roll_waiting: list[Callable[[bool], None]] = []
         self._is_complete, self._roll_valid_until = False, -math.inf
@@ -159,6 +166,7 @@ class SecondOpinions:
         backend = self._find(pool, name, is_room=is_room)
         opinion = self._opinions.get((pool, name, is_room)) or _Opinion()
         if backend is None or self._nursery is None:
+            # While `run` is not running, nobody can be asked: sessions move, and rooms stay.
             then(backend is None or not is_room)
         elif trio.current_time() < opinion.at + VALID_S:
             then(opinion.may_move)
@@ -218,6 +226,7 @@ class SecondOpinions:
         opinion: _Opinion,
         of_rooms: Backend | None,
     ) -> None:
+        """Ask, and set `opinion.kept_until`. `of_rooms` is the backend; None for plain sessions."""
         answers = await self._collect(asked, question)
         # If probes pass here too, they do not show what is wrong with the backend.
         is_down = of_rooms is not None and not (of_rooms.healthy or self._rest_counts(of_rooms))
@@ -249,6 +258,7 @@ class SecondOpinions:
         if now > opinion.at + KEPT_S_MAX:  # The last opinion may be about another fault.
             opinion.stalled_at = now if backend.healthy or lacks_answer else changed_at
         opinion.stalled_at = min(opinion.stalled_at, now)
+        # A member that does not answer may still have clients of these rooms at the backend.
         is_blind = not await answer_of(self.call_roll)
         is_empty = not is_blind and (backend.is_cut_off or not self._is_in_use(backend.whole))
         if is_empty or await refuses(backend.address):

@@ -1,7 +1,13 @@
 """The part of a node that serves clients: one data plane in this process, and one in each worker.
 
-The rest of the node calls `Serving`, and need not know whether there are workers. All processes
-receive the same notices and commands: see `workers.control`.
+The rest of the node calls `Serving`, and need not know whether there are workers. Most methods
+add up the figures of all processes, or send all of them a message (see `workers.control`): `_order`
+sends a *notice*, which has no reply, and `_obey` a *command*, whose completion it awaits.
+
+An upgrade calls `pause`, `send_connections` and `linger`; if it fails, `attach_table` and `resume`.
+A *line* is a Unix socket between an old and a new process. An *earlier process* is an old one that
+lingers to serve connections which could not move. A *room* is all clients of one shared session
+key, which must be at the same backend.
 """
 
 import gc
@@ -306,6 +312,7 @@ class Serving:
         await self._workers.caught_up(among)
 
     async def _await_processes(self) -> None:
+        """Wait for all processes; kill stuck workers that are connected to a failed backend."""
         for slot in await self._workers.caught_up(()):
             if any(
                 any(each.is_falling for each in (backend, *backend.endpoints))
@@ -373,7 +380,7 @@ class Serving:
             self._merges_names = merges
 
     def begin_unmerged(self) -> None:
-        """Merge names only when clients are accepted, so that the wait of rooms begins then."""
+        """Put off merging room names until `run` accepts clients, so that rooms wait from then."""
         self._order(MergeNames(merges=False))
 
     def date_cookies(self, ahead_s: float) -> None:
@@ -446,8 +453,8 @@ class Serving:
             part: the share of each limit that these nodes have together.
             nodes: the number of nodes that hear each other, including this one.
             owed_s: see `Limits.share`.
-            place: the offset of this node among them; all count from the same number, which need
-                not be 0.
+            place: this node's rank among them, which staggers their round robin; the ranks need
+                not start at 0.
         """
         processes = self.accepting_processes
         shares = ShareLimits(part, nodes * processes, place=place * processes)
@@ -589,8 +596,8 @@ class Serving:
         """Keep the old processes for connections that could not move; `pause` must have had lines.
 
         Returns:
-            This process as such, which the caller has to let `linger`; None if workers have the
-            clients.
+            This process as an `EarlierProcess`, whose `linger` the caller has to await; None if
+            workers have the clients.
         """
         assert self._as_earlier is not None
         await self.earlier.release()

@@ -10,6 +10,14 @@ The names of a listener start out in one certificate. Names that fail get certif
 so that each `acme` table of the configuration becomes a tree of certificates; see
 `meshlb.core.configuration.acme_schedule.shares`.
 
+For example, if a table names a.example and b.example, and b.example fails, the table's own
+certificate is ordered for a.example alone. `shares(...)[0]` is the names that a certificate keeps.
+
+Each certificate has a `_maintain` task that repeats `_do_next`. When work is due, `_begin_task`
+takes the lease, and `_order` places the order, answers its challenges, and stores the certificate.
+Every read or write of the value (an `Issuance`) goes through `_change`, which also updates this
+node's copy and its listeners.
+
 If a node stops in the middle, its order remains in the value, and the next node continues it.
 
 Spec: protocol/spec/broadcast.md, B16.
@@ -224,6 +232,7 @@ class CertificateIssuer:
         self._open_client = open_client or _open_client
         self._random = random.Random(secrets.randbits(64))
         self._known: dict[bytes, Issuance] = {}
+        """This node's latest copy of each certificate's value, by `ident`."""
         self._responses: dict[str, ChallengeResponse] = {}
         """The latest challenge response heard or read for each name."""
         self._legacy_orders: dict[bytes, str] = {}
@@ -234,6 +243,7 @@ class CertificateIssuer:
         self._contact_unchecked: set[bytes] = set()
         """Certificates whose authority may not know the current contact address yet."""
         self._under_way: set[str] = set()
+        """The names for which this node is talking to an authority now."""
         self._asked: dict[bytes, tuple[str, ...]] = {}
         """The names whose challenges the other members answer, by certificate."""
         self._deferred_at: dict[bytes, float] = {}
@@ -855,6 +865,7 @@ class CertificateIssuer:
             )
 
         def leave_out(state: Issuance, at_ms: int) -> Issuance:
+            # If no name was blamed, the split is a bisection, and the remaining half waits too.
             if not error.blamed:
                 return acme_schedule.without(fail(state, at_ms), split_off)
             return acme_schedule.without(state, split_off, soon_ms=at_ms)

@@ -4,6 +4,15 @@ The node that receives `meshlb push` coordinates a two-phase commit: the file is
 live member tries it out and keeps what it has prepared, and then the file is put in force by
 changing a value on which a majority agrees. The members' side is `meshlb.node.config.common_file`.
 
+`push` runs these steps: `_checked` validates the file at this node, `_propose` stores it in the
+shared value, `_await_prepared` collects the votes, `_commit` or `_abort` decides, and
+`_await_applied` waits for the members to switch. `preview`, the dry run, always aborts.
+
+The *common file* is the configuration that all nodes share. Files that it names, such as
+certificates, travel with it (`beside`, `attached`). A *fault* is an error message for the operator.
+A member is *away* if it is dead; it catches up when it returns. A *witness* only votes, and serves
+no clients.
+
 Decision: docs/adr/0039-the-nodes-agree-on-one-file.md.
 """
 
@@ -310,6 +319,7 @@ class ConfigPusher:
         files = {name: AttachedFile(content, now_ms) for name, content in attached.items()}
         if not self._without_file_support():
             files |= {name: former[name] for name in named if name in former.keys() - attached}
+        # A file whose content is unchanged keeps its earlier timestamp.
         same = {name for name in files.keys() & former if files[name][0] == former[name][0]}
         return files | {name: former[name] for name in same}
 
@@ -360,6 +370,7 @@ class ConfigPusher:
             )
 
     def _silent(self) -> tuple[NodeName, ...]:
+        """Return the live members that have not reported their configuration."""
         known = {*self.common.others, self.common.name}
         return tuple(sorted(self._live().keys() - known))
 
@@ -605,6 +616,7 @@ class ConfigPusher:
         )
 
     def _with_other_file(self, agreed: AgreedFile) -> tuple[NodeName, ...]:
+        """Return the live members that have not reported running the agreed file."""
         assert agreed.file is not None
         known = {**self.common.others, self.common.name: self.common.running}
         matching = {

@@ -7,6 +7,11 @@ node never applies half of a file.
 
 A bug fails a reload like a fault in the file. If it interrupts the step that makes the changes, the
 previous rules are applied again; where that is impossible, `PartlyAppliedError` says so.
+
+Five calls apply settings, one at a time: `reload` reads the node's file, `try_out` takes a pushed
+one, `refresh` follows Kubernetes, `use_files` follows new certificates or credentials, and `settle`
+moves listeners after an upgrade. Each runs `DataPlane.prepare` and `_commit_or_undo`. If files were
+read, `_adopt` then passes the settings to the rest of the node.
 """
 
 import time
@@ -83,9 +88,9 @@ class ReloadFailure:
     """The time of the failure, in seconds of the wall clock."""
     faults: tuple[str, ...]
     is_of_files: bool = False
-    """Whether `use_files` has failed, so that its next success leaves nothing undone."""
+    """Whether only `use_files` has failed, so that its next success clears this failure."""
     earlier: "ReloadFailure | None" = None
-    """The failure that remains after that success."""
+    """The failure before this one, which is reported again once `use_files` succeeds."""
 
 
 class Reloader:
@@ -126,7 +131,7 @@ class Reloader:
             serving: the part of this node that serves clients.
             overrides: puts operators' overrides in force.
             complete: adds the routes and pools that do not come from the file; see `refresh`.
-            site_lifetimes: returns when the certificates that come with these expire.
+            site_lifetimes: returns the expiry dates of certificates that are not from the file.
             revoked: the credentials that the node knew to be revoked before an upgrade.
 
         Raises:
@@ -340,10 +345,12 @@ class Reloader:
         is_for_upgrade: bool = False,
     ) -> tuple[Difference, ...]:
         settings, cluster, credentials, found = await in_own_thread(self._read, load)
+        # `late` changes need a new process. A push for an upgrade may have them, but is then only
+        # checked here, not applied.
         refused = late = [each for each in found if each.needs_restart]
         if is_for_upgrade:
             refused = [each for each in late if each.needs_another_node or each.is_own]
-        is_common = load is not self._load
+        is_common = load is not self._load  # The settings come from a push.
         faults = [f"{each}; {_remedy(each, is_common=is_common)}" for each in refused]
         if cluster is not None and self._mesh.keys is not None:
             refusal = self._mesh.keys.refusal_of(cluster.secrets)
@@ -411,6 +418,7 @@ class Reloader:
             self.last_failure = ReloadFailure(
                 time.time(),
                 tuple(error.faults),
+                # Only `use_files` passes no followers.
                 is_of_files=not followers,
                 earlier=None if followers else self.last_failure,
             )

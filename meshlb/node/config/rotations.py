@@ -10,6 +10,11 @@ keeps it, and neither that node nor a witness learns the token of the others. A 
 stolen the old credential could read the new one. After `credential_changes.after_theft`, no node
 applies the thief's rotations, even if it gets the stolen credential back.
 
+The operator *begins* a rotation, updates the clients, and *finishes* it, which revokes the old
+credential. For each of the two steps, `rotate` asks all members for a trial, stores the step in the
+value, and asks them again. Each member then runs `_follow`, which writes its files and reloads
+them.
+
 Spec: protocol/spec/broadcast.md, B110 to B112.
 """
 
@@ -84,8 +89,10 @@ class Rotation(NamedTuple):
     """A `Replacement` on which the nodes have agreed."""
 
     label: str
+    """The name of the credential, as `meshlb keys rotate` takes it."""
     old: bytes
     new: bytes
+    """The SHA-256 digests of the replaced credential and of its successor."""
     is_finished: bool
     sealed: bytes = b""
     """The new content, which only a holder of the old credential can read."""
@@ -110,7 +117,8 @@ class Rotation(NamedTuple):
 
 
 def _cipher(file: CredentialFile) -> AESGCM:
-    # As the key of the HMAC, a long credential would equal its SHA-256, which all members know.
+    # The credential is the message, not the key: HMAC replaces a long key by its SHA-256, and all
+    # members know that digest.
     return AESGCM(hmac.digest(b"meshlb rotation", normalized(file.content), "sha256"))
 
 
@@ -119,6 +127,7 @@ Rotations = tuple[Rotation, ...]
 _VALUE: Final = PayloadCodec(Rotations)
 _ROWS: Final = PayloadCodec(tuple[Any, ...])
 ROTATED: Final = Topic("rotated", tuple[bytes, ...])
+"""The digests of all replaced credentials, from which a peer sees that it has missed a rotation."""
 
 
 class RotationQuestion(NamedTuple):
@@ -196,6 +205,7 @@ class CredentialRotator:
         self._mesh, self._common, self._values, self._reloader = mesh, common, values, reloader
         self._rotations: Rotations = ()
         self._followed: object = None
+        """The inputs of the last `_follow`, so that the same work is not done again."""
         self._retry_at = -math.inf
         self._turn = trio.Lock()
         self.faults: dict[str, str] = {}
@@ -409,7 +419,7 @@ def write_rotated(
     Raises:
         ConfigError: the files cannot be written, or the node could not use them.
     """
-    is_due = True
+    is_due = True  # A failure is raised only if the credentials have to change.
     try:
         after, coming = rotated(file, rotations)
         if after == file and file.label != CA:

@@ -92,7 +92,7 @@ class EarlierProcessRecord:
         logins: the terms on which its logged-in clients send further requests.
         answers: its latest answers, by the number of the question.
         lasting_clients: its tunnels and long requests by local address, as of its last answer.
-        needs_review: whether it has a verdict that has turned out to be wrong.
+        needs_review: whether a slow password check has failed since its last verdicts.
         gone_by: when it has to have exited, on the same clock; infinite until it is told to end.
     """
 
@@ -181,7 +181,9 @@ class EarlierProcesses:
         self.watched_pid = 0
         self._connections: dict[str, int] = {}
         self._entered: Counter[Backend] = Counter()
+        """How many connections `_count` has added to each backend for the earlier processes."""
         self._counted = WorkerCounters()
+        """The sum of the counters that earlier processes have reported, including ended ones."""
         self._fingerprints = Fingerprints()
         self._numbers = itertools.count()
         self._nursery: trio.Nursery | None = None

@@ -25,6 +25,10 @@ Until `ready` the old process can resume: it reopens its store and continues to 
 everything that it has. If the new process ends later, the old one can still do so, but without the
 connections that have moved by then.
 
+In the old process, `Upgrader.start` runs up to `hello`, and `Successor.take_over` from `sockets`
+on. The new process uses `NodeHandoff`: `claim` sends `hello`, and `take` runs from `ready` on. Each
+message is a `Parcel`, with a name (`what`), a payload (`facts`) and sockets.
+
 Decisions: docs/adr/0022-a-new-program-takes-a-node-over.md,
 docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -411,7 +415,7 @@ class NodeHandoff:
         self._flows: list[Parcel] = []
         self._watched: Parcel | None = None
         self._will_be_named = False
-        """Whether the previous process will tell systemd of this one."""
+        """Whether the previous process will name this one to systemd as the main process."""
         self._could_merge_names = True
         """False after a release up to 0.6.1; see `core.affinity.room_names`."""
 
