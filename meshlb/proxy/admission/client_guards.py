@@ -214,6 +214,8 @@ class Guards:
             tunnel.cut()
         elif isinstance(admission, Admission) and is_shared_label(tunnel.terms.rule):
             pools = self.pools_for(admission)
+            # The tunnel is in a room: its key is shared with clients that must use one backend.
+            # `target` is its pool only if there is a `head`.
             own = (admission.head and admission.target) or tunnel.terms.backend.whole.pool
             if pools and own not in pools:
                 tunnel.reroute()
@@ -241,7 +243,7 @@ class Guards:
         asked_at = state.asked_at
 
         def refuse() -> None:
-            if state.asked_at == asked_at:
+            if state.asked_at == asked_at:  # `state` is reused for the client's next request.
                 Farewell(self._context.reactor, end, state)
 
         if not self.admit_request(admission, refuse):
@@ -251,10 +253,11 @@ class Guards:
         """Return whether the current rules let the client connect, whatever it requests."""
         settings = self._context.settings
         if admission.is_announced != settings.proxy_protocol:
-            return False  # Its address was trusted then, or its PROXY header not expected.
+            return False  # `proxy_protocol` has changed, so the recorded address may be wrong.
         if not self.has_place_for(admission.client):
             return False
         if self._tls is not None and admission.target and not admission.head:
+            # Its TLS is passed through, which has to be configured for its server name still.
             return bool(self._passes_through(admission.target))
         return self._tls is None or self._tls.accepts(admission.tls, partial(self._note, admission))
 

@@ -3,6 +3,10 @@
 Drains, moves of floating addresses, upgrades, rebalancing and changed access rules find their
 clients here. A client is registered with its listener. If it becomes a tunnel (a WebSocket, say),
 it moves to the process-wide `tunnels`, because a tunnel may outlive its listener.
+
+A client that the C fast path serves alone is *owned*, and has only a small handle in Python.
+`take_from_c` turns it into a full Python client. That is slow for thousands, so many methods avoid
+it, or work *in turns*: a few clients at a time, with other work in between.
 """
 
 import math
@@ -68,12 +72,12 @@ class ListenerClients:
         accept_credit: how many clients the C code may accept before the `Acceptor` looks again.
             Code that adds a client in another way, or lowers a limit, sets it to 0.
         last_fd: from this descriptor on, the C code leaves new sockets to Python.
-        accepted: how many clients it has accepted since `sum_up`.
+        accepted: how many clients the C code has accepted since `sum_up`.
         draining: each response is the last one of its connection, and no new flow begins.
         allows_first_request: while draining, a client that has sent no request yet may send one.
         parking: connections that can move to another process read no further request.
-        keeps_logins: `draining` is due to an upgrade. Then it spares, as `parking` does, a client
-            that is logged in on its backend connection (NTLM, Negotiate).
+        keeps_logins: `draining` is due to an upgrade, and does not apply to a client that is
+            logged in on its backend connection (NTLM, Negotiate). Neither does `parking`.
     """
 
     owned: Sequence[OwnedClient]

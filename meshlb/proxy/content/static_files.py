@@ -4,6 +4,10 @@ The connection exists only in memory, but files get the same back-pressure, coun
 responses from backends. Threads make every system call on a file, so a slow disk delays only the
 clients that request files. Checks apply to the opened file, because its path may lead elsewhere a
 moment later. `core.protocols.http.file_response` decides which part is sent.
+
+`FileConnector` gives each request a `FileUpstream`. That runs `FileFolder.answer` in a thread, and
+parses the resulting `FileReply` as if a backend had sent it. Below, `block` is the header lines of
+the request, and `lines` those of the response.
 """
 
 import contextlib

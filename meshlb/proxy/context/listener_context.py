@@ -69,9 +69,9 @@ class ListenerContext:
         recorder: counts and logs finished requests.
         nursery: runs the tasks of clients that wait for a decision.
         table: the stick table, which is paused in an upgrade.
-        table_ahead_s: by how much table time is ahead of trio's clock.
+        table_ahead_s: by how much the stick table's clock is ahead of trio's clock.
         recheck_s: how often a connection is checked for the listener's time-outs.
-        has_hurried_pools: the requests of some pools need earlier checks; see `recheck_s_of`.
+        has_hurried_pools: whether a pool's time-outs or `ttl` need checks sooner than `recheck_s`.
     """
 
     clients: ListenerClients
@@ -270,13 +270,14 @@ class ListenerContext:
             tally=None if line is None else TunnelTally(line, self.recorder.connections.write),
             needs_object=carrier is not None or not self.may_leave_to_c(asked_at),
         )
-        if tunnel is None:
+        if tunnel is None:  # The C fast path owns the tunnel.
             self.clients.forget(client)
             return
         if carrier is not None and not tunnel.closed:
             self.clients.tunnels.carriers[tunnel] = carrier
         self.clients.tunnel_began()
         self.clients.forget(client)
+        # The access rules have changed since the request was admitted.
         if asked_at <= self.gate.judged_at:
             self.gate.guards.review_tunnel(tunnel)
 

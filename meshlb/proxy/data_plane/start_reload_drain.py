@@ -3,6 +3,14 @@
 A reload has two steps: `prepare` builds the new parts (see `reload_preparation`) and may fail;
 `commit` swaps them in at once and cannot fail. Below, *guards* are a listener's access rules, a
 *site* is a host from Kubernetes objects, and a *room* is a session key that several clients share.
+
+Kubernetes changes sites often, so such a reload is partial: `only` lists the changed hosts, pools
+and listeners, and `among` names just those pools. Both are None in a full reload. A listener's
+`scope` selects the sites that it serves. Closing a pool's *gate* makes its rooms wait for a moment,
+so that a room is not at two backends while the nodes apply a change.
+
+The plane ends with `drain` when the node leaves. An upgrade calls `pause_table`, and then
+`stand_down` if the new process takes over, or `use_table` if it fails.
 """
 
 import socket
@@ -400,6 +408,7 @@ class DataPlane:
         if self.draining:
             change.close()
             return
+        # `()` differs from any real guards, so `_review` rechecks every listener's clients.
         guards = dict.fromkeys(self.addresses, ()) if self._is_half_changed else self._guards()
         self._reactor.catch_up()
         self._is_half_changed = True
@@ -449,7 +458,7 @@ class DataPlane:
         call_until_done(self._nursery, "reloads", partial(self._follow_commit, change, before))
 
     def _follow_commit(self, change: PreparedChange, before: Mapping[PoolName, Pool]) -> None:
-        """Update the parts that a change can be in force without. This may be repeated."""
+        """Do the follow-up work of a change that is in force. It is safe to repeat after a bug."""
         if change.issued is not self._factory.issued:
             self.use_issued(self._factory.issued)
         self.splits.keep_only(self._settings.splits)
@@ -493,6 +502,7 @@ class DataPlane:
         """Check the connected clients of these listeners against the current access rules."""
         changed = {
             (each.name, type(each)): each
+            # A removed listener may still drain under the same name; the current one wins.
             for each in reversed([*self.listeners])
             if each.name in listeners
         }
@@ -556,7 +566,8 @@ class DataPlane:
         self._reactor.in_turns(found, close)
 
     def _end_streams(self, backend: Backend, is_leaving: IsLeaving) -> None:
-        if backend.connections or backend.in_use:  # An earlier worker knows only the first.
+        # In a worker from before an upgrade, only `connections` is up to date.
+        if backend.connections or backend.in_use:
             end_event_streams(self.clients.busy_connections(), backend, is_leaving)
             for listener in self.listeners:
                 if not isinstance(listener, StreamListener):
@@ -688,6 +699,7 @@ class DataPlane:
         return [routes for _, routes in sorted(found, key=itemgetter(0))]
 
     def _make_own(self, route: RouteSettings, pages: tuple[ErrorPages, ...]) -> Pool:
+        """Return the internal pool of a route that serves static files or the dashboard."""
         assert self._nursery is not None
         if route.files is None:
             return self._factory.dashboard(self._settings.admin)

@@ -4,6 +4,11 @@ Suppose Python has unsealed a cookie and found its pin to web1. The next request
 can skip this work. As in the megaflow cache of Open vSwitch, the key consists of all *facts*
 (request properties; here the cookie) that the decision depended on. A decision on a session expires
 when its pin or cookie is due for renewal, or when the pin moves to another backend.
+
+`SessionFacts` builds the key, `Decisions.recall` looks it up, and `Decisions.remember` stores the
+decision after a miss. The C fast path reads the same tables. To notice a moved pin without a
+look-up, a cached session keeps the value of its pin's change counter in `StickTable.moves`, and is
+stale once that value differs.
 """
 
 import math
@@ -75,6 +80,7 @@ class KnownSession(NamedTuple):
     key: bytes
     """The hash of the session key; empty if there is none."""
     counted: Count
+    """The counter to which a request with this decision adds, such as `PINS_HIT`."""
     cookie_lines: bytes = b""
     """The lines that set the load-balancer cookie; empty in a decision that is remembered."""
     check_logins_from: float = -math.inf
@@ -137,7 +143,7 @@ class Remembered(dict[bytes, T]):
             self._drop(int(random() * len(self._keys)))
 
     def age(self, now: float) -> float:
-        """Drop expired values as Redis does, by sampling until few are found."""
+        """Drop expired values by sampling, as Redis does; return when to call this again."""
         self._most = max(self._most, len(self))
         if all(self._drop_ended(now) > SAMPLED // 8 for _ in range(SAMPLES_MAX)):
             return now
@@ -305,6 +311,7 @@ class Decisions:
         if (
             session is None
             or now >= session.until
+            # This is `moves_of`, inlined; `moves[0]` counts changes that affect all pins.
             or session.moves != (moves[0] and moves[0] + moves[session.place])
             or not session.backend.takes_pinned
             or session.backend.whole.spreads is not session.spreads

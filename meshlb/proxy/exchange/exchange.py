@@ -20,6 +20,11 @@ all phases. After a wait or a failure before phase 7, a `Dispatch` decides how t
 An `Exchange` belongs to one client connection, which reuses it for each request. The connection
 owns the client's wire protocol; the exchange only uses the interface `ClientConnection`. The facts
 about the current request, and its phase, are in its `RequestState`.
+
+The *fast path* is the C code that serves ordinary requests alone; `resume` takes one over from it
+midway. A *split* divides a route's sessions among pools. A *room* is all clients of one shared
+session key. To *learn* is to pin a session id that a backend issues in a response. A client *logs
+in* on a backend connection by NTLM or Negotiate, which reserves that connection for it.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -94,7 +99,7 @@ class Exchange(ResponseReceiver):
         takes_chunks: the client speaks HTTP/1.1.
         kept: the backend connection on which this client has logged in, between its requests.
         upstream: the connection that has the request, in the phases 7 and 8.
-        unreleased: the connection whose place at its backend this exchange has to give back. It is
+        unreleased: the connection that counts as in use at its backend until `_release`. It is
             set before `upstream` and outlasts it, so that `close` finds it after a bug.
         download: the response, if it is read ahead of the client.
         is_in_room: whether it is in the `RoomRegister`; see `room_streams`.
@@ -203,6 +208,7 @@ class Exchange(ResponseReceiver):
             state.connector, state.decision = known.connector, known.decision
             state.pinned_to = known.backend.whole.name
             find_connection(self, known.decision, request)
+        # A request that is not `IDLE` has waited, and a reload may have changed its route.
         elif state.phase is not IDLE and not (dispatch := state.ensure_dispatch()).recheck():
             self.leave_pool(dispatch, request)
         elif route.split is not None:
@@ -264,7 +270,7 @@ class Exchange(ResponseReceiver):
         self.refuse((pool.settings.refusal_status if pool else None) or error.status)
 
     def give_back(self) -> bool:
-        """Forget the current request if it is only waiting for a backend. Return whether it was."""
+        """Drop a request that only awaits a backend, for a new process to redo; False if not."""
         state, is_waiting = self.state, self._scope is not None or self.state.turn is not None
         decision = state.decision
         if decision is None or decision.proposal or not is_waiting or state.received_bytes:
@@ -307,7 +313,7 @@ class Exchange(ResponseReceiver):
         if state.route.filters.change_body:
             self._change_body(request, upstream)
         if not (upstream.send_request(self, self._sent_head) or upstream.backlog):
-            if upstream.connect_s:
+            if upstream.connect_s:  # This time-out is 0 once the connection is established.
                 self.unconnected(upstream, 0.0)
                 return
             if upstream.reused:
@@ -565,7 +571,7 @@ class Exchange(ResponseReceiver):
         state, upstream, original = self.state, self.upstream, response
         if state.request is not None and state.request.websocket and response.status < 500:
             state.ending = Reason.UPGRADE_REFUSED
-        elif upstream is not None and upstream.talks_at_once:
+        elif upstream is not None and upstream.talks_at_once:  # HTTP/2, so it may be gRPC.
             state.judge_head(response)
         if self._changed_body is not None:
             response, body = self._changed_body.begin(response, body)
@@ -623,6 +629,7 @@ class Exchange(ResponseReceiver):
             return
         connection, buffered = self.connection, self.state.buffered
         if connection.uploading or (buffered is not None and not buffered.is_sent):
+            # The response has ended before the request. Finish the upload only to save a login.
             if reusable and upstream.logs_in and (buffered is None or buffered.is_sending):
                 self.state.enter(AWAITING_UPLOAD)
                 upstream.watch_reading(False)
@@ -661,6 +668,7 @@ class Exchange(ResponseReceiver):
         elif upstream.logs_in:
             self.kept = PrivateBackendConnection(upstream, self.state.decision)
         else:
+            # Its PROXY header has named this client, so no other client may use it.
             announced.append(upstream)
 
     # 7. Awaiting the response: it switches protocols, or fails

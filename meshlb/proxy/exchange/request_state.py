@@ -2,6 +2,14 @@
 
 It also counts and logs the finished request. The `Exchange` moves the request from phase to phase,
 as the table `NEXT` allows, and reuses this object for each request.
+
+`reset` begins a request, `answer_begins` notes its status, and `finish` counts and logs it. A
+failure is kept in three forms: `ending` is the label for the counters, `error` the cause for the
+access log, and `reason` the message. There are two kinds of samples: `take_sample` is for the
+analysis of stickiness, and `_offer_sample` keeps example requests for each outcome.
+
+A *room* is all clients of one shared session key. The *old cookie* is the sticky cookie of the
+proxy that meshlb has replaced.
 """
 
 import enum
@@ -217,6 +225,7 @@ class RequestState:
         self._tried: tuple[str, ...] = ()
         self.dispatch: Dispatch[Pool, Backend] | None = None
         self._described: RequestHead | None = None
+        """The request for which `_facts` caches the result of `client_of`."""
 
     def take_over(
         self, request: RequestHead, route: Route, *, request_id: bytes, user: bytes
@@ -278,7 +287,7 @@ class RequestState:
         """Return whether the request arrived before `at`, and is still in progress."""
         return self.phase is not IDLE and self.asked_at <= at
 
-    # By the current settings
+    # Routes, sessions and cookies, under the settings that are in force now
 
     def client_of(self, request: RequestHead) -> ClientFacts:
         """Return the client's address and scheme for `request`, which need not be current yet."""
@@ -481,7 +490,7 @@ class RequestState:
         """Whether the request has been finished."""
         return self.phase is IDLE
 
-    # What filters need besides; see `FilteredRequest`
+    # Further properties for filters; see `FilteredRequest`
 
     @property
     def now(self) -> float:
@@ -618,7 +627,7 @@ class RequestState:
         Args:
             failed: the backend in whose place this node responds.
             switched: the backend that has responded, and speaks another protocol from now on.
-            said: this node's own response, if its size is needed.
+            said: this node's own response with its head, from which the body's size is taken.
         """
         self.answer_begins(status, len(said.partition(b"\r\n\r\n")[2]))
         self.finish(switched, failed=failed)
@@ -708,6 +717,7 @@ class RequestState:
         return line_after(line, is_websocket=is_websocket, received_bytes=self.received_bytes)
 
     def _pin_result(self) -> PinResult | None:
+        """Return what happened to the session's pin, for the access log; None without a pin."""
         decision = self.decision
         if decision is None or decision.key is None:
             return None

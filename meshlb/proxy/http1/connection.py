@@ -12,12 +12,16 @@ Phases, and what ends them:
               → HEAD (keep-alive), LINGER (the last response, or an early end), spent (tunnel)
     LINGER    the last response has been sent; the client's remaining bytes are read for a while, so
               that a reset cannot destroy the response on its way: see `unread_body_limits`
-    FAST      an ordinary exchange is in progress without this class; see `fast_path.loading`
+    FAST      the C code (the *fast path*) serves an ordinary request; see `fast_path.loading`
               → HEAD, EXCHANGE (it is no longer ordinary, or its state is needed: `resume_exchange`)
 
 If a rule reads SOAP Headers, all bytes of a request stay in the buffer until its Header is
 complete, as if its head had not ended yet: time-outs, and another process that takes over the
 connection, treat it that way.
+
+A connection is *spent* once a tunnel or an `Http2Connection` has taken its socket. In an upgrade it
+is *parked*: it reads no further request, so that it can move to the new process. The *envelope* is
+the reader of a SOAP Header.
 """
 
 import enum
@@ -129,15 +133,19 @@ class Http1Connection(ReactorStream, ClientConnection):
         self.uploading = False
         self._context = context
         self._asked = b""
+        """The raw head of a request that waits for a backend, kept for `give_back_request`."""
         self._awaits_continue = False
         self._buffer = b""
         self._chunks: ChunkedReader | None = None
         self._ended = False
+        """Whether the client will send no more: it has sent a FIN, or its last request."""
         self._enveloped: tuple[RequestHead, int, Envelope] | None = None
         """A request head with its length, until the SOAP Header behind it is complete."""
         self._keep_alive = True
         self._left_bytes = 0
+        """How much of a body with a Content-Length is still to come."""
         self._leftover: UnreadBodyLimits | None = None
+        """The limits on discarding the client's remaining bytes; None while they are wanted."""
         self._phase_since = self.progress_at
         self._has_exchange = False
         self._is_new = True
@@ -204,7 +212,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         elif not self.owed_bytes:
             self.close()
         elif self._reactor.now >= self.progress_at + self._context.settings.timeouts.idle_s:
-            self.abort()  # The kernel would keep them for a client that reads nothing.
+            self.abort()  # After a plain close, the kernel would keep the undelivered bytes.
 
     # The fast path
 
@@ -402,7 +410,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         if self.is_plain and has_sent_bytes(self.sock):
             return False  # An earlier process has answered requests on this connection.
         if context.gate.has_unchecked and not context.gate.guards.admit_connection(self._admission):
-            self.close()  # The review would not find the successor.
+            self.close()  # The running recheck of access rules would miss the new object.
             return True
         self._reactor.unregister(self.fd)
         self.spend()
@@ -740,7 +748,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         self.abort()
 
     def reset(self, code: int) -> bool:
-        """Return False, because HTTP/1.1 has no such codes."""
+        """Return False, because HTTP/1.1 cannot pass on an HTTP/2 error `code`."""
         return False
 
     def linger(self) -> None:

@@ -7,6 +7,11 @@ is created on demand.
 
 A request that is cancelled in the same read in which it arrived is not even begun. Requests that a
 client cancels later, and frames without effect, are limited by an `Allowance`.
+
+`receive_frames` feeds the session, whose new streams add their requests to `asking`, and
+`_begin_exchanges` starts these. A stream with output joins `_writers`. After each batch of reactor
+events, `_write` collects their frames, up to a limit (one *turn*), and sends them in one write. The
+session's `lent_streams` counts the requests that the fast path, which is C code, serves.
 """
 
 import math
@@ -96,11 +101,11 @@ class Http2Connection(ReactorStream):
     """One client that speaks HTTP/2.
 
     Attributes:
-        announced: see `ClientConnection`; all streams share them.
+        announced: idle backend connections whose PROXY header names this client, for all streams.
         asking: requests that have arrived and have not been begun, with their streams.
         ends: the addresses that a PROXY header gave; None: those of this connection.
         secure: the client speaks TLS, with this node or with the proxy in front of it.
-        takes_requests: False once an earlier process refuses the client's further requests.
+        takes_requests: False once this process, replaced by an upgrade, refuses new requests.
     """
 
     __slots__ = (
@@ -158,6 +163,7 @@ class Http2Connection(ReactorStream):
         """The deadline for the rest of a head or frame; see `Http2Session.is_amid_head`."""
         self._departure = GracefulClose()
         self._heads: dict[int, tuple[list[Field], bool, RequestParser, RequestHead]] = {}
+        """The cache of `request_of`: (fields, has_body, parser, request) by `id(fields)`."""
         self._spare: list[Http2Stream] = []
         self._writers = []
         self._will_begin = self._will_write = self._is_lingering = False
@@ -189,7 +195,7 @@ class Http2Connection(ReactorStream):
             exchanges_at = self._reactor.check_fast_path(self.fd, now)
         self._look_at_download()
         if now >= self._idle_at and not self.closed and self.owed_bytes:
-            self.abort()  # The kernel would keep them for a client that reads nothing.
+            self.abort()  # After a plain close, the kernel would keep the undelivered bytes.
         for stream in self._python_streams:
             keep_up(stream.exchange, now)
             if not stream.closed and now >= stream.due_at():

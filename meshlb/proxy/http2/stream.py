@@ -5,6 +5,10 @@ stream's `Exchange` then routes and forwards like any other.
 
 No body is buffered completely. A client's bytes count against its window until the backend has
 taken them, and a backend's bytes wait for the client's window, while the backend is not read.
+
+The `Http2Session` calls the `on_…` methods as frames arrive. The exchange calls `write_head`,
+`send` and `end_response`, which only queue the response. The connection later calls `write`, which
+passes it to the session as far as flow control allows.
 """
 
 from typing import Final, Protocol
@@ -140,10 +144,13 @@ class Http2Stream(RequestStream, ClientConnection):
         self.closed = False
         self.is_writing = self.uploading = False
         self._block = self._last_block = b""
+        """The HPACK blocks of the response's head and of its trailers, until they are written."""
         self._websocket_id = -1
         """The id of the latest WebSocket stream, since this object is reused for other streams."""
         self._is_answered = self._is_complete = False
+        """The response is *complete* once it is all queued, and *answered* once it is written."""
         self._pipe = None
+        """The link to the tunnel, if this stream carries a WebSocket."""
         self._expect_body()
         self.exchange = Exchange(connection.context, self)
 
@@ -152,7 +159,9 @@ class Http2Stream(RequestStream, ClientConnection):
         self._enveloped: tuple[RequestHead, Envelope, float] | None = None
         """A request with its deadline, until the SOAP Header in its body is complete."""
         self._leftover: UnreadBodyLimits | None = None
+        """The limits on discarding the rest of the body; None while the body is wanted."""
         self._flowing = False
+        """Whether the exchange takes more of the body now; otherwise it collects in `_held`."""
         self._held: list[bytes] = []
         self._held_bytes = 0
         self._is_chunked = False
@@ -412,6 +421,7 @@ class Http2Stream(RequestStream, ClientConnection):
         session, backlog = self._connection.session, self.backlog or bytearray()
         size = min(len(backlog), size_bytes, session.room(self)) if backlog else 0
         written = size + len(self._block)
+        # Without trailers, the last frame of the body or head ends the stream.
         has_last = self._is_complete and not self._last_block
         if size:
             self.progress_at = self._connection.context.reactor.now

@@ -6,8 +6,8 @@ It accepts in the reactor, a limited number of clients at a time. At the limit, 
 descriptors, it stops accepting for a moment and leaves new clients in the kernel's queue: waiting
 is better for a client than being refused, and better than a node that crashes.
 
-The kernel's queue has only the order of arrival, and keeps clients that have left. So a process
-that is behind moves new clients from there to its own `OverloadQueue`. Clients with TLS join
+The kernel's queue is strictly first in, first out, and keeps clients that have left. So a process
+that is *behind* (overloaded) moves new clients to its own `OverloadQueue`. Clients with TLS join
 that queue once their ClientHello has arrived.
 
 Without overload, the C code gets a *credit*: a number of clients that it may accept on its own.
@@ -152,8 +152,10 @@ class Acceptor:
         self._paused = False
         self._paused_at = 0.0
         self._kept_out = 0
+        """How many clients in the kernel's queue have been counted during this pause."""
         self._sample_at = -math.inf
         self._is_late = False
+        """Whether the last sampled client had waited `LONG_S` or more in the kernel's queue."""
         self.set_socket(sock)
 
     def set_socket(self, sock: socket.socket) -> None:
@@ -248,16 +250,19 @@ class Acceptor:
 
     def _accept(self, count: int, *, is_behind: bool = False) -> bool:
         """Accept up to `count` new clients. Return True if there may be more of them."""
+        # Descriptors from `last_fd` on are reserved for other uses than new clients.
         context, last_fd = self._context, left_to_clients()
         self._clients.accept_credit, self._clients.last_fd = 0, last_fd
         room = self._gate.room
         while count > 0:
             if self.sock is None:
                 return False
+            # In overload, C accepts only TLS clients, until half the descriptors are queued.
             spare = (last_fd // 2 - len(context.newcomers)) * context.has_tls if is_behind else room
             taken = self._accept_in_c(self.sock, min(count, room, spare))
             if taken is None:
                 return False
+            # If C has accepted none, Python accepts one below.
             count, room = count - (taken or 1), room - (taken or 1)
             if taken:
                 continue

@@ -9,6 +9,9 @@ This module adds the following checks to an ordinary `Exchange`, and builds the 
     name looked up   in a task, for a new connection only: 403 if no allowed address results
     connected        CONNECT: 200, and a tunnel; otherwise the request is forwarded
 
+In `ForwardExchange`, `serve` leads to `_log_in`, `_lead` applies the access rules, and `_go` picks
+the hops and connects. If a parent fails, `_try_next_parent` continues with the next hop.
+
 Redirects are passed to the client, which sends a new request.
 """
 
@@ -84,7 +87,7 @@ class ForwardRoutes(RouteTable):
 
     Attributes:
         hops: finds the next hop to each destination.
-        rights: the destinations of each client.
+        rights: decides which destinations each client may reach.
         route_to: returns the route to the pool of a hop.
         users: the users who may use the proxy; None: every client may.
     """
@@ -485,7 +488,7 @@ class ForwardExchange(Exchange):
             self._begin_tunnel(upstream, b"")
             return
         super().await_response(upstream, request)
-        self.learns = True
+        self.learns = True  # `learn` has to see every response head before the client does.
         if len(self._hops) > 1 and self.upstream is not None:
             timeouts.plan_check(self, self.context.reactor.now)
 
