@@ -846,7 +846,7 @@ class Node:
 
     def _state(self) -> NodeState:
         """Return the state that the next membership continues with, here or in a new process."""
-        # Trio's clock has another offset in each process, so pass on `time.monotonic` values.
+        # Trio's clock has a different offset in each process, so pass on `time.monotonic` values.
         ahead_s, members = time.monotonic() - trio.current_time(), self.mesh.members()
         alive = {m.name: m.since + ahead_s for m in members if m.state is MemberState.ALIVE}
         state = NodeState(

@@ -98,7 +98,7 @@ class _Opinion:
     kept_until: float | None = None
     """Until when pins stay; None if the backend is at fault."""
     stalled_at: float = -math.inf
-    """Since when no member has reached the backend, for rooms; infinite while a member does."""
+    """For rooms: since when no member is known to reach the backend; infinite while one does."""
     waiting: list[Callable[[bool], None]] = field(default_factory=list)
 
     @property
@@ -226,7 +226,7 @@ class SecondOpinions:
         opinion: _Opinion,
         of_rooms: Backend | None,
     ) -> None:
-        """Ask, and set `opinion.kept_until`. `of_rooms` is the backend; None for plain sessions."""
+        """Ask the members, and update `opinion`. `of_rooms` is None unless it is about rooms."""
         answers = await self._collect(asked, question)
         # If probes pass here too, they do not show what is wrong with the backend.
         is_down = of_rooms is not None and not (of_rooms.healthy or self._rest_counts(of_rooms))

@@ -312,7 +312,7 @@ class Serving:
         await self._workers.caught_up(among)
 
     async def _await_processes(self) -> None:
-        """Wait for all processes; kill stuck workers that are connected to a failed backend."""
+        """Let all processes catch up; kill stuck workers that still use a failing backend."""
         for slot in await self._workers.caught_up(()):
             if any(
                 any(each.is_falling for each in (backend, *backend.endpoints))
@@ -380,7 +380,7 @@ class Serving:
             self._merges_names = merges
 
     def begin_unmerged(self) -> None:
-        """Put off merging room names until `run` accepts clients, so that rooms wait from then."""
+        """Delay merging room names, and the wait that this causes, until `run` accepts clients."""
         self._order(MergeNames(merges=False))
 
     def date_cookies(self, ahead_s: float) -> None:

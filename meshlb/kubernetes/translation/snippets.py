@@ -158,7 +158,7 @@ def _findings(
     """Yield the notes of a snippet, and its lost access rules.
 
     `is_reviewed` is true in an import, whose result an operator reads, and false in a running node.
-    A node only notes a directive that may not be an access rule at all (`LostRule.is_doubt`). If a
+    If a directive might not be an access rule (`LostRule.is_doubt`), a node just adds a note. If a
     rule applied only to certain paths, as a `rewrite` does, the node refuses requests for these
     paths, rather than reject the object and with it the whole host.
     """

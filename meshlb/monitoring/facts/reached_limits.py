@@ -5,7 +5,7 @@ reached and when it no longer is; meanwhile `meshlb status`, `meshlb doctor` and
 docs/architecture.md lists the limits.
 
 There are two polls. `uses` yields a `LimitUsage` for each limit, from which `look` finds those that
-are *reached*. `fills` and `_measure_files` yield a `Fill` (so much used of so much) for each
+are *reached*. `fills` and `_measure_files` yield a `Fill` (amount used and capacity) for each
 resource that fills up gradually, from which `look_ahead` finds those that are *near*.
 """
 
@@ -97,7 +97,7 @@ class ReachedLimits:
         self._parts = parts
         self._times: dict[tuple[str, str], int] = {}
         self._reached: dict[tuple[str, str], tuple[float, LimitUsage]] = {}
-        """The reached limits by (limit, where): when each was last seen so, and its use then."""
+        """The reached limits by (limit, where): when each was last reached, and its usage then."""
         self._near: dict[tuple[str, str], tuple[bool, Fill]] = {}
         """The near limits by (limit, where); the flag is True if two checks in a row agree."""
 

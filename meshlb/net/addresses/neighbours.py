@@ -214,7 +214,7 @@ class Neighbours:
         ends_at, found = trio.current_time() + answer_s, dict[str, str]()
         waiting: list[tuple[_Listener, dict[bytes, str]]] = []
         try:
-            # The all-zero address is the key of the sockets that are not for one probed address.
+            # These sockets serve many addresses, so they are kept under the all-zero address.
             for nobody in (IPv4Address(0), IPv6Address(0)):
                 wanted = {ip.packed: str(ip) for ip in asked if ip.version == nobody.version}
                 if not wanted or (own is None and nobody.version == 4):

@@ -223,7 +223,7 @@ class ServerTls:
             before: what the listener uses now; its contexts are kept where the files are the same.
             wall_clock: returns the time with which the dates of certificates are compared.
             compiled: the callbacks that handshakes use in place of those in Python.
-            sites: the hosts from Kubernetes, with their certificates; None if it serves none.
+            sites: the hosts from Kubernetes and their certificates; None if the listener has none.
 
         Raises:
             ConfigError: one of the files cannot be used.

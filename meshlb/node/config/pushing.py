@@ -5,13 +5,13 @@ live member tries it out and keeps what it has prepared, and then the file is pu
 changing a value on which a majority agrees. The members' side is `meshlb.node.config.common_file`.
 
 `push` runs these steps: `_checked` validates the file at this node, `_propose` stores it in the
-shared value, `_await_prepared` collects the votes, `_commit` or `_abort` decides, and
+shared value, `_await_prepared` waits for the trials, `_commit` or `_abort` decides, and
 `_await_applied` waits for the members to switch. `preview`, the dry run, always aborts.
 
 The *common file* is the configuration that all nodes share. Files that it names, such as
 certificates, travel with it (`beside`, `attached`). A *fault* is an error message for the operator.
-A member is *away* if it is dead; it catches up when it returns. A *witness* only votes, and serves
-no clients.
+A member is *away* if it is dead; it catches up when it returns. A *witness* counts towards the
+majority, but serves no clients.
 
 Decision: docs/adr/0039-the-nodes-agree-on-one-file.md.
 """

@@ -12,8 +12,8 @@ applies the thief's rotations, even if it gets the stolen credential back.
 
 The operator *begins* a rotation, updates the clients, and *finishes* it, which revokes the old
 credential. For each of the two steps, `rotate` asks all members for a trial, stores the step in the
-value, and asks them again. Each member then runs `_follow`, which writes its files and reloads
-them.
+value, and asks them to apply it. Each member then runs `_follow`, which writes its files and
+reloads them.
 
 Spec: protocol/spec/broadcast.md, B110 to B112.
 """

@@ -257,7 +257,7 @@ class Guards:
         if not self.has_place_for(admission.client):
             return False
         if self._tls is not None and admission.target and not admission.head:
-            # Its TLS is passed through, which has to be configured for its server name still.
+            # A TLS passthrough client stays only if its server name is still passed through.
             return bool(self._passes_through(admission.target))
         return self._tls is None or self._tls.accepts(admission.tls, partial(self._note, admission))
 

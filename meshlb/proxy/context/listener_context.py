@@ -277,7 +277,7 @@ class ListenerContext:
             self.clients.tunnels.carriers[tunnel] = carrier
         self.clients.tunnel_began()
         self.clients.forget(client)
-        # The access rules have changed since the request was admitted.
+        # The access rules may have changed since the request was admitted.
         if asked_at <= self.gate.judged_at:
             self.gate.guards.review_tunnel(tunnel)
 

@@ -270,7 +270,7 @@ class Exchange(ResponseReceiver):
         self.refuse((pool.settings.refusal_status if pool else None) or error.status)
 
     def give_back(self) -> bool:
-        """Drop a request that only awaits a backend, for a new process to redo; False if not."""
+        """Drop a waiting request if a new process can start it over; return whether it can."""
         state, is_waiting = self.state, self._scope is not None or self.state.turn is not None
         decision = state.decision
         if decision is None or decision.proposal or not is_waiting or state.received_bytes:

@@ -152,7 +152,7 @@ class Acceptor:
         self._paused = False
         self._paused_at = 0.0
         self._kept_out = 0
-        """How many clients in the kernel's queue have been counted during this pause."""
+        """How many clients in the kernel's queue this pause has already added to the metrics."""
         self._sample_at = -math.inf
         self._is_late = False
         """Whether the last sampled client had waited `LONG_S` or more in the kernel's queue."""
@@ -250,14 +250,14 @@ class Acceptor:
 
     def _accept(self, count: int, *, is_behind: bool = False) -> bool:
         """Accept up to `count` new clients. Return True if there may be more of them."""
-        # Descriptors from `last_fd` on are reserved for other uses than new clients.
+        # Descriptors from `last_fd` on are reserved for uses other than new clients.
         context, last_fd = self._context, left_to_clients()
         self._clients.accept_credit, self._clients.last_fd = 0, last_fd
         room = self._gate.room
         while count > 0:
             if self.sock is None:
                 return False
-            # In overload, C accepts only TLS clients, until half the descriptors are queued.
+            # In overload, C accepts only TLS clients, until the queue uses half the descriptors.
             spare = (last_fd // 2 - len(context.newcomers)) * context.has_tls if is_behind else room
             taken = self._accept_in_c(self.sock, min(count, room, spare))
             if taken is None:
