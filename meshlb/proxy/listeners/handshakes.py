@@ -7,6 +7,11 @@ sending a byte has only checked whether the port is open.
 
 A client has `timeouts.idle` for each step. Only the client's own time counts: the clock stops while
 the node has not read what the client has sent, because thousands may arrive at once.
+
+Under load, a client waits for its *turn*: the scheduler's call of `take_turn`. Before its first
+turn it is a *newcomer* in the listener's `OverloadQueue`, which may *shed* (reset) it. For TLS,
+`_read` asks for a turn, and `advance` runs OpenSSL until that needs the client again. This repeats
+until `_agreed` or `fail`. The C fast path may begin a handshake, and pass it on (`BegunHandshake`).
 """
 
 import socket
@@ -124,6 +129,7 @@ class Handshake(ReactorStream, Generic[Result]):
     def on_event(self, event: int) -> None:
         """Continue when the client has sent something or the socket is writable."""
         now = self._reactor.now
+        # Extend the deadline by the time for which the client's bytes have waited for this node.
         if now - self.progress_at > TICK_S:  # Less does not matter to a time-out.
             self._due_at += min(now - self.progress_at, silent_s(self.sock))
         self.progress_at = now
@@ -235,7 +241,7 @@ class WaitingClient(ReactorStream):
 
     def shed(self) -> None:
         """Reset the connection of a client that has not been served."""
-        self._context.listener_counters.accepted += 1  # The first step counts the others.
+        self._context.listener_counters.accepted += 1  # Served clients are counted later.
         self.abort()
 
     def spend(self) -> None:
@@ -370,6 +376,7 @@ class BegunHandshake(NamedTuple):
     waiting: Newcomer | None
     """The client's C struct, if it is queued. It stays queued, and passes its turn to Python."""
     has_waited: bool
+    """Whether it has been in the overload queue, which implies that its first byte is TLS."""
 
 
 def count_handshake(context: ListenerContext, tls: ServerTls, channel: TlsChannel) -> None:
@@ -426,8 +433,10 @@ class TlsHandshake(Handshake[TlsResult]):
         self._client = client
         self._others = others
         self._peeked_bytes = 0
+        """The size of an incomplete ClientHello that was peeked at, and is still in the socket."""
         self._tls = tls
         self._waits_as: Newcomer | None = None
+        """The C struct that represents this handshake in the overload queue, if any."""
         others.enter(self)
         if begun is not None:
             self._channel, self.progress_at, self._due_at, self._waits_as, self._has_waited = begun
@@ -463,7 +472,7 @@ class TlsHandshake(Handshake[TlsResult]):
     def fail(self, reason: str) -> None:
         """Count the failure, and close the connection; see `Handshake`."""
         self._context.listener_counters.handshakes_failed[reason] += 1
-        if reason != REFUSED:  # `_refuse` knows more.
+        if reason != REFUSED:  # `_refuse` has recorded a more specific reason.
             self._record_failure(self._client, _outcome_of(reason), reason)
         if self._has_waited and reason == BROKEN_OFF:
             self._context.newcomers.note_loss()
@@ -486,7 +495,7 @@ class TlsHandshake(Handshake[TlsResult]):
             self._begin_waiting()
             scheduler.enqueue(self.take_turn, Stage.BEGUN)
         elif not self._join_newcomers():
-            self.advance()  # It ends without a handshake.
+            self.advance()  # There is no ClientHello, so this is cheap and needs no turn.
 
     def _join_newcomers(self) -> bool:
         """Wait for the first turn if a ClientHello has arrived; return whether one has."""
@@ -617,6 +626,8 @@ class TlsHandshake(Handshake[TlsResult]):
         self.fail(REFUSED)
 
     def _agreed(self, channel: TlsChannel) -> None:
+        """Hand on the channel of a completed handshake, unless the client must leave or wait."""
+        # An ACME TLS-ALPN challenge needs only the handshake.
         if self._tls.is_for_authorities(channel):
             self.close()
             return

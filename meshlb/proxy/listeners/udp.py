@@ -9,6 +9,11 @@ see `udp_plan`.
 UDP does not signal an end, so a flow ends when it has been silent for a while. Source addresses can
 be forged, so a full table must not shut out new clients: the flow whose client has been silent for
 the longest time is closed.
+
+In Python, a datagram goes from `on_datagrams` to `_pass_on`, which finds or admits its `UdpFlow`.
+The flow sends the backend's datagrams back through `reply`. Throughout, `source` is the client's
+address, and `answering` is the ancillary data for `sendmsg` that sets a reply's source address; it
+is empty unless the listener is bound to the wildcard address.
 """
 
 import math
@@ -108,6 +113,7 @@ class UdpListener:
         self._view = memoryview(self.buffer)
         self._serves = serves_datagrams
         self._flows: FlowTable = OrderedDict()
+        """The flows by `_key_of`. A value that is not a `UdpFlow` is owned by the C code."""
         self.closed_ports: dict[Backend, dict[UdpFlow, None]] = {}
         self.arriving: list[MovingFlow] = []
         self._refused: set[object] = set()
@@ -192,6 +198,7 @@ class UdpListener:
             self._adopt_arriving()
 
     def _adopt_arriving(self) -> None:
+        """Continue the flows that the previous process has handed over in an upgrade."""
         self.reactor.catch_up()
         arriving, self.arriving = self.arriving, []
         for state, sock in arriving:
@@ -289,6 +296,7 @@ class UdpListener:
         self._unread = min(self._unread, counted_drops)
 
     def _key_of(self, source: Source, answering: Ancillary) -> object:
+        """Return a flow's key: the client's address, and on a wildcard socket the local one."""
         if self._is_compiled:
             return pack_ends(source, answering)
         return (source, answering[0][2]) if answering else source
@@ -366,6 +374,7 @@ class UdpListener:
             pool.connector.log_restart(backend, Reason.PORT_UNREACHABLE.words)
 
     async def _wait_for_port(self, backend: Backend) -> None:
+        """Wait for a backend's closed port, and tell the waiting flows whether it has reopened."""
         is_back = False
         waiting = self.closed_ports.get(backend, {})
 
@@ -427,7 +436,7 @@ class UdpListener:
         return host or self.settings.bind.host
 
     def _take_flow(self, key: object) -> UdpFlow | None:
-        """Return a flow, which leaves the C code for that; None if it has ended."""
+        """Return a flow, taking it over from the C code if necessary; None if it has ended."""
         flow = self._flows.get(key)
         if flow is not None and not isinstance(flow, UdpFlow):
             flow.to_python()

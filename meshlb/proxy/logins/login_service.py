@@ -10,6 +10,11 @@ the path as the backend gets it. If backends may read that path in several ways,
 `/a`, the service is asked about each, and has to admit all of them.
 
 The service is reached like any backend: `upstream` has its connections, health and TLS.
+
+`ServiceLogin.decide` builds a head for each *reading* (interpretation) of the path, and `_ask`
+sends it, with retries. An `AuthRequest` receives the response. It either keeps it for the decision,
+or streams it to `login.asker`, the client's exchange. A field is *withheld* if clients may not send
+it, because the backend could take it for the service's statement about the user.
 """
 
 import re
@@ -117,7 +122,7 @@ class ServiceLogin:
         return proof == ("service", *self.key)
 
     def adopt(self, earlier: RouteLogin | None) -> bool:
-        """Return whether `earlier` has asked the same service for the same fields."""
+        """Take over from the login before a reload; return whether service and fields match."""
         if not isinstance(earlier, ServiceLogin) or earlier.key != self.key:
             return False
         self._withheld |= earlier._withheld  # The client must not send these fields either.
@@ -161,6 +166,7 @@ class ServiceLogin:
             return LoginDecision(status=503, error=closed)
         lines = [line + b"\r\n" for line in response.forward.split(b"\r\n") if _is_cookie(line)]
         response_lines = subrequest.cookie_lines() + b"".join(lines)
+        # With `sign_in`, a 401 is not forwarded, but becomes a redirect to the login page.
         if response.status >= 300:
             return LoginDecision(
                 status=302, location=self._sign_in(login), response_lines=response_lines
@@ -253,6 +259,8 @@ async def _ask(
     connector = subrequest.pool.connector
     for attempt in range(1, TRIES_MAX + 1):
         backend, upstream = decision.backend, None
+        # Try an idle connection first, unless the connector has to choose a backend or an address,
+        # queue the request, or send a PROXY header.
         if attempt == 1 and not (
             backend is None or backend.endpoints or backend.is_full or backend.announces
         ):

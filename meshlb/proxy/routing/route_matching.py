@@ -18,6 +18,11 @@ first, so that a path cannot reach another pool than the one whose backend would
 differ in which other paths they treat as equal, such as `/admin;v=1` and `/admin`: a route with
 `refuse` refuses all of these, and one with a login protects them all. Some servers do not resolve
 dot segments, so `/admin/../x` is refused if `/admin` is refused, or has a login that `/x` lacks.
+
+A look-up has two stages. `find` uses only host and path, so its result can be cached. That is
+enough for a *final* route, which takes every request at its place. Otherwise `answering` searches
+again, and checks conditions. A route *closes* if it keeps clients out, by a refusal, a login or a
+required certificate. A *reading* is one way in which a server may interpret a path.
 """
 
 import re
@@ -203,7 +208,7 @@ class RouteTable:
             paths.add(route)
 
     def find(self, request: RequestHead) -> Route:
-        """Return the route that takes `request`, or `nowhere` if none does."""
+        """Return the first route for the host and path, or `nowhere`; see `answering`."""
         place = request.host, request.target
         route = self.only or self._found.get(place)
         if route is None:
@@ -238,8 +243,8 @@ class RouteTable:
             and type(action) is Redirect
             and action.leads_back(request, secure=True)
         ):
-            # An application may need the challenge for its certificate, before it is reachable by
-            # TLS.
+            # Send an ACME challenge to the application instead of redirecting it to HTTPS: the
+            # application may need the certificate before it is reachable by TLS.
             for table in self.secure():
                 followed = table.answering(request, client=client, secure=True)
                 if followed.pools:
@@ -269,6 +274,8 @@ class RouteTable:
         route = self.answering(request, client=client, secure=secure)
         if route.action.refuses or self.is_misdirected(request, client):
             return False
+        # The request would go elsewhere now. Refuse it if a route to its pool is still there, but
+        # has conditions that exclude this client.
         if target and not _leads_to(route, target):
             taken, reasons = route, set(OF_CLIENTS)
             if route is self.nowhere:
@@ -333,6 +340,7 @@ class RouteTable:
         path = request.target.partition(b"?")[0]
         try:
             route = first(b"" if path == WHOLE_SITE else compared_path(path))
+            # A backend may read the path differently, so the strictest route of all readings wins.
             if self.closes and not route.action.refuses and is_ambiguous(path) is not None:
                 others = (first(read(path)) for read in (plain_path, served_path))
                 closed = _most_closed([route, *others], is_decided=takes is not None)
@@ -434,7 +442,9 @@ class PathKind(IntEnum):
     PATTERN = 0
     EXACT = 1
     BEGINNING = 2
+    """A prefix that may end within a segment: `/app*` matches `/apple`."""
     PREFIX = 3
+    """A prefix of whole segments: `/app` matches `/app/x`, but not `/apple`."""
 
 
 @c_struct
@@ -599,6 +609,7 @@ def _chained(routes: Sequence[Route]) -> list[Route]:
             for_all.setdefault(keys[number], number)
 
     def turn(numbered: tuple[int, Route]) -> tuple[int, bool]:
+        """Keep the file's order, but put a place's conditional routes before its catch-all."""
         number, route = numbered
         is_for_all = route.conditions is None
         return number if is_for_all else min(number, for_all.get(keys[number], number)), is_for_all

@@ -5,6 +5,11 @@ prefix* `/app` of a route that strips `/app`, so that browsers can be redirected
 
 A *site* holds the routes of one host from Kubernetes objects. When only sites change, the routes of
 all other hosts are reused, and with them their fast-path plans and cached decisions.
+
+`ListenerPools` finds the pools, builds the splits, the listener's *own* (configured) routes and
+those of the sites, and joins them in a `RouteTable`. With sites, a request tries ACME challenges,
+the own routes, the sites for its host, and last the listener's `pool`. A site's *key* is its host
+or wildcard. The *completing* routes are those for bare prefixes.
 """
 
 import itertools
@@ -198,6 +203,7 @@ class ListenerPools:
         self._own_routes = made
         is_probed = settings.ingress and settings.pool is None and not settings.scope
         self._probed = [_route(_HEALTH_CHECK, next(numbers), source)] if is_probed else []
+        """The route of `_HEALTH_CHECK`, if this listener needs it."""
         self._nowhere = Route(filters=filters_of(RouteSettings(), source))
 
     def _make_sites(
@@ -212,6 +218,7 @@ class ListenerPools:
         settings, sites = source.listener, self._sites.hosts
         self._by_host: dict[str, Sequence[Route]] = {}
         self._closing: set[str] = set()
+        """The keys of the sites with a route that keeps clients out; see `Route.closes`."""
         self.outdated = 0
         changed = set(before[1].hosts_in(settings.scope) if before and settings.ingress else sites)
         if before is not None:
@@ -228,7 +235,7 @@ class ListenerPools:
                 if not settings.pools:
                     made = _clearing(made, [id(self.every[name]) for name in sites[host].pools])
                 made = list(_completed_in_order(made, numbers))
-                if not host or "*" in host:  # They may follow those of another site.
+                if not host or "*" in host:  # Tried after another site, so ids must differ.
                     made = [replace(r, id=b"%b %b" % (host.encode(), r.id)) for r in made]
                 self._by_host[host] = made
                 if any(route.closes for route in made):
@@ -256,10 +263,12 @@ class ListenerPools:
         if not self._by_host:
             routes = [*routes, *probed]
             return RouteTable(routes, self._nowhere, first_wins=settings.first_route_wins)
+        # The catch-all route for the listener's `pool` has to come after the sites.
         end = len(routes) - (settings.pool is not None)
         sites, by_host, last = self._sites, self._by_host, routes[end:]
 
         def further(host: bytes) -> Sequence[Route]:
+            """Return the routes that `host` tries after the listener's own."""
             key = sites.key_of(name := host.decode("latin-1"))
             tried = sites.tried_for(name, has_tls=settings.tls is not None)
             found = (route for each in tried for route in by_host[each])

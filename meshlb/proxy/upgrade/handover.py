@@ -15,6 +15,10 @@ The old process (giver) and the new one (taker) exchange these messages over a s
 Each giver may have lines to several takers, and each taker from several givers. If a line breaks,
 nothing is lost: the unconfirmed connections continue in the giver, and move over another line. The
 code that exchanges these messages must not depend on the content of a load.
+
+The giver calls `pause` and `send_connections`, and `resume` if the upgrade fails. The taker calls
+`receive_connections`. Each message is a `Parcel`. A *load* is a batch of connections: their
+sockets, and for each connection its *facts*, a dict with the state that is needed to continue it.
 """
 
 import contextlib
@@ -244,7 +248,8 @@ def _adopt_client(plane: DataPlane, facts: Facts, sock: socket) -> None:
         if listener.name == facts["listener"] and listener.settings.speaks_http:
             ends = _unpacked(facts["ends"], secure=facts["secure"])
             expected = listener.settings.proxy_protocol
-            # Releases up to 0.2.0.dev0 do not send it.
+            # Drop the client if `proxy_protocol` has changed since it connected.
+            # Releases up to 0.2.0.dev0 do not send `is_announced`.
             if facts.get("is_announced", expected) != expected:
                 break
             listener.protocol_choice.adopt(sock, facts["client"], ends, facts["begun"])
@@ -301,6 +306,7 @@ def _backend(plane: DataPlane, facts: Facts) -> Backend:
 
 
 def _carried(sock: socket, packed: Sequence[Any]) -> TunnelState:
+    """Return one end of a tunnel from the list that `HandoverLoad.add_tunnel` has packed."""
     backlog, ended, shut, silent_s, slot = packed
     return TunnelState(
         sock,

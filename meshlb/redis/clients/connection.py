@@ -11,6 +11,17 @@ in the order of the requests.
 
 A subscriber that does not read is disconnected, as Redis does it. A client that does not read its
 replies gets no further ones. Neither delays other clients.
+
+`on_event` reads bytes, `_read` gives each request one of three forms, and `_begin_all` starts it:
+
+    CommandPlan  on keys, such as SET: enters the `Pipeline`, and is submitted to consensus;
+                 `_on_outcome` stores the reply, and `_catch_up` sends those that are next in order
+    Call         on no key, such as PUBLISH: `_run_now` answers it
+    Work         an async function, as for BLPOP: the task runs it in `_serve`
+
+The first two are named tuples, so `isinstance(request, tuple)` means "can start without the task".
+To *park* a client is to leave its open socket and its state to the next process in an upgrade. A
+`way` says where a client continues when it has to go. *Strangers* are unauthenticated clients.
 """
 
 import contextlib
@@ -344,7 +355,7 @@ class Connection:
             try:
                 await self._client.unsubscribe_all()
             finally:
-                self.is_finished = True  # It is listed a little longer than it has a descriptor.
+                self.is_finished = True  # The server still lists it after its socket has closed.
                 await self._stream.aclose()
 
     async def _until_gone(self) -> None:
@@ -429,6 +440,7 @@ class Connection:
     def ask_to_go(self, way: ClientExit) -> ClientDeparture:
         """Start to disconnect the client, and end the wait of its blocking command."""
         if self._departure is None:
+            # A TLS connection cannot move, so at best its client reconnects.
             possible = way if self.tls is None else min(way, ClientExit.BACK)
             self._departure = ClientDeparture(self._liveness.silent_s(), possible)
             self._client.has_to_go = True
@@ -722,7 +734,7 @@ class Connection:
                     self._run_in_task(reply)
                     return
                 replies = [reply]
-                if request.command.is_last:  # The message leaves after this batch, then the reply.
+                if request.command.is_last:  # PUBLISH: queue the reply behind the message.
                     self._queue(replies.pop())
                 unread_bytes += len(reply)
             elif (
@@ -738,6 +750,7 @@ class Connection:
                 self._pipeline.add(request)
             else:
                 break
+            # Running out of time ends the turn, just as the limit on requests does.
             count = REQUESTS_PER_TURN_MAX if time.perf_counter() > until else count + 1
         if replies:
             self._send_now(b"".join(replies))
@@ -820,6 +833,7 @@ class Connection:
     def _set_replies(
         self, batch: Sequence[PendingReply], outcome: KeyOutcome | NeedsTask | Exception
     ) -> None:
+        """Give each request of `batch` its part of `outcome`, or leave them all to the task."""
         is_refused = len(batch) > 1 and isinstance(outcome, CommandError)
         if isinstance(outcome, NeedsTask) or is_refused:
             self._leave_to_task(batch)
@@ -838,7 +852,7 @@ class Connection:
         work: bytes | Work = partial(self._carry_out, [pending.plan for pending in batch])
         for pending in batch:
             self._pipeline.answer(pending, work)
-            work = b""  # The first one returns all replies.
+            work = b""  # The work of the first request sends the replies of all.
 
     async def _carry_out(self, plans: Sequence[CommandPlan]) -> bytes:
         async def send_replies(replies: Sequence[Reply]) -> None:
@@ -850,6 +864,7 @@ class Connection:
         return b""
 
     def _reply(self, plan: CommandPlan, outcome: KeyOutcome | Exception) -> bytes | Work:
+        """Return the encoded reply, or the work with which the task encodes it or raises."""
         dialect = self._client.dialect
         if isinstance(outcome, (CommandError, ValuesError)):  # `isinstance` is slower with a union.
             reply: Reply = failure(outcome)

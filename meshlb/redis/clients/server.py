@@ -3,6 +3,14 @@
 It also disconnects clients gracefully for drains, rebalances and new passwords, and hands them over
 in an upgrade. The listening socket belongs to the node: it can outlive this server, and continue in
 another process.
+
+A new client passes `_refusal` (limits and access rules) and `_open` (TLS), and then gets a
+`Connection`. Until it has authenticated it is a *stranger*. Each graceful disconnect goes through
+`send_away`, whose `way` says where the client can continue; see `ClientExit`.
+
+In an upgrade, the old process calls `rest`, which *parks* clients: it stops serving them, and keeps
+each open socket with its `state`. The new process passes these to `adopt`. A client is *held up* if
+it can neither move nor be closed until it reads its replies, or ends a request or transaction.
 """
 
 import contextlib
@@ -89,7 +97,7 @@ SURPLUS_S: Final = 2.0
 """How long a rebalance waits for the moment to disconnect a client; then the client stays."""
 
 ELSEWHERE_AFTER_S: Final = (2.0, 10.0, 60.0)
-"""The pauses before each time that a sick node asks its clients to reconnect.
+"""The pauses before each time that an unhealthy node asks its clients to reconnect.
 
 Balancers and cached DNS answers take a while to lead them to another node.
 """
@@ -129,6 +137,7 @@ class RedisServer:
         self.finish_change: Callable[[], None] | None = None
         self._hub, self._reactor, self._password = hub, reactor, password
         self._earlier: bytes | None = None
+        """The digest of a former password that is still accepted."""
         self.keyspace = None if values is None else Keyspace(Commits(values), hub)
         if self.keyspace is not None:
             self.keyspace.listen()
@@ -200,6 +209,7 @@ class RedisServer:
         self._accepting.cancel()
         await self._wait_for_handshakes(timeout_s)
         async with trio.open_nursery() as nursery:
+            # `ALONG` and higher values mean that the next process takes over connections.
             if way >= ClientExit.ALONG:
                 nursery.start_soon(keep_running, PART, self._keep_cutting_held_up, way)
             if way >= ClientExit.ALONG_SUBSCRIBED:
@@ -331,7 +341,8 @@ class RedisServer:
 
     async def _let_reconnect(self, chosen: Collection[Connection]) -> int:
         """Disconnect those of the clients that pause soon, and return their number."""
-        with trio.move_on_after(SURPLUS_S):  # Near its own limit, `send_away` ends transactions.
+        # The time-out is set here, as `send_away` would cut transactions near its own `timeout_s`.
+        with trio.move_on_after(SURPLUS_S):
             await self.send_away(ClientExit.BACK, timeout_s=math.inf, only=chosen)
         staying = [each for each in chosen if each in self._connections and not each.is_finished]
         for each in staying:
@@ -493,7 +504,8 @@ class RedisServer:
         stream, refused = None, partial(self._note_refusal, address)
         with trio.CancelScope() as scope:
             self._handshakes += 1
-            places = scope.cancel, partial(scope.cancel)  # A handshake takes two descriptors.
+            # A handshake takes two descriptors, so it counts as two distinct strangers.
+            places = scope.cancel, partial(scope.cancel)
             for place in places:
                 self._strangers.add(place)
             try:

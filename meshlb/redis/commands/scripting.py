@@ -2,6 +2,10 @@
 
 A script with one key is one change of that key; with several keys it is a transaction. It works on
 copies of the keys, so it can be started again if it needs data that was not loaded yet.
+
+`_planning` chooses between `_Script`, for one key, and `_evaluate`, the transaction. In both,
+`_Calls` applies the script's commands to the copies. A script is *roaming* once it has used a key
+that is not in KEYS; from then on it runs as a transaction.
 """
 
 import random
@@ -138,6 +142,7 @@ class _Run(NamedTuple):
 
 
 def _asked(arguments: Request, *, is_known: bool, is_reading: bool) -> _Run:
+    """Parse the arguments of EVAL, or with `is_known` those of EVALSHA."""
     text, count, *rest = arguments
     if is_known:
         script = SCRIPTS.get(text)
@@ -154,6 +159,8 @@ def _asked(arguments: Request, *, is_known: bool, is_reading: bool) -> _Run:
 
 
 def _planning(*, is_known: bool, is_reading: bool) -> Planner:
+    """Return the planner of a variant of EVAL: `is_known` means SHA, and `is_reading` _RO."""
+
     def plan(arguments: Request) -> CommandPlan:
         asked = _asked(arguments, is_known=is_known, is_reading=is_reading)
         evaluate = partial(_evaluate, asked)
@@ -182,6 +189,7 @@ async def _evaluate(asked: _Run, keyspace: Keyspace) -> Reply:
             reply = await in_turns(asked.begin(calls))
         except MissingError:
             await keyspace.prepare_for(calls.step)
+            # At a key's second miss, load all of it rather than restart for each part.
             if calls.step.key in missed:
                 await keyspace.read(calls.step.key, is_whole=True)
             missed.add(calls.step.key)

@@ -5,6 +5,10 @@ value. That suits INCR. But a long transaction takes too much time, and a comman
 may first have to load or store *parts*, the separate values that hold its fields (`elements`). The
 attempt then changes nothing and returns `NeedsTask`. A task computes the result in time slices, and
 submits the change again. That prepared result is used if the value is still the same.
+
+`make` runs that cycle. The generator `_steps` computes the change, and yields what it needs. Inside
+consensus `__call__` drives it, and gives up at a need; in the task `_prepare` drives it, and meets
+each need: it fetches parts, waits for a script, or splits a large value into parts.
 """
 
 import time
@@ -209,6 +213,7 @@ class Attempt:
         """
         answer = await values.change(self.key, self)
         if isinstance(answer, NeedsTask) and answer.is_script:
+            # The first byte of a stored key is the number of its database.
             keys = [(self.key[0], self.key[1:])]
             has_to_wait = queue.is_wanted(keys)
             async with queue.turn(keys):
@@ -315,7 +320,7 @@ class Attempt:
             self._stored.update(new.contents)
         await self._parts.store(self.key, new)
         self._rewriting = new
-        elements.adopt_parts(new)  # type: ignore[arg-type]  # it is what they have made
+        elements.adopt_parts(new)  # type: ignore[arg-type]  # from their own `plan_parts`
         return True
 
 

@@ -4,6 +4,10 @@ A key with few elements has them all in its value. Once they take more than `OWN
 them move to *parts*: separate values that are never changed. The value of the key then has the list
 of its parts, and the differences from them. So a change reads one part and writes little, however
 many elements there are. Each part has a range of *places*, which are hashes of elements.
+
+Suppose a part has `a=1, b=2`. After `HSET key a 5` and `HDEL key b` the part is unchanged, and the
+key's value has `a=5` as its *own* element, and `b` as *gone*. When such differences grow too large,
+`plan_parts` merges them into new parts; the caller stores these, and calls `adopt_parts`.
 """
 
 from bisect import bisect_right
@@ -210,6 +214,7 @@ class Elements(dict[bytes, V], Generic[V]):
     def _load_one(self, division: Division, name: bytes, value: V) -> None:
         division.loaded[name] = value
         if name in division.gone:
+            # From now on the deletion shows as "loaded, but not in this dict"; see `removed`.
             division.gone.remove(name)
         elif name not in self:
             super().__setitem__(name, value)
@@ -384,6 +389,7 @@ def _pieces(elements: Mapping[bytes, V], first: int) -> Iterator[tuple[int, dict
     piece: dict[bytes, V] = {}
     taken, last = 0, first
     for place, name in sorted([(crc32(name), name) for name in elements]):
+        # Elements with the same hash have to stay in one piece.
         if taken >= piece_bytes and place != last:
             yield first, piece
             first, piece, taken = place, {}, 0

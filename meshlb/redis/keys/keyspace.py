@@ -2,6 +2,15 @@
 
 A `Keyspace` is one Redis database. Its number is the first byte of each stored key. It also wakes
 blocked clients and publishes keyspace notifications when keys change.
+
+A plan has one *step* for each key. There are these ways to run steps:
+
+    change, carry_out       in a task; each step is atomic on its own
+    ask                     one step, with a callback instead of a task
+    at_once                 one read, immediately, from this node's copy
+    change_at_once          independent changes of several keys, atomically
+    begin, look_at, commit  an optimistic transaction: `begin` returns a `Keyspace` on a snapshot,
+                            where steps run as usual until `commit` or `abort`
 """
 
 from __future__ import annotations  # Inner functions would otherwise evaluate them at each call.
@@ -313,6 +322,7 @@ class Keyspace:
     async def carry_out_together(self, plans: Sequence[CommandPlan]) -> list[Reply]:
         """Execute all `plans`; their changes to any one key are atomic, and in order."""
         changes: dict[bytes, list[KeyChange]] = {}
+        # For each step of each plan: its key, and its index among the changes of that key.
         places: list[list[tuple[bytes, int]]] = []
         pace = TaskPace()
         for plan in plans:
@@ -376,7 +386,7 @@ class Keyspace:
             document = self._parts.cache.decoded(self._database + step.key, value)
             outcome = step.change(document, self.clock_ms())
         except (CommandError, DocumentError, MissingError):
-            return None  # It comes again with the cluster's answer.
+            return None  # The caller falls back to consensus, which handles the error.
         return outcome if outcome.document is document else None
 
     def ask(
@@ -404,6 +414,7 @@ class Keyspace:
         return Attempt(self._place_of(key), change, self._parts, self.clock_ms())
 
     def _place_of(self, key: bytes) -> bytes:
+        """Return the stored form of `key`, after checking its length."""
         if len(key) > USER_KEY_BYTES_MAX:
             raise CommandError(f"ERR a key may have at most {USER_KEY_BYTES_MAX} bytes")
         return self._database + key

@@ -2,6 +2,11 @@
 
 The node first blocks for up to `TURN_S`, as most scripts finish sooner; then it lets other tasks
 run while it waits. `BUSY_S_MAX` limits all scripts together. `process` describes the protocol.
+
+`run` takes a process from the pool `_Processes`, and a `_Conversation` answers the script's
+commands until it ends. These are generators (`Steps`), because consensus runs scripts too, and
+cannot await. They yield None to let other tasks run, or a `Pending`, on which the caller either
+awaits `wait` or calls `block`. Closing a generator abandons the script.
 """
 
 import math
@@ -305,6 +310,8 @@ class _Conversation:
                 if message is _NOTHING:
                     yield from self._pause(process.readable)
                     continue
+                # None asks for the script's text. A list has the *posted* commands, which need no
+                # answer, and last the command whose answer the script waits for, or None.
                 if message is None:
                     process.send(self._script.text)
                     continue
@@ -347,6 +354,7 @@ class _Turn(Pending):
         await self._freed.wait()
 
     def block(self) -> None:
+        """Allow one extra process, as none can become free while the caller blocks."""
         self._processes.more = 1
 
 
@@ -451,7 +459,7 @@ def _answer(call: RedisCall, words: list[bytes]) -> Any:
 
 
 def _crossing(reply: Reply) -> Any:
-    """Return a reply as the interpreter's `Answer`."""
+    """Convert a command's reply to the plain values that are sent to the script's process."""
     match reply:
         case ErrorReply():
             return {"err": str(reply)}

@@ -103,8 +103,11 @@ class _Job:
 
     change: Change[Any]
     take: Callable[[Any], None]
+    """The callback for the answer or the exception."""
     since: Ballot | None
+    """The version that the value must still have; None: any."""
     asker: Callable[[], bool] | None
+    """The check whether the client still waits; see `ASKER`."""
 
 
 _CONFLICTS: Final = (ChangedError, _UndecidedError)
@@ -288,6 +291,7 @@ class Commits(ValueLayer[SharedValues]):
         changed = {key: value for key, value in after.items() if value is not seen[key].answer}
         only_read = [key for key in seen if key not in changed]
         claimed = [key for key, (_, version) in seen.items() if version is None]
+        # A read-only transaction needs no claims or verdict, and neither does one on a single key.
         if not changed and not claimed:
             return len(only_read) == 1 or await self._are_unchanged(commit, only_read, seen)
         if len(seen) == 1 and not claimed:
@@ -365,6 +369,7 @@ class Commits(ValueLayer[SharedValues]):
             is_claimed = version is None
             expected = _packed(_Claim(commit, before, before)) if is_claimed else before
 
+            # A key that was only read is compared, and left as it is.
             def swap(present: Value | None) -> tuple[Value | None, bool]:
                 if present != expected:
                     return present, False

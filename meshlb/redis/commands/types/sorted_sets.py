@@ -1,4 +1,10 @@
-"""Commands on sorted sets, such as ZADD and ZRANGE; `keys.changes` explains their plans."""
+"""Commands on sorted sets, such as ZADD and ZRANGE; `keys.changes` explains their plans.
+
+A *planner* parses a command's arguments and returns its plan. Functions such as `_popping` and
+`_ranging` make the planners of similar commands. An `Item` is (score, member), and its *rank* is
+its index in ascending order. For `ZRANGEBYSCORE key (1 5`, the `_Finder` `_by_score` parses the
+bounds into a `_Part`. That later finds the ranks in the set, and `_at` returns their items.
+"""
 
 import math
 from bisect import bisect_left, bisect_right
@@ -33,6 +39,7 @@ from meshlb.redis.protocol.resp import Request, number_text
 COMMANDS: Final = CommandTable()
 
 _NONE: Final = Scores()
+"""The empty set, which stands in for a missing key."""
 
 
 # Changing ----------------------------------------------------------------------------------
@@ -242,6 +249,7 @@ def _between(low: _Bound, high: _Bound) -> _Part:
 def _score_bound(text: bytes, *, is_high: bool) -> _Bound:
     is_open = text.startswith(b"(")
     number = score(text[is_open:], "ERR min or max is not a float", is_bound=True)
+    # The cut comes after equal scores for an exclusive low bound, or an inclusive high one.
     bisect = bisect_right if is_open != is_high else bisect_left
     return lambda items: bisect(items, number, key=itemgetter(0))
 
