@@ -3,6 +3,10 @@
 Such a tunnel is only a struct (`proxy/native/owned/relay.h`). Tunnels with the same backend and
 settings share a `TunnelPlan`, where the C code reads time-outs and adds up bytes. `sum_up` moves
 those sums to the metrics. Only when Python has to act on a tunnel does `adopt` build a `Tunnel`.
+
+*Evidence* (`seen`) is a bit mask of which side has sent bytes or closed. To *judge* a tunnel is to
+count it as served or failed by that mask; see `opening`. A *room* is a session key that many
+clients share; see `room_register`. The `host` is the listener that has accepted the client.
 """
 
 import socket
@@ -97,7 +101,8 @@ class TunnelPlan:
         tunnels: the open tunnels of the group.
         backend: the backend, or the endpoint of it, that they lead to.
         is_shared: whether all of them are in the `RoomRegister`.
-        active_s, dropped: see `comparison.Tally`.
+        active_s, dropped: the seconds in which the backend has sent bytes, and the WebSockets that
+            it has closed on its own; see `comparison.Tally`.
         evidence: maps a mask of `opening` bits to the number of uncounted tunnels with that mask.
         address, connect_s, short_of_ports_until, take_back: set if the C code also connects; see
             `proxy.listeners.tcp_plan`.
@@ -232,6 +237,7 @@ class TunnelPlan:
         tunnels_before = len(registry)
         try:
             history = TunnelHistory(*fields)
+            # An end is shut for writing once the other end's FIN has been passed on.
             states = [
                 TunnelState(sock, b"", has_ended, is_shut, now - progress_at)
                 for sock, (_, has_ended), (_, is_shut) in (

@@ -2,6 +2,11 @@
 
 A tunnel is either a `Tunnel` object or a struct in the C fast path (`owned_tunnels`). Its *terms*
 are its backend and time-outs; its *admission* is what access rules know about its client.
+
+A `Tunnel` enters by `start` if it is new, by `adopt` from another process, or by `take_over` from
+the C code, and leaves by `release`. Meanwhile `note` collects *evidence* (`seen`), a bit mask of
+which side has sent bytes or closed. From that, `judge` counts it once as served or failed; see
+`opening`. A *room* is a session key that many clients share, such as the id of a chat.
 """
 
 from collections import Counter
@@ -118,7 +123,8 @@ class Tunnels:
         self.terms_of = lru_cache(TERMS_MAX)(_terms_of)
         self.plan_of = lru_cache(TERMS_MAX)(partial(TunnelPlan, self.owned))
         self.shared = lru_cache(TERMS_MAX)(_itself)
-        self._open: dict[Tunnel, int | None] = {}  # With the evidence, until it is judged.
+        self._open: dict[Tunnel, int | None] = {}
+        """The tunnels in Python, each with its evidence; None if no outcome is left to count."""
         self._by_backend: Counter[Backend] = Counter()
         self._emptied = trio.Event()
         self._emptied.set()
@@ -332,7 +338,7 @@ class Tunnels:
         self.rooms.join(tunnel, place)
 
     def reroute(self, tunnel: Tunnel) -> None:
-        """See `Tunnel.reroute`."""
+        """Have `rooms` close a tunnel with a session key, as its route leads to another pool."""
         if tunnel.key is not None and not tunnel.closed:
             self.join_room(tunnel)  # It has not joined if its pool is gone.
             self.rooms.reroute(tunnel)
@@ -348,6 +354,7 @@ class Tunnels:
         if (known := self._open.get(tunnel)) is not None:
             if seen & BACKEND_SENT:
                 known &= ~CLIENT_SENT_LAST
+            # Only the side that has ended first is recorded.
             self._open[tunnel] = known | (seen & ~ENDED if known & ENDED else seen)
 
     def judge(self, tunnel: Tunnel) -> bool:

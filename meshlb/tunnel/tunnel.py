@@ -20,6 +20,11 @@ all bytes that had come from there, and then a reset:
 
 An idle tunnel is *at rest*: it has only a `Tunnel` and two descriptors, without ends, buffers,
 socket objects or a task. The next event, or access to an end, wakes the tunnel.
+
+A tunnel has no status code, so it reports to its *owner*, the registry, which side has sent bytes
+or closed. The owner *judges* it by that, as served or failed, at its first `check_deadline` or at
+its end; see `opening`. In an upgrade of the node, `detach` stops a tunnel; `abandon` follows if the
+next process has taken it, and `attach` if not.
 """
 
 import socket
@@ -548,6 +553,7 @@ class Tunnel:
         self.closing = 0
         self._join(downstream, upstream)
         self._renew_at = reactor.now + terms.renew_every_s if renew_at is None else renew_at
+        # A tunnel whose outcome is counted gets an early first check, which judges it.
         first_s = SILENT_S - self.age_s if terms.place else RECHECK_S_MAX
         due_at = min(downstream.progress_at + terms.idle_s, self._renew_at, reactor.now + first_s)
         reactor.schedule(self, max(reactor.now, due_at))
@@ -740,6 +746,7 @@ class Tunnel:
         return not self._is_at_rest and (self.downstream.lost or self.upstream.lost)
 
     def _deliver(self, now: float) -> float | None:
+        """Abort once the surviving side has all bytes or stalls; else return the next check."""
         reader = self.downstream if self.upstream.lost else self.upstream
         reader.look_at_delivery()
         if reader.has_delivered or now >= reader.progress_at + STALL_S_MAX:
@@ -757,7 +764,7 @@ class Tunnel:
             self._end()
 
     def reroute(self) -> None:
-        """Have the tunnel closed like that of a moved room: its route leads to another pool now."""
+        """Have the tunnel closed as if its pin had moved: its route leads to another pool now."""
         self._owner.reroute(self)
 
     def cut(self) -> None:
@@ -789,6 +796,7 @@ class Tunnel:
             self._end()
 
     def _finish(self) -> bool:
+        """Mark the tunnel as closed, and count and log it; return False if it was closed before."""
         if self.closed:
             return False
         self.closed = True

@@ -136,7 +136,7 @@ class Backend:
         outage: the time in which the backend refuses connections, for instance while it restarts.
         udp_port: the replies and refusals that datagrams have got.
         on_failure: called with this backend, or one of its endpoints, when that has refused a
-            connection, or has exhausted the patience.
+            connection, or has failed `patience` visits in a row.
     """
 
     name: BackendName
@@ -300,6 +300,7 @@ class Backend:
         new container has replaced the old one.
         """
         endpoints = self.endpoints
+        # While an IPv4 address is healthy, IPv6 ones affect neither `reason` nor a drain.
         has_four = any(endpoint.healthy and ":" not in endpoint.ip for endpoint in endpoints)
         faults = [e for e in endpoints if e.reason and not (has_four and ":" in e.ip)]
         if len(endpoints) == 1:
@@ -386,6 +387,7 @@ class Backend:
         )
 
     def _derive(self) -> None:
+        """Recompute `weight`, `takes_new` and `takes_pinned`, and notify the callbacks."""
         state, before = self.state, (self.takes_new, self.takes_pinned, self.weight)
         override = self.weight_override
         self.weight = self.configured_weight if override is None else override
@@ -588,6 +590,8 @@ def set_addresses(backend: Backend, places: Sequence[tuple[str, int]]) -> None:
             after[code] = known.get(ip) or Endpoint(backend, ip, since_ms)
     backend.endpoints = list(after.values())
     sixes = sum(":" in endpoint.ip for endpoint in backend.endpoints)
+    # One IPv4 and one IPv6 address may be the same machine. So count the IPv4 addresses, and the
+    # IPv6 ones only if there are no others.
     if not backend.spreads and (len(after) - sixes > 1 or (sixes > 1 and sixes == len(after))):
         backend.spreads = True
         backend.on_share()

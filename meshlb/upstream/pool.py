@@ -3,6 +3,11 @@
 Its backends are the configured ones plus those from `discovery.service_discovery`. A reload builds
 a new `Pool`, which takes over the balancing policy and the unchanged backends, and with them their
 health and idle connections.
+
+That takes two steps, so that a reload can still fail: the constructor leaves the old pool alone,
+and `replace` puts the new one in use. `chooser.is_notified` tells whether a pool is in use. *Found*
+backends come from discovery; the *listed* ones are these and the configured ones. A *room* is a
+session key that many clients share. `old_proxy` describes a proxy that meshlb replaces.
 """
 
 import itertools
@@ -114,7 +119,7 @@ class Pool:
             identify: called with a backend that other nodes may know already; see `unknown`.
             meets_tls: whether clients may use TLS, to a listener or to a proxy in front.
             takes_connections: whether a TCP or UDP listener uses the pool too.
-            group: see `Settings.session_groups`.
+            group: the pools that share sessions with this one; see `Settings.session_groups`.
             before: the current pool of this name; both share the backends that stay.
             tls: the result of `tls_of`, if a thread has read the files already.
         """
@@ -126,7 +131,7 @@ class Pool:
         self.side: Callable[[], LimitSharing] = LimitSharing
         self.unknown = UnknownBackends(partial(identify, self), context.table_now)
         self.on_state: Callable[[Backend], None] | None = None
-        self._is_led, self._roaming = False, Queue()
+        self._is_led, self._roaming = False, Queue()  # See `set_backends`, and `Capacity.roaming`.
         self._reactor = context.reactor
         self.found: Listed = before.found if before and settings.discover else ()
         self._listed = _listed(settings, self.found)
@@ -206,7 +211,7 @@ class Pool:
         kept = before.staying(self._listed) if before is not None and stays else {}
         for settings in self.settings.backends:
             if settings.name in kept and kept[settings.name].is_retired:
-                del kept[settings.name]  # Other nodes had it first, and it was down.
+                del kept[settings.name]  # It was learned from other nodes, and then retired.
         return {b.name: kept.get(b.name) or self._make(self.name, b) for b in self._listed}
 
     @property
@@ -251,6 +256,7 @@ class Pool:
         return trusted[0] == trusted[1]
 
     def _watch_backends(self) -> None:
+        """Give the backends this pool's callbacks and limits, and mark the pool as in use."""
         for settings in self._listed:
             backend = self.backends[settings.name]
             backend.announces = settings.proxy_protocol or self.settings.proxy_protocol
@@ -394,7 +400,9 @@ class Pool:
             self._watch_backends()
             self._policy.keep_only(self.backends)
         else:
-            self._is_led = True  # Not in use yet: another pool still has the old ones.
+            # Not in use yet: the old pool still needs its backends, and `replace` must not copy
+            # its list over this one.
+            self._is_led = True
         return [backend for backend in self.backends.values() if backend not in before]
 
     def _list(
@@ -404,6 +412,7 @@ class Pool:
         *,
         returned: Collection[BackendName] = (),
     ) -> None:
+        """Make `backends` match `listed`, reusing unchanged ones of this pool or of `before`."""
         kept = self.staying(listed)
         if before is not None and self._connects_as(before):
             kept = {**before.staying(listed), **kept}

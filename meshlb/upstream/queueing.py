@@ -18,6 +18,10 @@ when a backend is suddenly slow. In a partition each side has its part of the li
 The processes of a node see at once how many places each of them uses. A process admits requests
 from its queue right away only up to its share. Further places are left to whichever process checks
 next, or else the others might wait for ever.
+
+A request that finds `is_full` calls `join`; it *roams* if any backend will do. When a place becomes
+free, `wake_next` schedules `_admit`, which calls the `on_end` of the first requests. The periodic
+`check_deadline` ends overdue waits, and *contends*: it lets the process exceed its share.
 """
 
 import enum
@@ -240,6 +244,7 @@ class Capacity:
         self.will_admit = self._will_check = self._is_contending = False
         self._waits = self._waits_failed = 0
         self._borrowed_at = self._check_at = -math.inf
+        # This node's limit with and without borrowed places, and its peak use since `_borrow`.
         self._most_here = self._node_part = self._peak = 0
         self.most = math.inf
         self.part, self.part_until = 1.0, -math.inf
@@ -264,10 +269,12 @@ class Capacity:
         return bool(self.waiting) or not self._has_room()
 
     def _has_room(self) -> bool:
+        """Return whether this node has a free place, its own or borrowed; also renew `part`."""
         if math.isinf(self.most):
             return True
         backend, side, now = self.backend, self._side(), trio.current_time()
         in_use, nodes = backend.in_use, max(1, side.processes // backend.processes)
+        # `side` is this side of a partition, or else the whole cluster.
         most = self.most * side.part
         part = self._node_part = max(1, int(most / nodes + ROUNDING))
         self.part = backend.connections + max(0, part - in_use) // backend.processes
@@ -329,7 +336,8 @@ class Capacity:
         first = next((turn for turn in self.roaming if turn.backup >= backup), None)
         if first is not None:
             first.end(ELSEWHERE)
-        return backend.connections > before  # If it comes later, it wakes the next one itself.
+        # Go on only if the request has taken a place here; otherwise it calls `wake_next` later.
+        return backend.connections > before
 
     def join(
         self, on_end: Callable[[QueuedRequest], None], owner: Abortable | None, roams: bool

@@ -9,7 +9,13 @@ A read sees every `put` at once. `commit` makes them survive the end of the proc
 Two things are in memory: `RecentCache` has the records that were used lately, and `UnwrittenPins`
 those that are not committed yet.
 
-A commit is one *group* (entry) in a write-ahead journal (`pin_journal`), which has this cycle:
+The *tables* are LMDB's databases. A record refers to the *names* of its pool, backend and node by
+numbers (`NameNumbers`). A *retired* pin has expired and is not counted, but is still stored.
+*Notes* are metadata, such as `last_contact`. *Table time* is the clock by which pins expire.
+
+So a pin moves from `_unwritten` (by `put`) to `_batch` and the journal (by `commit`), and later to
+the tables; reads look in the same order. A commit is one *group* (entry) in the write-ahead journal
+(`pin_journal`). Each cycle of the journal has a random id, its *generation*, and three phases:
 
     filling    Commits go to the journal, and their rows stay in a `PinBatch`.
     emptying   The batch is large enough. The tables get it in slices, in the order of keys.
@@ -228,11 +234,11 @@ class LmdbPins:
         self.names = NameNumbers()
         self._are_all_names_used = False
         """Whether a search for unused names has failed in this round of the sweep."""
-        self._before: tables.TableSet | None = None
+        self._before: tables.TableSet | None = None  # The table that a peer's copy has replaced.
         self._incoming: IncomingTable | None = None
         self._drops_replaced = False
         self._retry_at = 0.0
-        self._swept: SessionKey | None = None
+        self._swept: SessionKey | None = None  # The sweep's cursor; None between rounds.
         self._is_open = True
         self._offset_ms = 0
         """How far table time is ahead of the wall clock, as saved."""
@@ -243,7 +249,7 @@ class LmdbPins:
         self._writer = BackgroundWriter(self.environment)
         self._next: PinBatch | None = None
         """The batch of the next generation, while the commit that switches to it is under way."""
-        self._is_spare_ready = False
+        self._is_spare_ready = False  # The spare is the journal file that is not in use.
         self._rows_since_slice = 0
         self._syncing_since = math.inf
         self._journal_at = math.inf
@@ -295,7 +301,7 @@ class LmdbPins:
         self._notes |= self._batch.notes
 
     def _recount(self) -> None:
-        """Compute counts and sums again: a power cut has kept a slice, and lost its last groups."""
+        """Compute counts and sums again, as a power cut left the tables ahead of the journal."""
         self._tables.counts.reset()
         sums: Sequence[int] = ()
         after: SessionKey | None = SessionKey(b"")
@@ -720,6 +726,7 @@ class LmdbPins:
             self._before, self._drops_replaced = None, False
 
     def _put_slice(self, rows: PinRows, transaction: Any) -> None:
+        """Write some rows of the batch, and record how many journal groups they depend on."""
         batch = self._batch
         transaction.cursor(self._names_table).putmulti(batch.names.items())
         tables.name_journal(transaction, self._meta, batch.generation, batch.groups)
@@ -849,6 +856,7 @@ class LmdbPins:
         return True
 
     def _is_emptying(self) -> bool:
+        """Return whether the batch is being written to the tables, or is due to be."""
         batch, journal = self._batch, self._journal
         return bool(batch.generation) and (
             batch.written_upto is not None
@@ -865,6 +873,7 @@ class LmdbPins:
         if not self._writer.finish(0):
             return True
         batch = self._batch
+        # Slices grow with the rate of new pins, so that emptying keeps ahead of them.
         limit = limit or min(SLICE_PINS + 8 * self._rows_since_slice, 16 * SLICE_PINS)
         rows = batch.between(batch.written_upto, None, limit)
         if len(rows) < limit or self.degraded:
@@ -906,6 +915,7 @@ class LmdbPins:
             self._writer.run(partial(self._prepare, spare), take)
 
     def _switch(self, spare: str) -> None:
+        """Commit the last slice in the background, and begin a generation in the file `spare`."""
         following = self._next = PinBatch(new_generation(spare))
         self._journals[spare].begin(following.generation)
         self._is_spare_ready, self._rows_since_slice = False, 0
@@ -953,7 +963,7 @@ class LmdbPins:
     # Copies ------------------------------------------------------------------------------
 
     def cut_run(self, after: SessionKey | None) -> Run:
-        """Return a run of the records after a key."""
+        """Return the next *run* after a key: consecutive records, packed for a peer's copy."""
         page, upto = self._page(after, RUN_PINS_MAX)
         return cut(page, is_end=upto is None)
 
@@ -971,6 +981,7 @@ class LmdbPins:
         return self._incoming
 
     def _adopt(self, copy: tables.TableSet, sums: Sequence[int]) -> None:
+        """Make a complete copy the table in use, and keep the old table as `_before`."""
         self._commit(to_tables=True)
         if self._unwritten or self.room.counts or self.degraded:
             raise StoreError("pins that are only in memory cannot be replaced")
@@ -1045,6 +1056,7 @@ class LmdbPins:
         dead = find_expired(stored, prolongs=self._prolongs, now=now)
         self._sweep_at = min(self._sweep_at, dead.due_at)
         self._swept = upto if dead.stopped_after is None else dead.stopped_after
+        # A round has ended, and no other table uses names: the unmarked ones can be freed.
         if self._swept is None and self._table_sets() == [self._tables]:
             is_due = self.names.candidates >= (1 if self._are_all_names_used else UNUSED_NAMES_MAX)
             if is_due := is_due and not self.is_disk_busy():
@@ -1065,6 +1077,7 @@ class LmdbPins:
 
     @fatal("the commits of the stores")
     def _bury(self, dead: SweepResult) -> None:
+        """Commit a sweep's removals and retirements; restore counts and sums if that fails."""
         rows: PinRows = dict.fromkeys(dead.removed)
         rows.update(dead.retiring)
         gone = [(key, self._unpack(value)) for key, value in dead.removed.items()]

@@ -13,6 +13,11 @@ it goes to the tables, together with everything in the journal.
 The values have a directory and an environment of their own, so that a release up to 0.1.0
 that opens the data directory still finds its pins.
 
+So a change is *unflushed* until it is committed, and *unwritten* until the *tables* (LMDB) have it.
+One commit is a *group*. The tables store a random id, the *generation*, and only journal groups
+with that id are replayed at a start. A record is *set aside*, or *given up*, when the cluster's
+value replaces one that only this node had; it is then kept in a second store under `GIVEN_UP`.
+
 For one thread only, except `sync` and the function that `begin_commit` returns.
 """
 
@@ -280,6 +285,7 @@ class LmdbValues:
         self._unwritten_keys = SortedList()
         """Their keys, without those that were added since the last scan."""
         self._checked_upto = b""
+        """The last key that `scan_expiries` has checked for damage."""
         self._unflushed: dict[bytes, Record | None] = {}
         """The changes that are not committed yet, which are a part of `_unwritten`."""
         self.unflushed_bytes = self.changes = 0
@@ -288,7 +294,7 @@ class LmdbValues:
         self._journaled: _Rows = {}
         """The records that are in the journal, but not in the tables."""
         self._journaled_state: bytes | None = None
-        self._group: _Group | None = None
+        self._group: _Group | None = None  # The commit that is under way.
         self._keyring = keyring
         self._aside: LmdbValues | None = None
         """The store for records that were set aside since this one was opened."""
@@ -486,6 +492,7 @@ class LmdbValues:
         found: list[tuple[bytes, int | None]] = []
         size_bytes = 0
         for key, row in islice(self._after(after), limit):
+            # A ballot with a stamp marks a change by a minority, whose expiry is not reported.
             has_stamp = self._accepted(row).stamp
             if isinstance(row, bytes):
                 if key > self._checked_upto:
@@ -523,12 +530,14 @@ class LmdbValues:
     def _after(self, start: bytes | None) -> Iterator[tuple[bytes, Record | bytes]]:
         """Yield the keys above `start` in order, with their records; those from disk are packed."""
         unwritten, in_order = self._unwritten, self._unwritten_keys
+        # Dicts keep the order of insertion, so the keys that are not sorted yet are the last ones.
         if added := len(unwritten) - len(in_order):
             in_order.update(islice(reversed(unwritten), added))
         changes = in_order.irange(start, inclusive=(False, True))
         changed, replaced = next(changes, _AFTER_ALL), start
         cursor = self.environment.read().cursor(self._records)
         stored = cursor.iternext() if cursor.set_range(start or b"") else ()
+        # Merge both sorted sequences. A change in memory hides the stored row with the same key.
         for key, packed in chain(stored, [(_AFTER_ALL, b"")]):
             while changed <= key:
                 if changed is _AFTER_ALL:
@@ -631,6 +640,7 @@ class LmdbValues:
         # Records that were set aside have to be saved before this store removes them.
         if self._aside is not None and (first := self._aside.begin_commit()) is not None:
             return first
+        # When closing, commit even without changes, to move the journal into the tables.
         if not self._unflushed and self._state is None and (self._is_open or not self._generation):
             return None
         rows: _Rows = {
@@ -687,6 +697,7 @@ class LmdbValues:
         else:
             return False
         for key, record in group.records.items():
+            # A key that was changed again during the commit stays for the next one.
             if self._unflushed.get(key, _NOTHING) is record:
                 del self._unflushed[key]
         if self._state is group.state:

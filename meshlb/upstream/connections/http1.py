@@ -17,6 +17,11 @@ A head that begins a session is held until the cluster has agreed on the pin: no
 a session that the next node does not know. If a SOAP Header in the body may begin a session, the
 head is held until that has been read. The head of an event stream goes out at once, and only an
 event that begins a session is held.
+
+Finding such a session is called *learning*, and the cluster's agreement is a *claim*. An `Envelope`
+searches the start of a body. For a response that sets a session cookie, `received` leads to
+`_pass_head`, and `client.learn` returns True. The response then waits in `_held` until `claimed`.
+From there, `_answer` chooses the framing and `_pass_body` forwards the body, as for any response.
 """
 
 import math
@@ -249,6 +254,8 @@ class Upstream(ReactorStream):
         self.answering = False
         self._parser = parser
         self._begun_in = 0
+        # Whether the socket may have bytes beyond the response, and whether the backend may have
+        # yet to read a request; see `end_exchange` and `close`.
         self._may_have_more = self._may_be_unread = False
         self._latest: ResponseHead | None = None
         self._buffer = b""
@@ -256,7 +263,9 @@ class Upstream(ReactorStream):
         self._envelope: Envelope | None = None
         self._is_events = False
         self._held: tuple[ResponseHead, bytes] | None = None
+        """The head and the body bytes that wait for a claim, or for `_envelope`."""
         self._watched: tuple[ResponseHead, Envelope] | None = None
+        """The head of a response that is searched while it is forwarded; see `watch_for`."""
         self._kind = NONE
         self._left_bytes = 0
         self._reusable = False
@@ -538,6 +547,7 @@ class Upstream(ReactorStream):
         self._begin_answer(client, response, rest)
 
     def _begin_answer(self, client: ResponseReceiver, response: ResponseHead, rest: bytes) -> None:
+        """Forward a final head and the `rest` behind it, or hold both for session learning."""
         if not (client.learns and client.learn(response, self)):
             self._answer(client, response, rest)
         elif self.client is not client:
@@ -581,6 +591,7 @@ class Upstream(ReactorStream):
         self._watched = response, envelope
 
     def _pass_watched(self, client: ResponseReceiver, piece: bytes) -> None:
+        """Forward a piece of a watched body, or hold it if it begins a session."""
         assert self._watched is not None
         response, envelope = self._watched
         if self._held is not None:  # Reading has resumed because the client has taken its backlog.
@@ -612,6 +623,7 @@ class Upstream(ReactorStream):
             client.upstream_failed(self, error)
 
     def _answer(self, client: ResponseReceiver, response: ResponseHead, rest: bytes) -> None:
+        # One flag covers both rare cases: a tunnel, and a login that is bound to the connection.
         if response.is_noteworthy:
             if response.begins_tunnel:
                 client.switch(self, response, rest)

@@ -20,8 +20,14 @@ application does not read have filled it, further ones with a body use another c
 A backend may change its settings at any time, with immediate effect: it may allow fewer requests,
 or none for a while.
 
-The fast path uses places too, but the session only counts its streams. Python takes such an
-exchange over before it handles a frame for it, and takes all of them before the connection ends.
+The *session* is the connection's HTTP/2 state machine. `receive_frames` feeds it, and it calls
+`on_headers`, `on_data` and `on_end` of each `StreamChannel`, which buffers the response. Then
+`Http2Upstream.serve` stands in for a socket event, and the HTTP/1.1 code reads the text by `recv`.
+Requests go through `StreamChannel.send`; frames are written after the reactor's batch of events.
+
+The C fast path uses places too. It keeps the state of its streams, and the session only counts
+them. Python takes such an exchange over before it handles a frame for it, and takes all of them
+before the connection ends.
 """
 
 import socket
@@ -188,7 +194,7 @@ class Http2Upstream(Upstream):
             self.shared.serve_soon(self)
 
     def serve(self) -> None:
-        """Do whatever is possible now."""
+        """Send and read as at a socket event; report a fault after the body that came before it."""
         try:
             stream = self._stream
             if stream.fault is None or stream.holds_body:
@@ -206,7 +212,10 @@ class Http2Upstream(Upstream):
 
     @property
     def states_idle(self) -> bool:
-        """True: a backend that closes the connection says which requests it has not processed."""
+        """True, since GOAWAY makes reuse as safe as a stated idle time-out does.
+
+        A backend that closes the connection says which requests it has not processed.
+        """
         return True
 
     @property
@@ -700,6 +709,7 @@ class SharedConnection(ReactorStream):
         self.occupancy = Occupancy()
         self.stalled: set[Http2Upstream] = set()
         self._due: dict[Http2Upstream, None] = {}
+        """The places on which `serve` has to be called, in order."""
         self._will_write = False
         self.open()
         self.check_at(reactor.now + UNACKED_CHECK_S)
@@ -900,7 +910,7 @@ class SharedConnection(ReactorStream):
 
     def _leave_idle(self, *, stay: int = 0) -> None:
         """Close idle places until `stay` are left, as no more exchanges are accepted here."""
-        self._leave_fast_path()  # Its places look idle.
+        self._leave_fast_path()  # Its places have no `client`, and would be taken for idle.
         for upstream in list(self.occupancy.places):
             if len(self.occupancy.places) <= stay:
                 break

@@ -6,6 +6,10 @@ addresses. So an answer only decides where *new* clients go. A pin records the w
 
 The first node that misses a pinned address in an answer marks it as absent, by a special pin. Any
 node that sees it again removes the mark. An address has left DNS once it is absent long enough.
+
+`note_answer` records each DNS answer. `find_now` serves a client that has a usable pin. Otherwise
+`find` chooses an address and *claims* it: it proposes the pins to the cluster, where another node's
+proposal may win. A *parent* is an upstream proxy through which the destination is reached.
 """
 
 import math
@@ -151,6 +155,7 @@ class AddressChooser(EndpointChooser):
         self._answers = self._equal_answers = 0
         self._asked_at = self._equal_since = -math.inf
         self._changed_at = -math.inf, -math.inf
+        """When the answer changed the last time but one, and the last time."""
 
     # Answers of DNS
 
@@ -204,6 +209,7 @@ class AddressChooser(EndpointChooser):
         if mark is None or mark.backend != ABSENT:
             return False
         absent_s = MARK_TTL_S[ABSENT] - (mark.expires_at - now)  # No other node's clock matters.
+        # Steady answers are taken as complete; varying ones may just omit an address that exists.
         if self._equal_answers >= STEADY_ANSWERS and self._changed_at[0] < now - VARYING_S:
             return min(absent_s, now - self._equal_since) >= HOLD_S
         misses = self._answers - self._seen.get(ip, (0.0, 0))[1]
@@ -303,6 +309,7 @@ class AddressChooser(EndpointChooser):
         return read, ""
 
     def _with_code(self, pin: Pin) -> str:
+        """Return a known address with the short code that `pin` holds; empty if there is none."""
         return next((ip for ip, each in self._endpoints.items() if each.code == pin.backend), "")
 
     def _choose(self, decision: Decision[Backend], failed: Collection[Backend]) -> Endpoint | None:

@@ -20,6 +20,11 @@ Pods need no look-ups, as Kubernetes announces each change; `kubernetes.terminat
 rules.
 
 One process of a node does the look-ups (`net.dns.service_records`), and tells the others.
+
+A start or reload calls `look_up_new` to fill new pools, and then `follow`. Each DNS name gets a
+task, `_keep_looking`; changes of pods arrive through `update_pods`. `identify` ends in
+`pool.unknown.decide`: pins made up to `gone_before` may move, and None means that the backend's
+fate is still unknown. That is in *table time*, the clock of the stick table.
 """
 
 import math
@@ -315,6 +320,7 @@ class Discoverer:
                         nursery.start_soon(run_once, "discovery", self._look_first, pool, source)
                 if new := self._new_services(pools):
                     await self._pods.wait_for(new.values())
+        # `among` is set if only some pools change; see `PREPARED_PODS_MAX`.
         room = math.inf if among is None else PREPARED_PODS_MAX
         for pool, service in self._new_services(pools).items():
             # At start-up the pool is already in use, and `follow` fills it.
@@ -414,6 +420,8 @@ class Discoverer:
                 self._retry(name)
 
     def _retry(self, name: PoolName) -> None:
+        """Update a pool's pods again in a task, after an internal error."""
+
         async def update() -> None:
             if name in self._by_pods:
                 self._list_pods(self._pools()[name], self._by_pods[name])
@@ -602,6 +610,7 @@ class Discoverer:
             pool.unknown.decide(unknown.name, gone_before=None)
             return
         if discovery.answered_at is not None:
+            # A pin made before this time cannot come from a newer answer than this node has.
             known_to_all = discovery.answered_at - discovery.stale_s
             made_at = unknown.made_at
             if self.has_slower_member():  # Its new pins look old.
@@ -659,6 +668,7 @@ class Discoverer:
     async def _identify(
         self, pool_name: PoolName, name: BackendName, discovery: PoolDiscovery
     ) -> None:
+        """Look up one unknown backend in DNS, add it if it exists, and wake its waiting clients."""
         asked_at = self._table_now()
         settings: BackendSettings | None = None
         gone_before: float | None = None

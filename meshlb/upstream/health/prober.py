@@ -17,6 +17,12 @@ client would find. Its rules:
   the next one may begin, so a backend that hangs does not delay others.
 - A UDP probe whose silence proves nothing is repeated, and not counted: see `silent_probe`.
 - A time-out measures the backend and not this node: see `net.own_time`.
+
+A *target* is a backend, or one address of its host name. `follow` gives each a `_Watch`, and `run`
+starts a task for it. That task, `_keep_probing`, pauses, calls `_probe`, and passes the result to
+`_record`. A result (`reason`, `fault`) is a text that is empty if the probe has passed. In a
+*panic*, as in Envoy, so few targets pass that failing ones are kept up. A *standby* is down only
+because of its role, like a database replica, and has a second check.
 """
 
 import math
@@ -151,6 +157,7 @@ class ProbeState(NamedTuple):
     reason: str
     failures: int
     against: int
+    """The number of consecutive results that contradict `healthy`, towards `rise` or `fall`."""
     due_in_s: float
     rests_for_s: float
     failing_for_s: float
@@ -226,9 +233,11 @@ class Prober:
         self.await_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         """Returns once the node's other processes have applied all messages sent so far."""
         self._panics: dict[PoolName, tuple[float, set[Backend]]] = {}
+        """The cache of `_kept_by_panic`: for each pool, its expiry and the targets kept up."""
         self._unprobed: set[Backend] = set()
         self._inherited: dict[ProbeTarget, ProbeState] = {}
         self._all_probed = trio.Event()
+        # The watches whose tasks `run` has yet to start, and to cancel.
         self._begun: deque[tuple[Backend, _Watch]] = deque()
         self._ended: deque[_Watch] = deque()
         self._changed = trio.Event()
@@ -586,6 +595,7 @@ class Prober:
     async def _record_after_cut_off(self, target: Backend, watch: _Watch, reason: str) -> None:
         """Mark `target` down only when no process of the node sends to it any more."""
         serving = [each for each in target.whole.endpoints if each.healthy and not each.is_falling]
+        # If its last serving address fails, the whole backend is cut off.
         falling = target.whole if serving == [target] else target
         falling.set_falling(True)
         try:
@@ -842,7 +852,8 @@ async def _probe_by_datagrams(address: Address, conversation: Conversation) -> N
             await conversation.hold(sock)
         except OSError as error:
             if isinstance(error, ConnectionRefusedError):
-                UdpPort().note_refusal(sock.getpeername()[0])  # Other ports now get none.
+                # Hosts rate-limit ICMP errors, so other closed ports there may now stay silent.
+                UdpPort().note_refusal(sock.getpeername()[0])
             raise connect_failure(address, error) from error
 
 
