@@ -6,6 +6,10 @@ value, and another one takes the value apart. They are generated once, as `datac
 constructor: a loop over the fields would take three times as long, and a node does nothing more
 often.
 
+`CodecGenerator.reader` and `writer` collect source text and return a function's name; `function`
+compiles it. Each field's annotation (`hint`) gives two expressions: a `test` of what msgpack has
+read, empty if none is needed, and the value that is `made` from it.
+
 Spec: protocol/spec/messages.md.
 """
 
@@ -169,8 +173,9 @@ class CodecGenerator:
         self._names: dict[str, Any] = {"WireError": WireError}
         """The names to which the functions refer, and the functions themselves."""
         self._tables: dict[str, str] = {}
+        """The source of the dicts that map values to the members of enums, by name."""
         self._functions: dict[str, str] = {}
-        """The source of the requested functions; both dicts have names as keys."""
+        """The source of the requested functions, by name."""
 
     def function(self, name: str) -> Any:
         """Return the function whose name `reader` or `writer` has returned."""
@@ -255,6 +260,7 @@ def {name}(values):
         return "", f"{self._nested(hint)}({variable})"
 
     def _nested(self, hint: Any) -> str:
+        """Return the name of the reader for a compound type, and generate it if necessary."""
         if hint is Address:
             self._names[read_address.__name__] = read_address
             return read_address.__name__
@@ -331,6 +337,7 @@ def {name}(value):
         )
 
     def _part(self, hint: Any, value: str) -> str:
+        """Return an expression for `value` in which dataclasses have become tuples."""
         present, is_optional = _without_none(hint)
         if dataclasses.is_dataclass(present):
             parts = f"({self._parts(typing.cast('type[Any]', present), value)})"

@@ -3,6 +3,11 @@
 Owns the fields of each; `messages` gives them their numbers. Ballots, values and voters are named
 tuples, which are sent as they are. Must not know what a member does with a message.
 
+Each key is agreed on separately, as in Paxos: a proposer sends `Prepare` and then `Accept` to the
+*voters* (acceptors), and reads with `Look`. An *attempt* is one such round, named by its ballot.
+Lists of voters are numbered, and a request's `voters` field has that number. A `store` field is the
+random id of a member's data on disk. A *change by a minority* is a write made without a quorum.
+
 Spec: protocol/messages.toml; protocol/spec/values.md.
 """
 
@@ -58,7 +63,7 @@ class Voter(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """How far a store has got. No part of it goes back, unless the disk does."""
+    """The counters of a store, which decrease only if its disk has returned to an older state."""
 
     store: int
     """See `Voter`; 0 if the sender says nothing of its progress."""
@@ -115,7 +120,7 @@ class Accept:
     ballot: Ballot
     value: Value | None
     earlier: tuple[Ballot, ...]
-    """See `Record.earlier`."""
+    """The attempts that `value` builds on; see `Record.earlier`."""
 
 
 @dataclass(frozen=True, slots=True)

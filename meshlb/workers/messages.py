@@ -5,6 +5,11 @@ untrusted input from clients: each field of its messages is checked for its type
 unpickled. Settings are pickled, and only go from the member to its workers.
 
 A batch is a sequence of messages; a message is an array of its number and its fields.
+
+The *member* is the node's main process; `worker` shows the order of the main messages. The
+*scoreboard* is memory that all these processes share. A *claim* asks the cluster to agree on a pin.
+A *room* is a session key that many clients share. An *earlier process* is left from before an
+upgrade, and still serves connections; a *line* is a Unix socket between an old and a new process.
 """
 
 from typing import Any, Final, NamedTuple, get_args
@@ -171,6 +176,7 @@ class CloseTunnels(NamedTuple):
 
     backend: BackendId
     upto: int
+    """The tunnels whose `position` is below this are closed, and also those of `keys`."""
     keys: tuple[SessionKey, ...] = ()
 
 
@@ -187,7 +193,7 @@ class OverrideSplits(NamedTuple):
 
 
 class MergeNames(NamedTuple):
-    """Whether equal names under a pool's shared rules have one key."""
+    """Whether a room's name gives the same session key under all `shared` rules of a pool."""
 
     merges: bool
 
@@ -268,7 +274,7 @@ class BackendIdentified(NamedTuple):
     pool: PoolName
     backend: BackendName
     gone_before: float | None
-    """See `meshlb.upstream.pool.Pool.decide`."""
+    """The backend is gone for pins made up to this table time; None: it is not known to be gone."""
 
 
 class ShareLimits(NamedTuple):
@@ -277,6 +283,7 @@ class ShareLimits(NamedTuple):
     part: float
     processes: int
     owed_s: float = 0.0
+    """The requests that others have admitted unreported, in seconds of each limit's rate."""
     place: int = 0
     """The offset of this node's first process among them; see `DataPlane.place`."""
 

@@ -7,6 +7,11 @@ pause. A worker that sends nothing for too long is killed.
 
 The data plane of the member holds the sockets and runs the health checks. If there are workers, it
 accepts no TCP clients.
+
+The *member* is the node's main process. It shares counters with its workers in the *scoreboard*,
+where a backend's *place* is its index. `run` starts `_keep_filled` for each slot, and `open` lets
+the workers accept clients. An upgrade calls `pause` and `send_connections`, and then `release` if
+workers keep some clients, or `resume` if it has failed. A *line* is a socket for that handover.
 """
 
 import pickle
@@ -121,9 +126,10 @@ class Supervisor:
         self._ended = WorkerCounters()
         self._plane: DataPlane | None = None
         self._contents: dict[Path, bytes] = {}
+        """The contents of the files that the settings name, as sent to workers."""
         self._discovered: set[PoolName] = set()
         """The pools whose backends have changed since their settings were sent."""
-        self._repeated_at = time.monotonic()
+        self._repeated_at = time.monotonic()  # When `_repair` last sent all states again.
         self._is_reload_unfinished = self._is_reload_due = False
         self._reload_fault: str | None = None
         self._nursery: trio.Nursery | None = None
@@ -133,6 +139,7 @@ class Supervisor:
         self._standby = standby
         self._leaving = trio.Event()
         self._may_start = trio.Event()
+        """Unset between `pause` and `resume`, when no worker may be started."""
         self._may_start.set()
         self.ready = trio.Event()
         self.accepting = trio.Event()
@@ -144,7 +151,8 @@ class Supervisor:
         if not self.slots:
             return
         moves, moved = store.buckets.moves, store.buckets.moved
-        moved.update(range(1, len(moves)))  # The workers may have counted for another store.
+        # Have all counts of moved pins published: the scoreboard may have those of another store.
+        moved.update(range(1, len(moves)))
         store.environment.on_write = lambda done: self._scoreboard.note_write(done, moves, moved)
         store.on_degraded = self._scoreboard.set_degraded
         store.on_degraded(store.degraded is not None)
@@ -468,6 +476,7 @@ class Supervisor:
     # One slot ----------------------------------------------------------------------------
 
     async def _keep_filled(self, slot: WorkerSlot) -> None:
+        """Run one worker after another in `slot`; `strikes` counts early exits in a row."""
         strikes = 0
         while await self._is_wanted():
             began_at = trio.current_time()

@@ -127,7 +127,9 @@ class Worker:
         self._setup = setup
         self._scoreboard = Scoreboard(scoreboard_fd)
         self._given = dict(zip(setup.listeners, map(_socket_of, fds), strict=True))
+        """The listening sockets from the member that the data plane has not taken yet."""
         self._places = setup.places
+        """The index of each backend on the scoreboard, the memory that all processes share."""
         self._counters = WorkerCounters()
         self._table = self._open_table(setup.directory, setup.clock_ahead_s)
         self._reactor = Reactor()
@@ -168,10 +170,10 @@ class Worker:
         self._lingers = False
         self._command_number = 0
         self._is_to_open = False
-        """True while clients must wait until all messages that the member has already sent are
-        handled."""
+        """Whether `Open` has come; accepting begins once no message of the member is unread."""
 
     def _open_table(self, directory: str, clock_ahead_s: float) -> WorkerTable:
+        """Return a stick table that reads the member's store, and sends writes to the member."""
         self._ahead_s = clock_ahead_s + time.perf_counter() - trio.current_time()
         self._reader = self._open_reader(Path(directory))
         return WorkerTable(

@@ -5,6 +5,11 @@ as an *earlier process*, without listening sockets, store or membership. It repo
 to the node's current process, and asks that for pins and access decisions (`earlier_line`). The
 reports begin when it stops accepting clients, while the upgrade may still fail.
 
+`pause` starts `run`, which reports during the handover. Then the caller either calls `give_up`, or
+`linger`, after which `_serve_rest` runs until the last connection has ended. The *line* is the
+socket to the current process; `earlier_line` lists its messages. An *admission* is what access
+rules know about a client, and a *verdict* is the current process's decision on it.
+
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
 
@@ -96,13 +101,16 @@ class EarlierProcess:
         self._lingering = StayingConnections(plane)
         self._line = EarlierLine(line)
         self._next: socket.socket | None = None
+        """The line to use once this one closes, after a further upgrade."""
         self._is_replaced, self._has_ended = trio.Event(), trio.Event()
         self._since, self._paused_at = math.inf, time.monotonic()
         self._counts: dict[str, Any] | None = None
         self._holding: dict[str, Any] | None = None
+        """The last report of open connections; None forces a new one."""
         self._is_reviewed = False
         self._renew_at = -math.inf
         self._asked: deque[list[tuple[str, Admission]]] = deque()
+        """The batches of (listener, admission) that wait for verdicts."""
         self._has_refusals = False
         self._scope = trio.CancelScope()
         self._stops = trio.Event()
@@ -221,7 +229,7 @@ class EarlierProcess:
         self._report()
 
     def _report(self) -> None:
-        if self._line.is_flushed or self._holding is None:  # A node that hangs gets no queue.
+        if self._line.is_flushed or self._holding is None:  # Reports must not pile up.
             # Access depends on this and on `_ask`, so their failure ends the process.
             self._report_holding(logins=list(self._lingering.logins()))
             self._report_counters()
@@ -273,12 +281,13 @@ class EarlierProcess:
             self._has_refusals = False
             self._lingering.review()
 
-    # Orders
+    # Commands from the current process
 
     async def _handle(self, parcel: Parcel) -> None:
         facts = parcel.facts
         match parcel.what:
             case "review":
+                # The first review on a line says whether its process answers questions about pins.
                 if not (self._is_reviewed or facts.get("answers_questions")):
                     self._plane.table.ask_again(is_unheard=True)
                 self._is_reviewed = True
@@ -334,6 +343,7 @@ class EarlierProcess:
     def _note_verdicts(self, verdicts: Sequence[Sequence[Any]]) -> None:
         for (listener, admission), verdict in zip(self._asked.popleft(), verdicts, strict=True):
             self._lingering.note_verdict(listener, admission, verdict)
+            # A verdict begins with (connection admitted, request admitted).
             self._has_refusals = self._has_refusals or not all(verdict[:2])
         if self._plane.tunnels.rooms.places:  # Their routes may lead to other pools now.
             self._has_refusals = True
