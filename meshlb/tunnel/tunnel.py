@@ -746,7 +746,7 @@ class Tunnel:
         return not self._is_at_rest and (self.downstream.lost or self.upstream.lost)
 
     def _deliver(self, now: float) -> float | None:
-        """Abort once the surviving side has all bytes or stalls; else return the next check."""
+        """Abort if the surviving side has all bytes or stalls; else return when to check again."""
         reader = self.downstream if self.upstream.lost else self.upstream
         reader.look_at_delivery()
         if reader.has_delivered or now >= reader.progress_at + STALL_S_MAX:
@@ -796,7 +796,7 @@ class Tunnel:
             self._end()
 
     def _finish(self) -> bool:
-        """Mark the tunnel as closed, and count and log it; return False if it was closed before."""
+        """Mark the tunnel as closed, count its bytes and log it; return False if already closed."""
         if self.closed:
             return False
         self.closed = True

@@ -63,7 +63,7 @@ class Voter(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """The counters of a store, which decrease only if its disk has returned to an older state."""
+    """The counters of a store, which show whether its disk has returned to an older state."""
 
     store: int
     """See `Voter`; 0 if the sender says nothing of its progress."""

@@ -176,7 +176,7 @@ class CloseTunnels(NamedTuple):
 
     backend: BackendId
     upto: int
-    """The tunnels whose `position` is below this are closed, and also those of `keys`."""
+    """A tunnel is closed if its `position` is below this, or its session key is in `keys`."""
     keys: tuple[SessionKey, ...] = ()
 
 
@@ -283,7 +283,7 @@ class ShareLimits(NamedTuple):
     part: float
     processes: int
     owed_s: float = 0.0
-    """The requests that others have admitted unreported, in seconds of each limit's rate."""
+    """The requests that others have admitted but not reported, as seconds at each limit's rate."""
     place: int = 0
     """The offset of this node's first process among them; see `DataPlane.place`."""
 

@@ -151,7 +151,7 @@ class Supervisor:
         if not self.slots:
             return
         moves, moved = store.buckets.moves, store.buckets.moved
-        # Have all counts of moved pins published: the scoreboard may have those of another store.
+        # Publish all counts of moved pins again: the scoreboard may have those of another store.
         moved.update(range(1, len(moves)))
         store.environment.on_write = lambda done: self._scoreboard.note_write(done, moves, moved)
         store.on_degraded = self._scoreboard.set_degraded

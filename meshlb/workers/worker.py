@@ -170,7 +170,7 @@ class Worker:
         self._lingers = False
         self._command_number = 0
         self._is_to_open = False
-        """Whether `Open` has come; accepting begins once no message of the member is unread."""
+        """True from `Open` until all messages from the member are read, when accepting begins."""
 
     def _open_table(self, directory: str, clock_ahead_s: float) -> WorkerTable:
         """Return a stick table that reads the member's store, and sends writes to the member."""

@@ -376,7 +376,7 @@ class BegunHandshake(NamedTuple):
     waiting: Newcomer | None
     """The client's C struct, if it is queued. It stays queued, and passes its turn to Python."""
     has_waited: bool
-    """Whether it has been in the overload queue, which implies that its first byte is TLS."""
+    """Whether it has been in the overload queue, and so is known to begin with a TLS record."""
 
 
 def count_handshake(context: ListenerContext, tls: ServerTls, channel: TlsChannel) -> None:

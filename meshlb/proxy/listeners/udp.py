@@ -296,7 +296,7 @@ class UdpListener:
         self._unread = min(self._unread, counted_drops)
 
     def _key_of(self, source: Source, answering: Ancillary) -> object:
-        """Return a flow's key: the client's address, and on a wildcard socket the local one."""
+        """Return a flow's key: the client's address, plus the local one on a wildcard socket."""
         if self._is_compiled:
             return pack_ends(source, answering)
         return (source, answering[0][2]) if answering else source
@@ -374,7 +374,7 @@ class UdpListener:
             pool.connector.log_restart(backend, Reason.PORT_UNREACHABLE.words)
 
     async def _wait_for_port(self, backend: Backend) -> None:
-        """Wait for a backend's closed port, and tell the waiting flows whether it has reopened."""
+        """Wait for a backend's port to reopen, and tell the waiting flows whether it has."""
         is_back = False
         waiting = self.closed_ports.get(backend, {})
 

@@ -122,7 +122,7 @@ class ServiceLogin:
         return proof == ("service", *self.key)
 
     def adopt(self, earlier: RouteLogin | None) -> bool:
-        """Take over from the login before a reload; return whether service and fields match."""
+        """Take over from `earlier` in a reload; return whether the service and fields match."""
         if not isinstance(earlier, ServiceLogin) or earlier.key != self.key:
             return False
         self._withheld |= earlier._withheld  # The client must not send these fields either.

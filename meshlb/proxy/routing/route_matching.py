@@ -274,7 +274,7 @@ class RouteTable:
         route = self.answering(request, client=client, secure=secure)
         if route.action.refuses or self.is_misdirected(request, client):
             return False
-        # The request would go elsewhere now. Refuse it if a route to its pool is still there, but
+        # A request that would go elsewhere now is refused if a route to its pool still exists, but
         # has conditions that exclude this client.
         if target and not _leads_to(route, target):
             taken, reasons = route, set(OF_CLIENTS)

@@ -203,7 +203,6 @@ class ListenerPools:
         self._own_routes = made
         is_probed = settings.ingress and settings.pool is None and not settings.scope
         self._probed = [_route(_HEALTH_CHECK, next(numbers), source)] if is_probed else []
-        """The route of `_HEALTH_CHECK`, if this listener needs it."""
         self._nowhere = Route(filters=filters_of(RouteSettings(), source))
 
     def _make_sites(
@@ -235,7 +234,7 @@ class ListenerPools:
                 if not settings.pools:
                     made = _clearing(made, [id(self.every[name]) for name in sites[host].pools])
                 made = list(_completed_in_order(made, numbers))
-                if not host or "*" in host:  # Tried after another site, so ids must differ.
+                if not host or "*" in host:  # It may follow another site, so ids must differ.
                     made = [replace(r, id=b"%b %b" % (host.encode(), r.id)) for r in made]
                 self._by_host[host] = made
                 if any(route.closes for route in made):

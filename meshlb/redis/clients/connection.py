@@ -14,14 +14,14 @@ replies gets no further ones. Neither delays other clients.
 
 `on_event` reads bytes, `_read` gives each request one of three forms, and `_begin_all` starts it:
 
-    CommandPlan  on keys, such as SET: enters the `Pipeline`, and is submitted to consensus;
+    CommandPlan  on keys. A SET, for example, enters the `Pipeline`, and is submitted to consensus;
                  `_on_outcome` stores the reply, and `_catch_up` sends those that are next in order
     Call         on no key, such as PUBLISH: `_run_now` answers it
     Work         an async function, as for BLPOP: the task runs it in `_serve`
 
 The first two are named tuples, so `isinstance(request, tuple)` means "can start without the task".
 To *park* a client is to leave its open socket and its state to the next process in an upgrade. A
-`way` says where a client continues when it has to go. *Strangers* are unauthenticated clients.
+`way` says where a drained client continues. *Strangers* are unauthenticated clients.
 """
 
 import contextlib
@@ -864,7 +864,7 @@ class Connection:
         return b""
 
     def _reply(self, plan: CommandPlan, outcome: KeyOutcome | Exception) -> bytes | Work:
-        """Return the encoded reply, or the work with which the task encodes it or raises."""
+        """Return the encoded reply, or `Work` that encodes it or raises the error in the task."""
         dialect = self._client.dialect
         if isinstance(outcome, (CommandError, ValuesError)):  # `isinstance` is slower with a union.
             reply: Reply = failure(outcome)

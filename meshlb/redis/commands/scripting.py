@@ -159,7 +159,7 @@ def _asked(arguments: Request, *, is_known: bool, is_reading: bool) -> _Run:
 
 
 def _planning(*, is_known: bool, is_reading: bool) -> Planner:
-    """Return the planner of a variant of EVAL: `is_known` means SHA, and `is_reading` _RO."""
+    """Return the planner of EVAL, or EVALSHA if `is_known`; `is_reading` selects the _RO form."""
 
     def plan(arguments: Request) -> CommandPlan:
         asked = _asked(arguments, is_known=is_known, is_reading=is_reading)

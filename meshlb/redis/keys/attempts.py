@@ -7,8 +7,8 @@ attempt then changes nothing and returns `NeedsTask`. A task computes the result
 submits the change again. That prepared result is used if the value is still the same.
 
 `make` runs that cycle. The generator `_steps` computes the change, and yields what it needs. Inside
-consensus `__call__` drives it, and gives up at a need; in the task `_prepare` drives it, and meets
-each need: it fetches parts, waits for a script, or splits a large value into parts.
+consensus `__call__` drives it, and normally returns `NeedsTask` rather than wait. In the task
+`_prepare` drives it, and fetches parts, waits for a script, or splits a large value into parts.
 """
 
 import time

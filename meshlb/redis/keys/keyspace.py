@@ -3,7 +3,7 @@
 A `Keyspace` is one Redis database. Its number is the first byte of each stored key. It also wakes
 blocked clients and publishes keyspace notifications when keys change.
 
-A plan has one *step* for each key. There are these ways to run steps:
+A plan has one *step* for each key. The main ways to run steps are:
 
     change, carry_out       in a task; each step is atomic on its own
     ask                     one step, with a callback instead of a task

@@ -291,7 +291,7 @@ class Commits(ValueLayer[SharedValues]):
         changed = {key: value for key, value in after.items() if value is not seen[key].answer}
         only_read = [key for key in seen if key not in changed]
         claimed = [key for key, (_, version) in seen.items() if version is None]
-        # A read-only transaction needs no claims or verdict, and neither does one on a single key.
+        # A read-only or single-key transaction needs no verdict, unless it has claimed keys.
         if not changed and not claimed:
             return len(only_read) == 1 or await self._are_unchanged(commit, only_read, seen)
         if len(seen) == 1 and not claimed:

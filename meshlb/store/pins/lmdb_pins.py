@@ -13,9 +13,10 @@ The *tables* are LMDB's databases. A record refers to the *names* of its pool, b
 numbers (`NameNumbers`). A *retired* pin has expired and is not counted, but is still stored.
 *Notes* are metadata, such as `last_contact`. *Table time* is the clock by which pins expire.
 
-So a pin moves from `_unwritten` (by `put`) to `_batch` and the journal (by `commit`), and later to
-the tables; reads look in the same order. A commit is one *group* (entry) in the write-ahead journal
-(`pin_journal`). Each cycle of the journal has a random id, its *generation*, and three phases:
+A pin moves from `_unwritten` (by `put`) to `_batch` and the journal (by `commit`), and later to
+the tables. A commit is one *group* (entry) in the write-ahead journal (`pin_journal`).
+
+Each cycle of the journal has a random id, its *generation*, and three phases:
 
     filling    Commits go to the journal, and their rows stay in a `PinBatch`.
     emptying   The batch is large enough. The tables get it in slices, in the order of keys.
@@ -1056,7 +1057,7 @@ class LmdbPins:
         dead = find_expired(stored, prolongs=self._prolongs, now=now)
         self._sweep_at = min(self._sweep_at, dead.due_at)
         self._swept = upto if dead.stopped_after is None else dead.stopped_after
-        # A round has ended, and no other table uses names: the unmarked ones can be freed.
+        # Unmarked names can be freed only after a full round, and if no other table uses names.
         if self._swept is None and self._table_sets() == [self._tables]:
             is_due = self.names.candidates >= (1 if self._are_all_names_used else UNUSED_NAMES_MAX)
             if is_due := is_due and not self.is_disk_busy():

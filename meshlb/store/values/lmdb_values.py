@@ -13,7 +13,7 @@ it goes to the tables, together with everything in the journal.
 The values have a directory and an environment of their own, so that a release up to 0.1.0
 that opens the data directory still finds its pins.
 
-So a change is *unflushed* until it is committed, and *unwritten* until the *tables* (LMDB) have it.
+A change is *unflushed* until it is committed, and *unwritten* until the *tables* (LMDB) have it.
 One commit is a *group*. The tables store a random id, the *generation*, and only journal groups
 with that id are replayed at a start. A record is *set aside*, or *given up*, when the cluster's
 value replaces one that only this node had; it is then kept in a second store under `GIVEN_UP`.

@@ -194,7 +194,7 @@ class Http2Upstream(Upstream):
             self.shared.serve_soon(self)
 
     def serve(self) -> None:
-        """Send and read as at a socket event; report a fault after the body that came before it."""
+        """Send and read as on a socket event; report a fault only after the buffered body."""
         try:
             stream = self._stream
             if stream.fault is None or stream.holds_body:

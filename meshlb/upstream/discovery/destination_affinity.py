@@ -155,7 +155,7 @@ class AddressChooser(EndpointChooser):
         self._answers = self._equal_answers = 0
         self._asked_at = self._equal_since = -math.inf
         self._changed_at = -math.inf, -math.inf
-        """When the answer changed the last time but one, and the last time."""
+        """The times of the last two changes of the answer, oldest first."""
 
     # Answers of DNS
 
