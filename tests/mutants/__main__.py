@@ -36,10 +36,12 @@ def record(test_files: list[str], sources: list[str], options: argparse.Namespac
     return Reach(options.folder, test_files)
 
 
-def try_mutants(tests_for: dict[Mutant, list[str]], reach: Reach, results: Path, jobs: int) -> None:
+def try_mutants(
+    tests_for: dict[Mutant, list[str]], reach: Reach, results: Path, options: argparse.Namespace
+) -> None:
     mutants = [mutant for mutant, tests in tests_for.items() if tests]
     print(f"Trying {len(mutants)} mutants; each `s` is a survivor", flush=True)
-    jobs = min(jobs, len(mutants))
+    jobs = min(options.jobs, len(mutants))
     with tempfile.TemporaryDirectory() as folder:
         arguments = []
         for job in range(jobs):
@@ -48,6 +50,7 @@ def try_mutants(tests_for: dict[Mutant, list[str]], reach: Reach, results: Path,
                 "sources": sorted({mutant.function.path for mutant in share}),
                 "tests": {mutant.name: tests_for[mutant] for mutant in share},
                 "seconds": reach.seconds,
+                "confirms": bool(options.sample),  # A sample's figure is worth three runs of each.
             }
             Path(folder, str(job)).write_text(json.dumps(plan))
             files = {costs.file_of(test) for mutant in share for test in tests_for[mutant]}
@@ -118,7 +121,7 @@ def main() -> None:
         for mutant in mutants
         if mutant.name not in caught
     }
-    try_mutants(tests_for, reach, results, options.jobs)
+    try_mutants(tests_for, reach, results, options)
 
     if untried := {mutant.name for mutant in tests_for if tests_for[mutant]} - tried_in(results):
         sys.exit(f"{len(untried)} mutants were not tried; see the output above")

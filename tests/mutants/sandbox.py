@@ -1,4 +1,4 @@
-"""Runs pytest where a mutant can do no harm.
+"""Runs pytest in a sandbox, against the accidents of mutants.
 
 A mutant of a store may delete the wrong files, and one of an access rule may connect to a
 forbidden address. So the machine's files are read-only, and its network and processes are hidden.
@@ -16,7 +16,7 @@ import pytest
 from tests.own_network import isolated_python
 
 BUBBLEWRAP = shlex.split(
-    "bwrap --ro-bind / / --dev /dev --proc /proc --unshare-pid --die-with-parent"
+    "bwrap --ro-bind / / --dev /dev --proc /proc --tmpfs /run --unshare-pid --die-with-parent"
 )
 
 LACKING = "Mutants need a sandbox, which cannot be made here. Install bubblewrap, and try as root."

@@ -54,7 +54,7 @@ def test_only_mutants_that_make_a_sound_test_fail_or_hang_count_as_caught(tmp_pa
     (tmp_path / "precious").touch()
 
     output = subprocess.check_output(
-        [sys.executable, "-m", "tests.mutants", "--areas=areas.toml", "--jobs=1"],
+        [sys.executable, "-m", "tests.mutants", "--areas=areas.toml", "--jobs=1", "--sample=9"],
         cwd=tmp_path,
         env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])},
         text=True,

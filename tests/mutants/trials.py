@@ -53,14 +53,20 @@ class Trials:
                 )
         gc.freeze()
 
-    def catcher_of(self, mutant: Mutant, tests: list[str]) -> str | None:
-        """Return a test that fails or hangs with the mutant, and passes without it."""
+    def catcher_of(self, mutant: Mutant, tests: list[str], *, confirms: bool) -> str | None:
+        """Return a test that fails or hangs with the mutant, and passes without it.
+
+        With `confirms`, it must fail twice, and an earlier pass without a mutant does not count.
+        """
         catches = self._catches[mutant.function]
         tests = [test for test in tests if test in self._items and self._is_sound.get(test, True)]
         tests.sort(key=lambda test: -catches[test] / self._seconds[test])
         while tests and (failed := self._first_failure(mutant, tests)):
-            if failed not in self._is_sound:
-                same_tests = tests[: tests.index(failed) + 1]
+            same_tests = tests[: tests.index(failed) + 1]
+            if confirms and self._first_failure(mutant, same_tests) is None:
+                tests.remove(failed)
+                continue
+            if confirms or failed not in self._is_sound:
                 self._is_sound[failed] = self._first_failure(None, same_tests) is None
             if self._is_sound[failed]:
                 catches[failed] += 1
@@ -148,7 +154,7 @@ def pytest_runtestloop(session: pytest.Session) -> bool:
         mutants |= {mutant.name: mutant for mutant in mutants_of(path)}
     trials = Trials(session, plan["seconds"])
     for name, tests in plan["tests"].items():
-        catcher = trials.catcher_of(mutants[name], tests)
+        catcher = trials.catcher_of(mutants[name], tests, confirms=plan["confirms"])
         journal.append(session.config.option.results, mutant=name, outcome=catcher)
         print("." if catcher else "s", end="", flush=True)
     return True
