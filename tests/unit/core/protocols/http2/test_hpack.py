@@ -12,6 +12,7 @@ from meshlb.core.protocols.http2.hpack import (
     HpackError,
     TooLongListError,
     encode,
+    list_size,
 )
 from tests.memory import allocating_below
 
@@ -53,6 +54,8 @@ def test_the_static_table_has_its_entries():
     "block",
     [
         b"\x80",  # index 0
+        b"\x80\x01a\x01b",  # index 0, not a literal
+        b"\xff",  # an integer that is cut off
         b"\xbe",  # an entry that is not there
         b"\xff\xff\xff\xff\xff\xff\x7f",
         b"\x00",
@@ -123,3 +126,33 @@ def test_the_fields_of_a_list_that_is_too_long_are_not_collected() -> None:
     decoder, block = Decoder(list_bytes_max=200), b"\x00\x02ab\x02cd" * 3_000
     with allocating_below(100_000), pytest.raises(TooLongListError):
         decoder.decode(block)
+
+
+def test_a_list_may_be_exactly_as_large_as_the_limit():
+    fields = [(b"ab", b"cde"), (b"f", b"")]
+    assert list_size(fields) == 70  # Each field counts 32 bytes more (RFC 9113 6.5.2).
+    assert Decoder(list_bytes_max=70).decode(encode(fields)) == fields
+    with pytest.raises(TooLongListError):
+        Decoder(list_bytes_max=69).decode(encode(fields))
+
+
+def test_a_repeated_block_adds_its_field_to_the_table_again():
+    decoder = Decoder(list_bytes_max=1_000)
+    for _ in range(2):
+        decoder.decode(b"\x40\x01a\x01b")
+    assert decoder.decode(b"\xbe\xbf") == [(b"a", b"b")] * 2
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        list(STATIC_TABLE[1:]),
+        [(name, b"other") for name, _ in STATIC_TABLE[1:]],
+        [(b"a", bytes(size)) for size in (126, 127, 128, 254, 255, 256, 16_510, 16_511)],
+    ],
+    ids=["static fields", "static names", "lengths"],
+)
+def test_indices_and_lengths_are_right_where_they_take_another_byte(fields):
+    block = encode(fields)
+    assert hpack.Decoder().decode(block, raw=True) == fields
+    assert Decoder(list_bytes_max=1 << 20).decode(block) == fields

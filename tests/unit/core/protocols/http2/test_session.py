@@ -25,6 +25,7 @@ ACK = END_STREAM = 0x1
 END_HEADERS, PADDED, HAS_PRIORITY = 0x4, 0x8, 0x20
 BOTH = END_STREAM | END_HEADERS
 WINDOW_BYTES = 100_000
+LARGEST_WINDOW = (1 << 31) - 1
 ASK = encode([(b":method", b"GET"), (b":path", b"/"), (b":scheme", b"http"), (b":authority", b"a")])
 CONNECTION, STREAM, FINE = "the connection", "the stream", "nothing"
 
@@ -140,6 +141,16 @@ FAULTS = {
         ),
         "trailers": (0, POST + frame(HEADERS, BOTH, 1, encode([(b"x", b"1")]))),
         "PRIORITY": (0, frame(PRIORITY, 0, 1, bytes(5))),
+        "the largest first window": (0, POST + frame(SETTINGS, 0, 0, setting(4, LARGEST_WINDOW))),
+        "the largest connection window": (
+            0,
+            frame(WINDOW, 0, 0, number(LARGEST_WINDOW - FIRST_WINDOW)),
+        ),
+        "the largest stream window": (
+            0,
+            POST + frame(WINDOW, 0, 1, number(LARGEST_WINDOW - FIRST_WINDOW)),
+        ),
+        "DATA with only padding": (0, POST + frame(DATA, PADDED, 1, b"\x02\0\0")),
         "an unknown setting": (0, frame(SETTINGS, 0, 0, setting(0xFF, 1))),
     },
     STREAM: {
@@ -160,6 +171,12 @@ FAULTS = {
             ErrorCode.PROTOCOL_ERROR,
             frame(HEADERS, END_STREAM, 1, ASK) + frame(0x16, 0, 0, b"x"),
         ),
+        "DATA within its stream's header list": (
+            1,
+            POST + frame(HEADERS, END_STREAM, 1) + frame(DATA, 0, 1, b"x"),
+        ),
+        "padding that lacks one byte": (1, POST + frame(DATA, PADDED, 1, b"\x03\0\0")),
+        "DATA of an even stream": (1, frame(HEADERS, BOTH, 3, ASK) + frame(DATA, 0, 2, b"x")),
         "a frame that is too long": (6, frame(DATA, 0, 1, bytes(16_385))),
         "DATA without a stream": (1, frame(DATA, 0, 0, b"x")),
         "DATA of an idle stream": (1, frame(DATA, 0, 1, b"x")),
@@ -199,7 +216,7 @@ FAULTS = {
             + frame(WINDOW, 0, 1, number(1))
             + frame(SETTINGS, 0, 0, setting(4, (1 << 31) - 1)),
         ),
-        "PRIORITY without a stream": (1, frame(PRIORITY, 0, 0, bytes(5))),
+        "PRIORITY without a stream": (1, frame(PRIORITY, 0, 0, number(1) + b"1")),
         "RST_STREAM of a wrong size": (6, POST + frame(RST, 0, 1, bytes(3))),
         "RST_STREAM without a stream": (1, frame(RST, 0, 0, bytes(4))),
         "SETTINGS on a stream other than 0": (1, frame(SETTINGS, 0, 1)),
@@ -212,6 +229,7 @@ FAULTS = {
         "PUSH_PROMISE": (1, frame(PUSH, END_HEADERS, 1, number(2) + ASK)),
         "PING of a wrong size": (6, frame(PING, 0, 0, bytes(7))),
         "PING of a stream": (1, frame(PING, 0, 1, bytes(8))),
+        "GOAWAY that is too short": (6, frame(GOAWAY, 0, 0, bytes(7))),
         "GOAWAY of a stream": (1, frame(GOAWAY, 0, 1, bytes(8))),
         "a window that grows by nothing": (1, frame(WINDOW, 0, 0, number(0))),
         "a window that grows too large": (3, frame(WINDOW, 0, 0, number((1 << 31) - 1))),
@@ -229,7 +247,12 @@ def test_a_protocol_error_resets_the_stream_or_closes_the_connection(costs, faul
 
 
 @pytest.mark.parametrize(
-    "begun", [b"GET / HTTP/1.1\r\n\r\n", PREFACE + frame(PING, 0, 0, bytes(8))]
+    "begun",
+    [
+        b"GET / HTTP/1.1\r\n\r\n",
+        PREFACE + frame(PING, 0, 0, bytes(8)),
+        PREFACE + frame(SETTINGS, ACK),
+    ],
 )
 def test_a_client_that_does_not_begin_with_its_preface_and_settings_is_refused(begun):
     with pytest.raises(SessionError):
@@ -315,6 +338,7 @@ def test_a_body_of_another_length_than_stated_is_refused(sent, fault):
     stream.stated_bytes = 5
     server.session.receive_data(frame(DATA, END_STREAM, 1, sent))
     assert stream.events[-1] == f"body {fault} than Content-Length"
+    assert server.session.resets == 1
 
 
 @pytest.mark.parametrize(("stated", "sent", "used"), [(5, 1, 0), (-1, 7, 6)])
@@ -384,6 +408,9 @@ def test_window_updates_are_useless_only_beyond_the_bytes_sent():
     assert server.session.useless_frames == before
     server.session.receive_data(b"".join(byte_by_byte))
     assert server.session.useless_frames == before + 2_000
+    server.session.send_data(stream, bytes(500), ended=False)
+    server.session.receive_data(frame(WINDOW, 0, 0, number(500)))
+    assert server.session.useless_frames == before + 2_000
 
 
 def test_each_answered_request_offsets_one_reset():
@@ -417,22 +444,28 @@ def test_stalled_streams_do_not_starve_the_connection_window():
                 for kind, _, number_, payload in server.frames():
                     assert kind == WINDOW
                     allowed[number_] += struct.unpack(">L", payload)[0]
-        assert server.made[-1].window_bytes == 4 * WINDOW_BYTES if stream == 1 else WINDOW_BYTES
+    assert [made.window_bytes for made in server.made] == [4 * WINDOW_BYTES, 3 * WINDOW_BYTES]
     server.session.receive_data(frame(HEADERS, END_HEADERS, 5, ASK))
     for _ in range(WINDOW_BYTES // 10_000):
         server.session.receive_data(frame(DATA, 0, 5, bytes(10_000)))
     assert server.frames() == []
 
 
-def test_a_closed_streams_extra_window_is_available_to_the_next():
-    server = Server(window_bytes_max=3 * WINDOW_BYTES, spare_window_bytes=2 * WINDOW_BYTES)
+@pytest.mark.parametrize("is_reset", [True, False])
+def test_a_closed_streams_extra_window_is_available_to_the_next(is_reset):
+    server = Server(spare_window_bytes=2 * WINDOW_BYTES)
+    server.session.let_windows_grow(4 * WINDOW_BYTES)
     for stream in range(1, 21, 2):
         server.session.receive_data(frame(HEADERS, END_HEADERS, stream, ASK))
         for _ in range(60):
             server.session.receive_data(frame(DATA, 0, stream, bytes(10_000)))
             server.session.acknowledge(server.made[-1], 10_000)
         assert server.made[-1].window_bytes == 3 * WINDOW_BYTES
-        server.session.receive_data(frame(RST, 0, stream, number(8)))
+        if is_reset:
+            server.session.receive_data(frame(RST, 0, stream, number(8)))
+        else:
+            server.session.receive_data(frame(DATA, END_STREAM, stream))
+            server.session.send_message(server.made[-1], ASK, b"")
 
 
 def test_a_graceful_goaway_accepts_streams_until_the_ping_is_acknowledged():
@@ -440,7 +473,9 @@ def test_a_graceful_goaway_accepts_streams_until_the_ping_is_acknowledged():
     server.session.announce_goaway()
     (left, _, _, named), (ping, _, _, payload) = server.frames()
     assert (left, ping, struct.unpack(">LL", named)) == (GOAWAY, PING, ((1 << 31) - 1, 0))
-    server.session.receive_data(GET + frame(PING, ACK, 0, payload) + frame(HEADERS, BOTH, 3, ASK))
+    other_ack = frame(PING, ACK, 0, bytes(8))
+    ack = frame(PING, ACK, 0, payload)
+    server.session.receive_data(other_ack + GET + ack + frame(HEADERS, BOTH, 3, ASK) + ack)
     assert len(server.made) == 1
     assert [(kind, stream, payload) for kind, _, stream, payload in server.frames()] == [
         (GOAWAY, 0, number(1) + number(0)),
@@ -518,6 +553,7 @@ def test_streams_above_the_last_id_of_a_goaway_are_refused() -> None:
     client.talk()
     assert (first.events, second.events) == ([], [ErrorCode.REFUSED_STREAM])
     assert client.session.has_received_goaway
+    assert (second.has_sent_end, second.has_received_end) == (True, True)
     assert list(client.session.streams) == [1]
 
 
@@ -561,10 +597,9 @@ def test_a_connection_is_retired_when_its_stream_ids_run_out(
 ) -> None:
     monkeypatch.setattr(http2_session, "WINDOW_MAX", 5)
     client = Client()
-    for _ in range(2):
+    for _ in range(3):
         assert not client.session.has_received_goaway
         client.session.send_request(Stream(), ASK, ended=True)
-    client.session.send_request(Stream(), ASK, ended=True)
     assert client.session.has_received_goaway
 
 
@@ -577,6 +612,7 @@ def test_a_connection_is_retired_when_its_stream_ids_run_out(
         (GET[:-1], True),
         (frame(HEADERS, END_STREAM, 1, ASK), True),
         (POST + frame(DATA, 0, 1, b"body")[:-1], False),
+        (POST + frame(DATA, 0, 1, b"body")[:9], False),
         (POST + frame(DATA, 0, 3, b"body")[:-1], True),
         (POST + frame(WINDOW, 0, 1, number(1))[:-1], True),
     ],
@@ -690,3 +726,169 @@ def test_unfinished_headers_on_stream_zero_end_the_connection() -> None:
     client.begun()
     with pytest.raises(SessionError, match="HEADERS on stream 0"):
         client.session.receive_data(frame(HeadersFrame.type, payload=b"\x88"))
+
+
+@pytest.mark.parametrize("stream_id", [2, 3, 5])
+def test_a_response_without_a_request_ends_the_connection(stream_id):
+    client = Client()
+    client.begun()
+    with pytest.raises(SessionError) as caught:
+        client.session.receive_data(frame(HEADERS, BOTH, stream_id, b"\x88"))
+    assert caught.value.code == ErrorCode.PROTOCOL_ERROR
+
+
+def test_a_client_notes_the_acknowledgement_of_its_settings_and_does_not_answer_it():
+    session = Client().session
+    session.receive_data(frame(SETTINGS))
+    session.data_to_send()
+    assert not session.has_settings_ack
+    session.receive_data(frame(SETTINGS, ACK))
+    assert session.has_settings_ack
+    assert session.data_to_send() == b""
+
+
+def test_a_connection_with_the_default_window_sends_no_increment_of_zero():
+    server = Server(greeted=False)
+    server.session = Http2Session(
+        Stream, list_bytes_max=1_000, streams_max=2, window_bytes=FIRST_WINDOW // 3
+    )
+    assert [kind for kind, *_ in server.frames()] == [SETTINGS]
+
+
+def test_the_preface_is_an_unfinished_head_until_its_last_byte():
+    session = Server(greeted=False).session
+    session.receive_data(PREFACE[:-1])
+    assert session.is_amid_head
+    session.receive_data(PREFACE[-1:])
+    assert not session.is_amid_head
+
+
+def test_padding_and_priority_are_not_part_of_a_header_list():
+    payload = b"\x02" + bytes(5) + ASK + bytes(2)
+    _, stream = Server.asked(frame(HEADERS, BOTH | PADDED | HAS_PRIORITY, 1, payload))
+    assert stream.events == [hpack.Decoder().decode(ASK, raw=True)]
+
+
+def test_lent_streams_count_towards_the_limit():
+    server = Server()
+    server.session.lent_streams = 2
+    server.session.receive_data(GET + frame(HEADERS, BOTH, 3, ASK))
+    assert server.frames() == [(RST, 0, 3, number(ErrorCode.REFUSED_STREAM))]
+
+
+def test_a_session_is_busy_until_its_lent_stream_is_taken_back_and_ends():
+    session = Server().session
+    session.lent_streams = 1
+    assert not session.is_idle
+    stream = Stream()
+    stream.stream_id = 1
+    session.take_back(stream)
+    assert session.streams == {1: stream}
+    session.reset(stream, ErrorCode.CANCEL)
+    assert session.is_idle
+
+
+def test_a_reused_stream_keeps_nothing_of_its_previous_request():
+    server, stream = Server.asked(POST)
+    stream.stated_bytes = 5
+    server.session.receive_data(frame(DATA, END_STREAM, 1, b"hello"))
+    server.session.acknowledge(stream, 5)
+    server.session.send_message(stream, ASK, b"ok")
+    server.session.accept = lambda: stream
+    server.session.receive_data(frame(HEADERS, END_HEADERS, 3, ASK))
+    assert (stream.has_sent_end, stream.has_received_end) == (False, False)
+    assert (stream.stated_bytes, stream.unacknowledged_bytes) == (-1, 0)
+    assert (stream.send_window, stream.receive_window) == (FIRST_WINDOW, WINDOW_BYTES)
+
+
+def test_only_the_first_header_list_sets_the_size_of_the_table():
+    server, stream = Server.asked(GET)
+    server.session.send_fields(stream, ASK, ended=False)
+    server.session.send_fields(stream, ASK, ended=True)
+    assert server.frames() == [(HEADERS, END_HEADERS, 1, b"\x20" + ASK), (HEADERS, BOTH, 1, ASK)]
+
+
+@pytest.mark.parametrize(
+    ("size", "expected"),
+    [
+        (16_384, [(HEADERS, END_HEADERS), (DATA, END_STREAM)]),
+        (32_768, [(HEADERS, 0), (CONTINUATION, END_HEADERS), (DATA, 0), (DATA, END_STREAM)]),
+    ],
+)
+def test_a_last_frame_that_is_exactly_full_has_the_end_flag(size, expected):
+    server, stream = Server.asked(GET)
+    block = bytes(size - 1)  # The size of the table takes one byte.
+    server.session.send_message(stream, block, bytes(size))
+    assert [(kind, flags) for kind, flags, *_ in server.frames()] == expected
+
+
+def test_the_end_of_a_message_is_not_set_on_the_data_of_another_stream():
+    server = Server()
+    server.session.receive_data(GET + frame(HEADERS, BOTH, 3, ASK))
+    first, second = server.made
+    server.session.send_data(first, b"a", ended=False)
+    server.session.send_end(second)
+    server.session.send_data(first, b"b", ended=False)
+    server.session.send_end(first)
+    assert server.frames() == [
+        (DATA, 0, 1, b"a"),
+        (DATA, END_STREAM, 3, b""),
+        (DATA, END_STREAM, 1, b"b"),
+    ]
+    assert server.session.is_idle
+
+
+def test_the_end_of_a_message_is_not_set_on_data_that_more_data_follows():
+    server, stream = Server.asked(GET)
+    server.session.send_data(stream, b"a", ended=False)
+    server.session.send_data(stream, bytes(20_000), ended=False)
+    server.session.send_end(stream)
+    *earlier, last = [flags for _, flags, *_ in server.frames()]
+    assert (set(earlier), last) == ({0}, END_STREAM)
+
+
+def test_the_end_of_a_message_whose_data_has_gone_is_a_frame_of_its_own():
+    server, stream = Server.asked(GET)
+    server.session.send_data(stream, bytes(8), ended=False)
+    server.frames()
+    server.session.receive_data(frame(PING, 0, 0, bytes(8)))  # Its answer is as long as the data.
+    server.session.send_end(stream)
+    assert server.frames() == [(PING, ACK, 0, bytes(8)), (DATA, END_STREAM, 1, b"")]
+
+
+@pytest.mark.parametrize(("flags", "credited"), [(0, [1, 0]), (END_STREAM, [0])])
+def test_half_a_window_is_credited_at_once_but_not_to_an_ended_stream(flags, credited):
+    server, stream = Server.asked(POST + frame(DATA, 0, 1, bytes(WINDOW_BYTES // 10)) * 5)
+    server.session.receive_data(frame(DATA, flags, 1))
+    half = WINDOW_BYTES // 2
+    server.session.acknowledge(stream, half - 1)
+    assert server.frames() == []
+    server.session.acknowledge(stream, 1)
+    assert server.frames() == [(WINDOW, 0, stream_id, number(half)) for stream_id in credited]
+
+
+@pytest.mark.parametrize(("body", "is_answered"), [(b"hello", False), (b"he", True)])
+def test_a_request_may_end_at_its_stated_length_or_once_it_is_answered(body, is_answered):
+    server, stream = Server.asked(POST)
+    stream.stated_bytes = 5
+    server.session.send_fields(stream, ASK, ended=is_answered)
+    server.session.receive_data(frame(DATA, END_STREAM, 1, body))
+    assert stream.events[1:] == [body, "end"]
+
+
+@pytest.mark.parametrize("last", [frame(DATA, END_STREAM, 1, b"x"), frame(HEADERS, BOTH, 1)])
+def test_a_stream_that_resets_itself_at_its_last_frame_gets_no_end(last):
+    session = Server().session
+
+    class Refusing(Stream):
+        def on_headers(self, fields: list[Field]) -> None:
+            session.reset(self, ErrorCode.CANCEL)
+
+        def on_data(self, content: bytes, size_bytes: int) -> None:
+            session.reset(self, ErrorCode.CANCEL)
+
+    stream = Refusing()
+    session.accept = lambda: stream
+    session.receive_data(POST + last)
+    assert stream.events[1:] == []
+    assert session.is_idle

@@ -160,6 +160,7 @@ def test_a_header_list_becomes_a_head_without_its_end() -> None:
     fields = [(b":status", b"404"), (b"content-length", b"3"), (b"x-a", b"b")]
     lines = b"HTTP/1.1 404 Not Found\r\ncontent-length: 3\r\nx-a: b\r\n"
     assert response_lines(fields) == (404, lines, 3)
+    assert response_lines([(b":status", b"100")]) == (100, b"HTTP/1.1 100 Continue\r\n", UNSTATED)
     assert response_lines([(b":status", b"799")]) == (799, b"HTTP/1.1 799 \r\n", UNSTATED)
 
 
@@ -168,6 +169,9 @@ def test_a_header_list_becomes_a_head_without_its_end() -> None:
     [
         [],
         [(b"x-a", b"b")],
+        [(b"x-a", b"200")],
+        [(b":status", b"2xx")],
+        [(b":status", b"099")],
         [(b":status", b"2000")],
         [(b":status", b"0xx")],
         [(b":status", b"101")],
@@ -184,5 +188,20 @@ def test_a_response_that_http2_does_not_allow_is_malformed(fields: list[Field]) 
 
 
 def test_a_response_whose_length_has_too_many_digits_is_malformed() -> None:
+    longest = b"9" * LENGTH_DIGITS_MAX
+    assert response_lines([(b":status", b"200"), (b"content-length", longest)])[2] == int(longest)
     with pytest.raises(MalformedMessageError, match="Content-Length"):
         response_lines([(b":status", b"200"), (b"content-length", b"1" * (LENGTH_DIGITS_MAX + 1))])
+
+
+@pytest.mark.parametrize("name", [b"accept", b"cookie"])
+def test_a_pseudo_header_field_after_a_regular_field_is_refused(name):
+    with pytest.raises(MalformedMessageError, match="wrong place"):
+        head((name, b"a=1"), (b":path", b"/"), path=None)
+
+
+@pytest.mark.parametrize("name", [b"http2-settings", b"keep-alive", b"proxy-connection"])
+def test_the_rarer_connection_fields_are_refused_from_http2_and_dropped_towards_it(name):
+    with pytest.raises(MalformedMessageError):
+        head((name, b"1"))
+    assert field_list(name + b": 1\r\n") == []
