@@ -34,3 +34,8 @@ def test_other_requests_stay_as_they_are(rest):
 )
 def test_faults_that_other_proxies_tolerate_are_corrected(head):
     assert mended_connect(head) == b"CONNECT a:1 HTTP/1.1\r\nA: b c\r\n\r\n"
+
+
+def test_empty_lines_in_front_do_not_end_the_head():
+    head = b"\n\nCONNECT a:1 HTTP/1.0\n\n"
+    assert with_crlf(b"", head + b"early\n") == head.replace(b"\n", b"\r\n") + b"early\n"

@@ -18,6 +18,7 @@ from meshlb.core.protocols.http.fields import (
     list_items,
     weights_of,
     without_fields,
+    without_outer_tabs,
 )
 from meshlb.errors import DownstreamError, UpstreamError
 from tests.memory import allocating_below
@@ -33,6 +34,7 @@ class TestFindHeadEnd:
     @pytest.mark.parametrize("empty_lines", range(4))
     def test_a_head_may_come_byte_by_byte_behind_empty_lines(self, empty_lines):
         stream = b"\r\n" * empty_lines + HEAD
+        assert find_head_end(b"") == -1
         for size in range(1, len(stream)):
             assert find_head_end(stream[:size], scanned=size - 1) == -1
             assert find_head_end(stream[:size]) == -1
@@ -168,3 +170,15 @@ def test_a_head_is_limited_also_if_no_limit_is_given() -> None:
     assert find_head_end(b"a" * (HEAD_BYTES_MAX - 1)) == -1
     with pytest.raises(DownstreamError, match="longer than"):
         find_head_end(b"a" * HEAD_BYTES_MAX)
+
+
+def test_a_line_with_a_tab_only_inside_its_value_is_unchanged():
+    assert without_outer_tabs(b"A:  b\tc ") == b"A:  b\tc "
+
+
+@pytest.mark.parametrize("end", [b"\r\n\r\n", b"\n\r\n", b"\r\n\n", b"\n\n"])
+def test_the_end_of_a_response_head_is_found_wherever_the_reads_are_cut(end):
+    head = b"HTTP/1.1 200 OK" + end
+    for cut in range(len(head)):
+        assert find_response_end(head[:cut]) == -1
+        assert find_response_end(head + b"body\n\n\r\n", scanned=cut) == len(head)

@@ -257,3 +257,40 @@ def test_a_chunk_in_place_of_a_trailer_or_a_line_end_is_refused_wherever_a_read_
         reader = ChunkedReader()
         with pytest.raises(BodyError):
             list(map(reader.feed, (body[:at], body[at:])))
+
+
+def test_a_reader_is_between_chunks_only_after_a_whole_chunk():
+    reader = ChunkedReader()
+    assert reader.is_between_chunks
+    for byte in b"2\r\nab\r":
+        reader.feed(bytes([byte]))
+        assert not reader.is_between_chunks
+    reader.feed(b"\n")
+    assert reader.is_between_chunks
+
+
+def test_the_receiver_decides_which_trailers_it_gets():
+    reader = ChunkedReader(is_response=True, allows=lambda name: name == b"x-b")
+    body = b"0\r\nX-A: 1\r\nX-B: 2\r\n\r\n"
+    reader.feed(body)
+    assert reader.forwarded(body) == b"0\r\nX-B: 2\r\n\r\n"
+
+
+@pytest.mark.parametrize("line_bytes", [8, CHUNK_LINE_BYTES_MAX])
+def test_valid_extensions_of_a_response_are_forwarded_wherever_the_reads_are_cut(line_bytes):
+    line = b"9;a=".ljust(line_bytes - 2, b"b") + b"\r\n"
+    body = (line + b"123456789\r\n") * 2 + b"0;c\r\n\r\n"
+    for cut in range(len(body)):
+        reader = ChunkedReader(is_response=True)
+        forwarded = b""
+        for piece in (body[:cut], body[cut:]):
+            reader.feed(piece)
+            forwarded += reader.forwarded(piece)
+        assert forwarded == body
+
+
+def test_a_long_run_of_tiny_chunks_with_odd_size_lines_is_forwarded_as_one_chunk():
+    reader = ChunkedReader(is_response=True)
+    body = b"2 \r\nab\r\n" * 128 + b"0\r\n\r\n"
+    assert reader.feed(body) == (len(body), True)
+    assert reader.forwarded(body) == b"100\r\n" + b"ab" * 128 + b"\r\n0\r\n\r\n"

@@ -6,9 +6,14 @@ from meshlb.bounded import MEMO_KEY_BYTES_MAX
 from meshlb.core.protocols.http.fields import FIELDS_MAX, HEAD_BYTES_MAX
 from meshlb.core.protocols.http.framing import LENGTH_DIGITS_MAX, BodyKind
 from meshlb.core.protocols.http.request import (
+    FORWARDS_DIGITS_MAX,
+    LINE_START_BYTES,
+    ForwardRequestParser,
     RequestHead,
     RequestParser,
     find_cookie,
+    find_further_cookies,
+    may_begin_request,
     plain_name,
     split_lb_cookies,
 )
@@ -512,3 +517,76 @@ def test_a_parser_limits_heads_also_if_no_limit_is_given() -> None:
         RequestParser().parse(
             b"GET / HTTP/1.1\r\nHost: a\r\nX: %b\r\n\r\n" % (b"a" * HEAD_BYTES_MAX)
         )
+
+
+@pytest.mark.parametrize(
+    "raw",
+    [
+        head("Connection: close", "A: b"),
+        head("Cookie: LB=1; a=2"),
+        head(start=OLD_GET, host=False),
+        head(start="GET http://other/x?y HTTP/1.1"),
+        head(start="OPTIONS http://other HTTP/1.1"),
+        head(start="OPTIONS * HTTP/1.1"),
+    ],
+)
+def test_the_head_that_a_client_sent_can_be_restored(raw):
+    assert RequestParser(drop_cookies=[b"LB"]).parse(raw).as_sent() == raw
+
+
+def test_the_head_of_a_connect_can_be_restored():
+    raw = head(start="CONNECT a:1 HTTP/1.0", host=False)
+    assert ForwardRequestParser().parse(raw).as_sent() == raw
+
+
+def test_a_head_that_represents_http2_is_marked_and_restored_as_http11():
+    request = RequestParser(minor=2).parse(head())
+    assert (request.minor, request.as_sent()) == (2, head())
+
+
+@pytest.mark.parametrize("lines", [["Cookie: A=1; B=2; C=3"], ["Cookie: A=1", "Cookie: B=2; C=3"]])
+def test_the_host_of_the_target_or_else_of_the_field_decides_which_cookies_are_dropped(lines):
+    names = {b"a": [b"A"], b"b": [b"B"], b"": [b"C"]}
+    parser = RequestParser(drop_cookies_at=lambda host: names[host])
+    assert parser.parse(head(*lines)).lb_cookies == [b"1"]
+    assert parser.parse(head(*lines, start="GET http://b/ HTTP/1.1")).lb_cookies == [b"2"]
+    assert parser.parse(head(*lines, start=OLD_GET, host=False)).lb_cookies == [b"3"]
+
+
+def test_further_cookies_are_all_of_that_name_but_the_first():
+    assert find_further_cookies([b"a=1; b=2; a= 3", b"aa=4; a=5"], b"a") == [b"3", b"5"]
+
+
+def test_max_forwards_has_a_limited_number_of_digits():
+    longest = "Max-Forwards: " + "9" * FORWARDS_DIGITS_MAX
+    assert longest.encode() in parse(longest).forward
+    assert status_of(head(longest + "9")) == 400
+
+
+def test_a_forwarding_field_with_an_underscore_yields_to_its_usual_spelling():
+    odd = "X-Forwarded-Client_Cert: 1"
+    assert parse(odd).forwarded == ((b"x-forwarded-client_cert", b"1"),)
+    both = parse(odd, "X-Forwarded-Client-Cert: 2")
+    assert both.forwarded == ((b"x-forwarded-client-cert", b"2"),)
+
+
+def test_a_blank_body_may_hide_a_request_only_if_its_end_is_out_of_sight():
+    blanks = b" " * LINE_START_BYTES
+    assert not may_begin_request(blanks, is_whole=True)
+    assert may_begin_request(blanks, is_whole=False)
+    assert may_begin_request(blanks + b" ", is_whole=True)
+
+
+def test_a_connect_may_be_exactly_as_long_as_the_limit():
+    raw = head(start="CONNECT a:1 HTTP/1.1")
+    assert ForwardRequestParser(head_bytes_max=len(raw)).parse(raw).host == b"a:1"
+    with pytest.raises(DownstreamError) as caught:
+        ForwardRequestParser(head_bytes_max=len(raw) - 1).parse(raw)
+    assert caught.value.status == 431
+
+
+@pytest.mark.parametrize("version", ["1.2", "2.0"])
+def test_a_connect_of_an_unknown_version_gets_505(version):
+    with pytest.raises(DownstreamError) as caught:
+        ForwardRequestParser().parse(head(start=f"CONNECT a:1 HTTP/{version}"))
+    assert caught.value.status == 505

@@ -374,6 +374,7 @@ def test_only_a_426_keeps_the_protocols_that_it_asks_for():
     lines = "Upgrade: TLS/1.2", "Content-Length: 0"
     required = parse(*lines, start="HTTP/1.1 426 Upgrade Required")
     assert b"Upgrade: TLS/1.2\r\nConnection: Upgrade\r\n" in required.forward
+    assert parse(start="HTTP/1.1 426 Upgrade Required").forward == b""
     assert b"Upgrade" not in parse(*lines).forward
 
 
@@ -408,3 +409,45 @@ def test_a_response_does_not_depend_on_the_method_that_got_the_same_head_before(
     came, parser = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n", ResponseParser()
     parser.parse(came, method=earlier)
     assert parser.parse(came, method=method) == ResponseParser().parse(came, method=method)
+
+
+def test_an_empty_replacement_body_has_a_length_and_no_chunks():
+    response = parse().with_body(b"A: b\r\n", 0)
+    assert response.forward == b"A: b\r\nContent-Length: 0\r\n"
+    assert response.body.length == 0
+
+
+def test_added_fields_that_allow_caching_make_the_cookie_need_a_guard():
+    response = parse()
+    guard = b'Cache-Control: no-cache="Set-Cookie"\r\n'
+    assert response.guard(b"Cache-Control: max-age=60\r\n") == guard
+    assert response.guard() == b""
+
+
+@pytest.mark.parametrize("name", ["WWW-Authenticate", "Proxy-Authenticate"])
+def test_an_ntlm_challenge_of_a_server_or_a_proxy_is_part_of_a_login(name):
+    response = parse(f"{name}: NTLM abcd")
+    assert (response.logs_in, response.is_noteworthy) == (True, True)
+
+
+def test_an_accepted_connect_is_noteworthy():
+    response = parse(method=b"CONNECT")
+    assert (response.begins_tunnel, response.is_noteworthy) == (True, True)
+
+
+def test_a_connection_that_may_be_idle_for_only_a_second_is_kept():
+    response = parse("Content-Length: 0", "Keep-Alive: timeout=2")
+    assert (response.keep_alive, response.idle_s) == (True, 1)
+
+
+def test_a_304_announces_no_chunks():
+    response = parse("Transfer-Encoding: chunked", start="HTTP/1.1 304 Not Modified")
+    assert (response.body, response.forward) == (NO_BODY, b"")
+
+
+def test_a_local_page_does_not_list_the_methods_of_the_proxy():
+    assert b"Allow:" not in answer(200, at=0, close=False, page=(b"text/plain", b"ok"))
+
+
+def test_a_local_204_ends_with_its_head():
+    assert answer(204, at=0, close=False).endswith(b"\r\n\r\n")

@@ -40,6 +40,7 @@ def test_a_101_switches_to_a_websocket_and_to_nothing_else() -> None:
     ("values", "passed"),
     [
         ([b"WebSocket"], b"websocket"),
+        ([b"websocket, tcp"], b"websocket, tcp"),
         ([b"tcp"], b"tcp"),
         ([b"SPDY/3.1"], b"SPDY/3.1"),
         ([b"a/1, b", b"c"], b"a/1, b, c"),
@@ -82,6 +83,7 @@ def test_upgrades_to_h2c_or_tls_or_without_connection_upgrade_are_dropped(
         (b"a/1, b", None, b""),
         (b"a/1", b"a/2", b""),
         (b"a/1", b"a/1, h2c", b""),
+        (b"a/1", b",", b""),
         (b"a/1", b"", b""),
         (b"", None, b""),
         (b"", b"", b""),
