@@ -43,7 +43,8 @@ def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
                 return answer, known, f"process {pid}{version}"
     where = f", whose admin API is at {admin}" if admin else ""
     raise NodeRefusedError(
-        f"no response from the new process {pid}{where}, within {UPGRADE_S_MAX:g} s"
+        f"no response from the new process {pid}{where}, within {UPGRADE_S_MAX:g} s;"
+        " if the node is being drained, the upgrade may still follow"
     )
 
 
