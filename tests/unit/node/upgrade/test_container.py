@@ -10,7 +10,7 @@ from meshlb.node.upgrade.container import ends_its_container
 
 def processes(folder: Path, above: list[tuple[str, ...]]) -> Path:
     """What /proc says where these are above this process, the last of them the first of all."""
-    pids = [os.getpid(), *range(2, len(above) + 1), 1]
+    pids = [os.getpid(), *range(os.getpid() + 1, os.getpid() + len(above)), 1]
     for pid, parent in zip(pids, [*pids[1:], 0], strict=True):
         (folder / str(pid)).mkdir()
         (folder / str(pid) / "stat").write_text(f"{pid} (a (name) S 1) S {parent} 1 1")
