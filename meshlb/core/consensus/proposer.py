@@ -33,6 +33,12 @@ another voter, its `delegate`, for a compare-and-swap. Without a delegate it can
   They always need a vote, so leases, delegates and changes made alone do not apply to them.
 * A *survey* is a LOOK at all voters, by a member that cannot hold a vote (see `Abstentions`).
 * The *machine* is the `Agreement`, which makes changes of its own, such as expiry.
+* A member is *apart* (`Guesses.is_apart`) while its expiry times may refer to another clock than
+  those of its peers. It then starts no vote on a value; see `awaits_clock`.
+* An *unfit* member still votes, but may be slow, so others avoid waiting for it (`FitnessChanged`).
+* The *keepers* are the voters whose records are valid, that is, not marked as outdated.
+* A *stray* record is one that a member holds but may not vote with, such as one from another
+  cluster (see `state`). It is offered to the voters as a change whose `base` is its ballot.
 
 Spec: protocol/spec/values.md, "Proposers" and "Sick members".
 """
@@ -187,7 +193,7 @@ class _Attempt:
     quorum: Quorum = NO_QUORUM
     message: Prepare | Accept | Look | None = None
     """The request that the voters are asked to answer now."""
-    asked: Sequence[NodeName] = ()
+    change: Sequence[NodeName] = ()
     """The few voters that were asked first; empty if all were."""
     answers: dict[NodeName, RecordAnswer] = field(default_factory=dict)
     is_refused: bool = False
@@ -215,9 +221,9 @@ class _Attempt:
     awaits_until: float = math.inf
     """When to stop waiting for promises beyond a majority; see `_also_awaited`."""
     is_end: bool = False
-    """Whether the next proposal replaces an expired value."""
+    """Whether the next proposal replaces an expired value; "end" means expiry in these fields."""
     ends: set[Ballot] = field(default_factory=set)
-    """The attempts that proposed such a replacement."""
+    """The ballots that proposed such a replacement."""
     has_ended: bool = False
     """Whether one of `ends` took effect, so that the expiry has to be reported."""
     passed_over: tuple[NodeName, ...] = ()
@@ -319,22 +325,22 @@ class Proposer:
             return not self._requests.keys().isdisjoint(told.requests)
         return told.request in self._requests or told.vote is not DONE
 
-    def start(self, asked: ChangeAsked, now: float) -> None:
+    def start(self, change: ChangeAsked, now: float) -> None:
         """Queue a change behind the other changes of its key.
 
         The changes that the machine itself asks for have negative tokens, see `completed`.
         """
-        key = ValueKey(asked.key)
-        asked.deadline = asked.known_until = now + CHANGE_TIMEOUT_S
+        key = ValueKey(change.key)
+        change.deadline = change.known_until = now + CHANGE_TIMEOUT_S
         attempt = self._attempts.get(key)
         if attempt is None and len(self._attempts) < ATTEMPTS_MAX:
-            attempt = self._attempts[key] = _Attempt(key, [asked])
+            attempt = self._attempts[key] = _Attempt(key, [change])
             self._begin(attempt, now)
         elif attempt is not None and len(attempt.waiting) < WAITING_PER_KEY_MAX:
-            attempt.waiting.append(asked)
+            attempt.waiting.append(change)
         else:
             error = ValuesError("TRYAGAIN", "too many changes are under way; nothing was changed")
-            self._end(asked, error=error)
+            self._report_result(change, error=error)
 
     def leased(self, key: bytes, now: float) -> Value | None:
         """Return the value of `key` if a lease guarantees that it is the latest."""
@@ -357,7 +363,7 @@ class Proposer:
         """Start or restart an attempt, and choose its first phase."""
         if attempt.phase is REPLACE:  # Only the delegate knows whether that has taken effect.
             attempt.phase = BACKOFF
-            self._give_up(attempt, [asked for asked in attempt.waiting if asked.tried], now)
+            self._give_up(attempt, [change for change in attempt.waiting if change.tried], now)
             return
         if self._guesses.is_apart and self.awaits_clock and attempt.key not in REGISTERS:
             self._forget_request(attempt)
@@ -446,8 +452,8 @@ class Proposer:
         self._leases.drop(attempt.key)  # It may take effect without this member hearing of it.
         self._ballots.observe(ballot)
         attempt.covered = len(attempt.waiting)
-        for asked in attempt.waiting:
-            asked.tried[ballot] = asked.answer
+        for change in attempt.waiting:
+            change.tried[ballot] = change.answer
         if attempt.is_end:
             attempt.ends.add(ballot)
         _, _, value, earlier = attempt.proposed
@@ -626,8 +632,10 @@ class Proposer:
         count = sum([answer is AGREED for answer in done])
         is_survey = self._asks_all and attempt.key not in REGISTERS
         if count >= quorum.needed and not is_survey:
+            # A majority has confirmed this node's own record.
             self._hold(attempt, record, now)
         else:
+            # `AGREED` has no ballot, so fill in the one that it confirms before comparing.
             known = RecordAnswer(0, DONE, record.accepted, record.accepted, None, ())
             done = [known if answer is AGREED else answer for answer in done]
             newest = max(done, key=_ACCEPTED)
@@ -640,11 +648,14 @@ class Proposer:
         elif count >= quorum.needed:
             self._found(attempt, record, now)
         elif len(attempt.answers) == len(quorum.names):
+            # No further answer can complete a majority; a write is probably under way.
             self._look_again(attempt, now)
         elif attempt.asked:
+            # The few that were asked first disagree, but the others may complete a majority.
             self._resend(attempt, now)
             self.timers.hasten(attempt.key, now + PATIENCE_S)
         elif len(done) == quorum.needed:
+            # The first majority disagrees. The rest may be down, so wait for them only briefly.
             self.timers.set(attempt.key, min(now + PATIENCE_S, attempt.waiting[0].deadline))
 
     def _found(self, attempt: _Attempt, record: Record, now: float) -> None:
@@ -769,7 +780,7 @@ class Proposer:
         """Start with a delegate, or else with a survey; give up if neither is possible."""
         state = self.abstentions
         # Settling an earlier ACCEPT needs a new ballot, and so does offering a stray record.
-        stuck = [asked for asked in attempt.waiting if asked.tried or asked.base is not None]
+        stuck = [change for change in attempt.waiting if change.tried or change.base is not None]
         if stuck and state.is_read_only:
             self._give_up(attempt, stuck, now)
         elif delegates := self._delegates(attempt):
@@ -801,9 +812,9 @@ class Proposer:
                 self._look_again(attempt, now)
             return
         wall_ms, attempt.changes = self._clock.wall_ms(now), 0
-        for asked in attempt.waiting[: attempt.covered]:
-            if apply([asked], newest, now, wall_ms=wall_ms, store=self._ballots.store).changes:
-                asked.answer = self._failure(asked)
+        for change in attempt.waiting[: attempt.covered]:
+            if apply([change], newest, now, wall_ms=wall_ms, store=self._ballots.store).changes:
+                change.answer = self._failure(change)
         self._finish(attempt, accepted, now)
 
     def _delegates(self, attempt: _Attempt) -> list[NodeName]:
@@ -824,8 +835,8 @@ class Proposer:
         else:
             attempt.phase, has_value = REPLACE, fetched.value is not None
             message = DelegateAsk(*head, fetched.version, has_value, attempt.proposed.value)
-            for asked in attempt.waiting[: attempt.covered]:
-                asked.tried[NO_VERSION] = asked.answer
+            for change in attempt.waiting[: attempt.covered]:
+                change.tried[NO_VERSION] = change.answer
         self._member.send(attempt.asked[0], message, at_once=True)
 
     def delegated(self, sender: NodeName, told: DelegateAnswer, now: float) -> None:
@@ -860,8 +871,8 @@ class Proposer:
             return
         if told.result is not DelegateResult.UNKNOWN:
             attempt.phase = BACKOFF
-            for asked in attempt.waiting:
-                asked.tried.clear()
+            for change in attempt.waiting:
+                change.tried.clear()
         if told.result is DelegateResult.REFUSED:
             attempt.passed_over += tuple(attempt.asked)
         self._begin(attempt, now)
@@ -896,11 +907,11 @@ class Proposer:
             self._member.effects.append(Expired(attempt.key, at_once=not self.is_alone))
         attempt.has_ended = False
         attempt.ends.clear()
-        for asked in done:
-            if asked.is_versioned and not isinstance(asked.answer, Exception):
-                is_last = asked.changes == attempt.changes
-                asked.answer = VersionedAnswer(asked.answer, version if is_last else None)
-            self._end(asked)
+        for change in done:
+            if change.is_versioned and not isinstance(change.answer, Exception):
+                is_last = change.changes == attempt.changes
+                change.answer = VersionedAnswer(change.answer, version if is_last else None)
+            self._report_result(change)
         self._continue(attempt, now)
 
     @property
@@ -958,18 +969,18 @@ class Proposer:
             self.timers.clear(attempt.key)
             del self._attempts[attempt.key]
 
-    def _end(self, asked: ChangeAsked, error: ValuesError | None = None) -> None:
-        if error is None and isinstance(asked.answer, ValuesError):
-            error = asked.answer
-        if asked.token < 0:
+    def _report_result(self, change: ChangeAsked, error: ValuesError | None = None) -> None:
+        if error is None and isinstance(change.answer, ValuesError):
+            error = change.answer
+        if change.token < 0:
             self.completed.append(
-                Completed(asked.token, asked.key, None if error else asked.answer, self.is_alone)
+                Completed(change.token, change.key, None if error else change.answer, self.is_alone)
             )
         elif error is not None:
-            self._member.effects.append(ChangeFailed(asked.token, error))
+            self._member.effects.append(ChangeFailed(change.token, error))
         else:
             at_once = not self.is_alone or bool(self._member.abstains)
-            self._member.effects.append(ChangeDone(asked.token, asked.answer, at_once))
+            self._member.effects.append(ChangeDone(change.token, change.answer, at_once))
 
     # Time and trouble --------------------------------------------------------------------
 
@@ -977,19 +988,23 @@ class Proposer:
         """Ask again, continue after a back-off, or give up, whichever is due."""
         while (key := self.timers.pop_due(now)) is not None:
             attempt = self._attempts[key]
-            late = [asked for asked in attempt.waiting if asked.deadline <= now]
+            late = [change for change in attempt.waiting if change.deadline <= now]
             if late:
                 self._give_up(attempt, late, now)
             elif attempt.phase is FETCH and len(self._delegates(attempt)) > 1:
+                # The delegate is silent. A fetch changes nothing, so it is safe to ask the next.
                 attempt.passed_over += tuple(attempt.asked)
                 self._begin(attempt, now)
             elif attempt.phase in (FETCH, REPLACE):  # The deadline was postponed.
                 self.timers.set(key, attempt.waiting[0].deadline)
             elif self.awaits_clock and key not in REGISTERS:
+                # `_begin` parks the attempt until the clocks agree.
                 self._begin(attempt, now)
             elif attempt.phase is PREPARE and len(_done(attempt)) >= attempt.quorum.needed:
+                # A majority has promised, and the wait was for a lease or for `_also_awaited`.
                 self._prepared(attempt, _done(attempt), now)
             elif attempt.phase is BACKOFF:
+                # `_prepare` uses up `looks`, so an attempt that has prepared does so again.
                 if attempt.looks < LOOKS_MAX and self._asks_all:
                     self._begin(attempt, now)
                 elif attempt.looks < LOOKS_MAX:
@@ -997,18 +1012,21 @@ class Proposer:
                 else:
                     self._prepare(attempt, now)
             elif attempt.phase is PREPARE and attempt.asked:
+                # The usually quickest voters are late, so stop relying on them for a while.
                 self._prepares_all_until = now + PREPARES_ALL_S
                 self._prepare_at_others(attempt, now)
             elif now >= attempt.resend_at:
                 self._resend(attempt, now)
             elif attempt.phase is LOOK:
+                # The answers differ, and the other voters were silent for `PATIENCE_S`.
                 self._look_again(attempt, now)
             else:
+                # Outbid at one voter, and no majority has formed within `PATIENCE_S`.
                 self._back_off(attempt, now)
 
-    def _failure(self, asked: ChangeAsked) -> ValuesError:
-        about = "the change may still take effect" if asked.tried else "nothing was changed"
-        if self.awaits_clock and not asked.tried:
+    def _failure(self, change: ChangeAsked) -> ValuesError:
+        about = "the change may still take effect" if change.tried else "nothing was changed"
+        if self.awaits_clock and not change.tried:
             return ValuesError("TRYAGAIN", f"the clocks of the nodes disagree; {about}")
         if self._member.abstains:
             return ValuesError("MISCONF", f"{self._member.abstains}; {about}")
@@ -1020,10 +1038,10 @@ class Proposer:
         return NoMajorityError(f"too few members answer; {about}")
 
     def _give_up(self, attempt: _Attempt, late: list[ChangeAsked], now: float) -> None:
-        for asked in late:
-            self._end(asked, error=self._failure(asked))
-        tokens = {asked.token for asked in late}
-        attempt.waiting = [asked for asked in attempt.waiting if asked.token not in tokens]
+        for change in late:
+            self._report_result(change, error=self._failure(change))
+        tokens = {change.token for change in late}
+        attempt.waiting = [change for change in attempt.waiting if change.token not in tokens]
         self._continue(attempt, now)
 
     def _resend(self, attempt: _Attempt, now: float) -> None:
@@ -1069,26 +1087,27 @@ class Proposer:
         without this one. This does not apply if this member has no vote.
         """
         for attempt in self._attempts.values():
-            for asked in attempt.waiting:
-                asked.deadline += for_s
+            for change in attempt.waiting:
+                change.deadline += for_s
                 if self._acceptor.is_voter:
-                    asked.known_until += for_s
-                    asked.postponed_s += for_s
+                    change.known_until += for_s
+                    change.postponed_s += for_s
 
     def needs_deletions(self, now: float) -> bool:
         """Return whether a change may be under way for longer than deletions are remembered."""
         oldest = (attempt.waiting[0] for attempt in self._attempts.values())
         return now < self._postponed_until or any(
-            asked.postponed_s and now >= asked.known_until - asked.postponed_s for asked in oldest
+            change.postponed_s and now >= change.known_until - change.postponed_s
+            for change in oldest
         )
 
     def voters_changed(self, now: float) -> None:
         """Restart all attempts, because answers under the old list are no longer valid."""
         self._owned.clear()
         for attempt in self._attempts.values():
-            for asked in attempt.waiting:  # Others may have forgotten deletions without this one.
-                asked.known_until -= asked.postponed_s
-                asked.postponed_s = 0.0
+            for change in attempt.waiting:  # Others may have forgotten deletions without this one.
+                change.known_until -= change.postponed_s
+                change.postponed_s = 0.0
         for attempt in list(self._attempts.values()):
             if attempt.key in REGISTERS:  # These decided on the list now in force.
                 self._give_up(attempt, list(attempt.waiting), now)
