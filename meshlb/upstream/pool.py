@@ -5,9 +5,12 @@ a new `Pool`, which takes over the balancing policy and the unchanged backends, 
 health and idle connections.
 
 That takes two steps, so that a reload can still fail: the constructor leaves the old pool alone,
-and `replace` puts the new one in use. `chooser.is_notified` tells whether a pool is in use. *Found*
-backends come from discovery; the *listed* ones are these and the configured ones. A *room* is a
-session key that many clients share. `old_proxy` describes a proxy that meshlb replaces.
+and `replace` puts the new one in use. Only the pool in use has its chooser notified when a backend
+changes, so `chooser.is_notified` also tells whether a pool is in use.
+
+*Found* backends come from discovery; the *listed* ones are these and the configured ones. A *room*
+is a session key that many clients share. `old_proxy` describes a proxy that meshlb replaces.
+A pool `meets_tls` if its clients may also come by TLS, which affects the cookies that it sets.
 """
 
 import itertools
@@ -80,7 +83,8 @@ class Pool:
         unknown: backends that other nodes may know already.
         tls: the TLS settings for backends; None if connections to them are in plain text.
         cookie_name: the name of the load-balancer cookie; None if no rule sets one.
-        side: returns how many processes share the backends.
+        side: returns the processes that share `max_connections`: all of the cluster, or those on
+            this side of a partition.
         zone: the zone of this node.
         has_tcp_clients: whether a listener other than a UDP one names the pool.
         versions: all pools of the splits that include this pool, such as stable and canary.
@@ -112,8 +116,7 @@ class Pool:
 
         Args:
             name: the name of the pool, which is part of every session key.
-            settings: from the configuration; raises `ConfigError` if its certificates cannot be
-                used.
+            settings: from the configuration; raises `ConfigError` if its certificates are unusable.
             on_failure: called with a backend, or an endpoint of one, that cannot be reached.
             make_backend: creates the backends that `before` does not have.
             identify: called with a backend that other nodes may know already; see `unknown`.
@@ -131,13 +134,15 @@ class Pool:
         self.side: Callable[[], LimitSharing] = LimitSharing
         self.unknown = UnknownBackends(partial(identify, self), context.table_now)
         self.on_state: Callable[[Backend], None] | None = None
-        self._is_led, self._roaming = False, Queue()  # See `set_backends`, and `Capacity.roaming`.
+        self._is_led = False  # Whether `set_backends` ran before `replace`, which keeps its list.
+        self._roaming = Queue()  # The queued requests that any backend may serve.
         self._reactor = context.reactor
         self.found: Listed = before.found if before and settings.discover else ()
         self._listed = _listed(settings, self.found)
         self.backends = self._backends(before)
         self.group, self._owner = group, group[0] if group else None
-        self.rules = _rules(settings, group and [*dict.fromkeys((*group[:FOLLOWED_MAX], name))])
+        related = list(dict.fromkeys((*group[:FOLLOWED_MAX], name))) if group else []
+        self.rules = _rules(settings, related)
         sealed = next((rule for rule in self.rules if rule.by is StickyBy.COOKIE), None)
         self.cookie_name = None if sealed is None or sealed.cookie.is_in_header else sealed.name
         self._cookie_secrets = context.cookie_secrets
@@ -147,9 +152,8 @@ class Pool:
         self.chooser = self._chooser(
             context, meets_tls=meets_tls, takes_connections=takes_connections
         )
-        self.chooser.gate = RoomGate(
-            max([0.0, *(s.save_time_s for s in settings.sticky if s.shared)])
-        )
+        save_times_s = [rule.save_time_s for rule in settings.sticky if rule.shared]
+        self.chooser.gate = RoomGate(max([0.0, *save_times_s]))
         self.connector = Connector(name, settings, context, chooser=self.chooser, tls=self.tls)
         self._keep_counts_of(before)
         self.needs = self._needs(settings)
@@ -263,6 +267,7 @@ class Pool:
             backend.on_share = self.chooser.backends_changed
             backend.pool, backend.on_state = self.name, self._note_state
             backend.on_failure = self._on_failure
+            # This many failures in a row trigger `on_failure`; 0 turns that off.
             backend.patience = self.settings.health.failures or 0
             backend.set_capacity(
                 self.settings.max_connections,
@@ -352,7 +357,8 @@ class Pool:
         self._watch_backends()
         if before is not None:
             before.chooser.take_back_turns()
-            before.chooser.is_notified, before.chooser.is_replaced = False, True
+            before.chooser.is_notified = False
+            before.chooser.is_replaced = True
             self._dismiss(before.backends.values())
             self._policy.keep_only(self.backends)
 

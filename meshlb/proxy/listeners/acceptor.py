@@ -7,8 +7,8 @@ descriptors, it stops accepting for a moment and leaves new clients in the kerne
 is better for a client than being refused, and better than a node that crashes.
 
 The kernel's queue is strictly first in, first out, and keeps clients that have left. So a process
-that is *behind* (overloaded) moves new clients to its own `OverloadQueue`. Clients with TLS join
-that queue once their ClientHello has arrived.
+that is *behind* (overloaded) moves new clients to its own `OverloadQueue`, `context.newcomers`.
+Clients with TLS join that queue once their ClientHello has arrived.
 
 Without overload, the C code gets a *credit*: a number of clients that it may accept on its own.
 """
@@ -251,22 +251,30 @@ class Acceptor:
     def _accept(self, count: int, *, is_behind: bool = False) -> bool:
         """Accept up to `count` new clients. Return True if there may be more of them."""
         # Descriptors from `last_fd` on are reserved for uses other than new clients.
-        context, last_fd = self._context, left_to_clients()
+        last_fd = left_to_clients()
+        context = self._context
         self._clients.accept_credit, self._clients.last_fd = 0, last_fd
-        room = self._gate.room
+        free_slots = self._gate.room  # How many more clients the connection limit allows.
         while count > 0:
             if self.sock is None:
                 return False
-            # In overload, C accepts only TLS clients, until the queue uses half the descriptors.
-            spare = (last_fd // 2 - len(context.newcomers)) * context.has_tls if is_behind else room
-            taken = self._accept_in_c(self.sock, min(count, room, spare))
+            if not is_behind:
+                credit = free_slots
+            elif context.has_tls:  # The overload queue may use up to half the descriptors.
+                credit = last_fd // 2 - len(context.newcomers)
+            else:
+                credit = 0  # Python has to put each plain-text client into the overload queue.
+            taken = self._accept_in_c(self.sock, min(count, free_slots, credit))
             if taken is None:
                 return False
-            # If C has accepted none, Python accepts one below.
-            count, room = count - (taken or 1), room - (taken or 1)
             if taken:
+                count -= taken
+                free_slots -= taken
                 continue
-            if room < 0 and self._gate.is_full and not self._make_room():
+            # C has accepted no client, so Python accepts one.
+            count -= 1
+            free_slots -= 1
+            if free_slots < 0 and self._gate.is_full and not self._make_room():
                 self._pause("the connection limit is reached")
                 return False
             # Clients that get their turn need descriptors for their backends.

@@ -17,6 +17,11 @@ A request is *free* if it may go to any backend.
 In a task, the calls nest as follows: `obtain` loops over backends with `_attempt`,
 `_reach_endpoint` over the endpoints if there are any, and `_reach_patiently` over the retries
 during a restart. `_reach` queues and connects once.
+
+The connector also *learns* sessions from responses: if a backend issues a session id, `holds` and
+`learn` pin it to that backend before the client sees it. The chooser `learns` the ids of configured
+rules, and `knows_handed_out` if it follows those of protocols such as Socket.IO. An *envelope* is
+the start of a body, which is searched for an id. `inquire` fetches a pin that this node lacks.
 """
 
 import math
@@ -376,6 +381,8 @@ class Connector:
 
         Return an error if the strict mode forbids to guess where a learned id belongs.
         """
+        # For a learned id, the inquiry claims the placeholder backend `INQUIRED` under a separate
+        # key. That fetches the real pin without creating one; see `inquiry_key`.
         is_learned = inquiry.backend == INQUIRED
         try:
             pin = await self._table.claim(inquiry)
@@ -900,6 +907,7 @@ class _Requirements:
 
 def _is_free(decision: Decision[Backend]) -> bool:
     """Return whether the request may go to any backend, because none knows its session yet."""
+    # A minted key was generated just now, for a new load-balancer cookie.
     return decision.minted or decision.rule is None
 
 
