@@ -394,8 +394,9 @@ class Draft:
         has_hash = "hash" in pool.options.get("old_proxy", ())
         if has_hash or any(weight % unit for weight in weights):
             instead = f"weights end at {WEIGHT_MAX:,}, so all are divided by {unit}, and rounded up"
-            moved = "; clients may get another backend than at the old proxy" * has_hash
-            self.notes.add(pool.place, pool.title, instead + moved)
+            if has_hash:
+                instead += "; clients may get another backend than at the old proxy"
+            self.notes.add(pool.place, pool.title, instead)
 
     def _finish_old_hash(self, pool: PoolDraft) -> None:
         """Set `mapped_ipv4` if the old proxy hashed IPv4 clients as `::ffff:a.b.c.d`."""

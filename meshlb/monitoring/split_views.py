@@ -1,4 +1,8 @@
-"""Describes the splits of a node's routes for operators, and finds pools that have a substitute."""
+"""Describes the splits of a node's routes for operators, and finds pools that have a substitute.
+
+A *split* divides the new sessions of a route among pools by weight, such as 90 to stable and 10 to
+canary. An *override* has the weights that an operator has set at run time instead.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -24,6 +28,7 @@ def split_views(mesh: Mesh, store: LmdbPins, plane: DataPlane) -> dict[PoolWeigh
     routes = _routes_of_splits(plane.settings) if splits else {}
     pins = Counter[PoolName]()
     for (pool, backend), count in store.counts().items() if splits else ():
+        # A session pinned to an endpoint (one address of a backend) has a pin to the backend too.
         pins[pool] += 0 if is_endpoint(backend) else count
 
     def view(weights: PoolWeights, pools: Iterable[SplitPoolView]) -> SplitView:
@@ -43,6 +48,7 @@ def split_views(mesh: Mesh, store: LmdbPins, plane: DataPlane) -> dict[PoolWeigh
 def _routes_of_splits(settings: Settings) -> dict[PoolWeights, dict[str, None]]:
     """Return the listeners, hosts and paths of the routes with each split."""
     routes: dict[PoolWeights, dict[str, None]] = {}
+    # Most sites are simple and have no splits, so only the others (`special`) are searched.
     with_splits = Sites(settings.sites.special)
     for listener in settings.listeners:
         if listener.split is not None:
@@ -54,7 +60,8 @@ def _routes_of_splits(settings: Settings) -> dict[PoolWeights, dict[str, None]]:
             if route.split is not None:
                 place = (route.host or "") + (route.path or "")
                 shown = f"{listener.name}: {place}" if place else listener.name
-                # A canary has further splits for testers, at the same place.
+                # Further conditions (`also`) tell routes with the same host and path apart, such as
+                # a canary's route for testers.
                 shown += " (with a condition)" if route.also else ""
                 routes.setdefault(route.split, {})[shown] = None
     return routes
@@ -84,11 +91,14 @@ def covered_pools(plane: DataPlane) -> set[PoolName]:
     """Return the unavailable pools whose routes can all use another pool of their split."""
     splits = plane.route_splits.values()
     pools = (pool for split in splits for pool in split.pools)
-    closed = {pool.name for pool in pools if not pool.chooser.takes_sessions}
-    if not closed:
-        return closed
+    unavailable = {pool.name for pool in pools if not pool.chooser.takes_sessions}
+    if not unavailable:
+        return unavailable
+    # A pool has no substitute if no pool of its split can take new sessions,
     needed = {pool.name for split in splits if not split.open_pools() for pool in split.pools}
+    # or if it has a share of a fixed split, which does not pass that share on to other pools,
     needed.update(name for s in splits if s.is_fixed for name, share in s.weights.items() if share)
+    # or if a listener or a site also uses it outside any split.
     needed.update(*(listener.unsplit_pools for listener in plane.settings.listeners))
     needed.update(*(site.unsplit_pools for site in plane.settings.sites.hosts.values()))
-    return closed - needed
+    return unavailable - needed

@@ -7,6 +7,10 @@ A drill calls `try_nodes`, `start` and `wait_until_open`, and causes its fault. 
 waits for `is_settled`, and takes the `final_report`. In each *turn* that the pacer gives it, a
 session tries nodes until one responds. A *room* is a group of sessions that share a key, and so
 must share a backend. For *model clients*, see `clients`.
+
+A response is *worse* if the user would notice it: a server error, say, or a redirect or 401 where
+the session has had a 200. A room *is split* (`DrilledRoom.split`) if its sessions are at different
+backends at once. That is unrelated to a *traffic split*, which divides a route among several pools.
 """
 
 import math
@@ -241,7 +245,7 @@ class SessionGroup:
         """
         session = next(iter(self._records))
         for url in self.plan.urls:
-            if failure := await self._ask(session, url):
+            if failure := await self._send_request(session, url):
                 if isinstance(failure, ProbeError) and (output := failure.output.strip()):
                     echo(f"meshlb: the probe printed:\n{output[-OUTPUT_BYTES_MAX:]}", err=True)
                 raise self._refusal(f"{url}: {reason_of(failure)}")
@@ -351,7 +355,9 @@ class SessionGroup:
             # A single URL is tried twice, because its name may lead to several nodes.
             random.shuffle(urls)
             for url in (urls if len(urls) > 1 else 2 * urls)[:ATTEMPTS_MAX]:
-                failure = await self._ask(session, url, stay_s=self.plan.round_s, idle_s=idle_s)
+                failure = await self._send_request(
+                    session, url, stay_s=self.plan.round_s, idle_s=idle_s
+                )
                 if failure is None or is_response(failure):
                     break
                 if record.failing_since != failing_since:  # It was served, and lost its WebSocket.
@@ -360,10 +366,15 @@ class SessionGroup:
                 self._serving_since = math.inf
                 await trio.sleep(RETRY_S)
 
-    async def _ask(
+    async def _send_request(
         self, session: DrillSession, url: httpx.URL, *, stay_s: float = 0.0, idle_s: float = 0.0
     ) -> BaseException | None:
-        """Send one request of a session and record the outcome; return its failure, if any."""
+        """Send one request of a session and record the outcome; return its failure, if any.
+
+        Args:
+            stay_s: how long a lasting connection, such as a WebSocket, stays open afterwards.
+            idle_s: the time spent waiting for the pacer, which does not count as an outage.
+        """
         self._requests += 1
         record, failure = self._records[session], None
         former_key, former_pin = self._key_at(session, self._key_place), record.pin
@@ -389,7 +400,7 @@ class SessionGroup:
                 self._has_seen_names |= bool(answer.backend)
                 if former_pin and record.pin and former_pin.backend != record.pin.backend:
                     self.recorder.count("moved", sent_at, now)
-                await self._stay(session, answer, _agreed_backend(pins), sent_at, stay_s)
+                await self._hold_connection(session, answer, _agreed_backend(pins), sent_at, stay_s)
         except* FAILURES as failures:
             failure = first_of(failures)
         if failure is not None:
@@ -398,14 +409,12 @@ class SessionGroup:
             was_open = self._in_flight.pop(record, None) is None
             self._failed(record, url, failure, trio.current_time() if was_open else sent_at)
             if is_response(failure):
-                pins, is_new = (
-                    await self._pins(session),
-                    self._key_at(session, self._key_place) != former_key,
-                )
+                pins = await self._pins(session)
+                is_new = self._key_at(session, self._key_place) != former_key
                 record.found_at(pins or (), trio.current_time(), has_new_key=is_new)
         return failure
 
-    async def _stay(
+    async def _hold_connection(
         self,
         session: DrillSession,
         answer: SessionResponse,
@@ -420,8 +429,10 @@ class SessionGroup:
         room, backend = self._rooms[session.name], answer.backend or pinned
         is_confirmed = room.seen(session, backend, sent_at, trio.current_time())
         await answer.stay(seconds)
-        may_remain = self.plan.room_size and session is room.first and answer.pings and seconds
-        while may_remain and pinned and is_confirmed and not self._is_done(session):
+        is_first_in_room = self.plan.room_size and session is room.first
+        # Only a connection that is pinged shows that it still reaches its backend.
+        keeps_connection = is_first_in_room and answer.pings and seconds
+        while keeps_connection and pinned and is_confirmed and not self._is_done(session):
             sent_at = trio.current_time()
             await answer.stay(seconds)
             room.seen(session, backend, sent_at, trio.current_time())
@@ -430,7 +441,7 @@ class SessionGroup:
         if not self._has_pins:
             return [NO_PIN]
         places = [self._key_place]
-        if len(self.plan.pools) > 1:  # The pools of a split may call their cookies NAME+POOL.
+        if len(self.plan.pools) > 1:  # Pools of a traffic split may call their cookies NAME+POOL.
             name = self._key_place.partition("+")[0]
             places += [each for each in session.jar.values if each.partition("+")[0] == name]
         keys = {self._key_at(session, place) for place in places} - {""}

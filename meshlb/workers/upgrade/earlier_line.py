@@ -27,12 +27,14 @@ From the earlier process:
 
 From the current process:
 
-    review     answers_questions      access rules may have changed; first on each line
+    review     answers_questions      send `judge` again, as access rules may have changed. It is
+                                      the first message, and says whether `questions` get answers
     pins       answers                to `questions`, if the first `review` has promised them
     verdicts   verdicts               [connection admitted, request admitted, its pools (absent up
                                       to 0.6.1)] for each of `judge`
     dismiss    logins                 those of `holding` that may send no further request
-    long       number, hosts, for_s   has a request at these addresses taken so long?
+    long       number, hosts, for_s   `answer` whether a request at the addresses `hosts` lasts for
+                                      `for_s` seconds; the answer repeats `number`
                counts                 also answer with `lasting`
     leave      number, hosts, within_s    drain the connections at these addresses
                cuts                   cut them instead; ignored up to 0.7.1
@@ -43,7 +45,8 @@ From the current process:
     cut_off    backend, ips           reset all connections to it; ignored up to 0.3.2
     close_rooms  places               end the connections at these places of `rooms`
     stop       within_s               end all connections in good order, and exit
-    next                              has the line to use once this one closes, after an upgrade
+    next                              carries a socket: the line to the process of the next upgrade,
+                                      to be used once this line closes
 
 The line begins when the old process pauses, so that the new one counts its connections from the
 start. An earlier process exits when it has no connection left, or no line. On a line for `next`,
@@ -146,6 +149,8 @@ class EarlierLine:
                     self.close()
         finally:
             if until_exit and not self._scope.cancel_called:
+                # Leak a descriptor on purpose, so that the line closes only when this process
+                # exits. A stopping node waits for that, and then systemd kills what is left.
                 os.dup(self._sock.fileno())
             self._service.close()
 
