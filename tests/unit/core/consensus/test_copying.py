@@ -12,7 +12,13 @@ from typing import NamedTuple
 import pytest
 
 from meshlb.core.consensus.ballots import COUNT_BITS
-from meshlb.core.consensus.copying import GRACE_S_MAX, KEYS_AT_LEISURE, SILENCE_S
+from meshlb.core.consensus.copying import (
+    GRACE_S_MAX,
+    KEYS_AT_LEISURE,
+    NEXT_STEP_S,
+    SILENCE_S,
+    Copying,
+)
 from meshlb.core.consensus.value import Ballot, Value
 from meshlb.model import NodeName
 from meshlb.wire.codec import decode, encode
@@ -238,3 +244,93 @@ def test_many_bare_promises_do_not_hide_a_value_behind_them() -> None:
         promise(other, between_0_and_1, OLD_BALLOT)
     copy_packed(member, other)
     assert set(member.contents()) == {key_of(0), key_of(1)}
+
+
+@pytest.mark.parametrize(
+    "reset",
+    [Copying.restart, lambda copying: copying.stream_changed(B, knows_packed=False)],
+    ids=["new list", "new stream"],
+)
+def test_a_new_list_or_stream_starts_the_comparison_over(reset) -> None:
+    member = CopyingVoter(range(0))
+    assert not member.copying.is_busy
+    copy(member, B, CopyingVoter(range(1)))
+    reset(member.copying)
+    assert not member.copying.is_whole()
+    member.copying.pull_next([B], 0.0)
+    member.copying.pull_next([B], SILENCE_S)
+    answer = Records(sent_pull(member).request, key_of(5), ())
+    member.copying.receive(B, answer, SILENCE_S, is_hurried=True)
+    assert sent_pull(member).after == key_of(5)
+    reset(member.copying)
+    assert not member.copying.is_busy
+    member.copying.pull_next([B, C], SILENCE_S)
+    assert [(peer, pull.after) for peer, pull in member.asks()] == [(B, None)]
+
+
+@pytest.mark.parametrize(
+    ("knows_packed", "is_whole", "is_packed"),
+    [(True, False, True), (False, False, False), (True, True, False)],
+)
+def test_ballots_are_packed_on_a_stream_with_the_feature_until_the_member_is_whole(
+    knows_packed: bool, is_whole: bool, is_packed: bool
+) -> None:
+    member = CopyingVoter(range(2))
+    if is_whole:
+        copy(member, C, CopyingVoter(range(0)))
+    member.copying.stream_changed(B, knows_packed=True)
+    member.copying.stream_changed(B, knows_packed=knows_packed)
+    member.copying.pull_next([B], 0.0)
+    pull = sent_pull(member)
+    assert bool(pull.packed) is is_packed
+    answer = CopyingVoter(range(3)).copying.answer(pull)
+    assert [record.key for record in answer.records] == [key_of(2)]
+
+
+@pytest.mark.parametrize(
+    ("reachable", "unfit", "asked"), [([B, C], [], B), ([C], [], C), ([B, C], [B], C)]
+)
+def test_a_voter_that_is_gone_or_unfit_gets_no_extra_time(reachable, unfit, asked) -> None:
+    member, now = CopyingVoter(range(0)), 100.0
+    member.copying.pull_next([B, C], now)
+    for number in range(20):
+        answer = Records(sent_pull(member).request, key_of(number), ())
+        member.copying.receive(B, answer, now, is_hurried=True)
+    member.member.unfit = frozenset(unfit)
+    member.copying.pull_next(reachable, now + SILENCE_S)
+    assert member.asks()[-1][0] == asked
+
+
+def test_only_the_first_answer_of_the_voter_that_was_asked_is_used() -> None:
+    member = CopyingVoter(range(0))
+    member.copying.pull_next([B], 0.0)
+    request = sent_pull(member).request
+    for sender, upto in ((C, None), (B, key_of(1)), (B, None)):
+        member.copying.receive(sender, Records(request, upto, ()), 0.0, is_hurried=False)
+    assert not member.copying.is_whole()
+
+
+@pytest.mark.parametrize(
+    ("ballot", "was_whole", "has_compared", "is_behind"),
+    [
+        (NEW_BALLOT, False, False, True),
+        (OLD_BALLOT, False, False, False),
+        (NEW_BALLOT, False, True, False),
+        (NEW_BALLOT, True, False, False),  # The change may be under way.
+        (NEW_BALLOT._replace(stamp=1), True, False, True),
+    ],
+)
+def test_a_missed_record_is_stored_in_the_next_step_and_shows_that_the_member_is_behind(
+    ballot: Ballot, was_whole: bool, has_compared: bool, is_behind: bool
+) -> None:
+    member = CopyingVoter(range(1))
+    member.member.state.is_whole = was_whole
+    if has_compared:
+        copy(member, C, CopyingVoter(range(0)))
+    member.copying.pull_next([B], 0.0)
+    record = KeyRecord(key_of(0), ballot, None, ())
+    answer = Records(sent_pull(member).request, key_of(0), (record,))
+    member.copying.receive(B, answer, 0.0, is_hurried=True)
+    assert member.copying.due_at == NEXT_STEP_S
+    member.copying.apply()
+    assert (member.member.is_behind, member.copying.due_at) == (is_behind, math.inf)

@@ -1,8 +1,14 @@
+from dataclasses import replace
+
+import pytest
+
 from meshlb.core.consensus.copying import Listing
-from meshlb.core.consensus.events import ChangeDone, RangeAsked
+from meshlb.core.consensus.events import ChangeDone, ListedKeys, RangeAsked
 from meshlb.core.consensus.state import Quorum
+from meshlb.core.consensus.value import Ballot, Value
 from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX
-from tests.unit.core.consensus.copying_voter import A, B, CopyingVoter
+from meshlb.wire.values import KeyRecord, Records
+from tests.unit.core.consensus.copying_voter import A, B, C, CopyingVoter
 
 
 def listed(member: CopyingVoter, limit: int, **voters: CopyingVoter) -> list[bytes | None]:
@@ -74,3 +80,51 @@ def test_a_range_that_has_grown_is_continued_within_the_limit_of_a_message() -> 
         member.acceptor.learn(answer.records[0]._replace(key=b"new %d" % number))
     listing.receive(B, answer)
     assert len(member.asks()[0][1].known) == KEY_BALLOTS_PER_MESSAGE_MAX
+
+
+def test_a_partial_answer_is_continued_up_to_the_end_of_the_range() -> None:
+    member = CopyingVoter(range(5))
+    listing = Listing(member.member, member.acceptor)
+    listing.ask(RangeAsked(7, None, 3))
+    pull = member.asks()[0][1]
+    listing.receive(B, Records(pull.request, b"00000", ()))
+    assert member.asks() == [(B, replace(pull, after=b"00000", known=pull.known[1:]))]
+    listing.clear()
+    assert not listing.is_busy
+
+
+def abstaining(member: CopyingVoter, *, is_voter: bool) -> Listing:
+    member.member.abstains = "no room"
+    member.acceptor.is_voter = is_voter
+    return Listing(member.member, member.acceptor)
+
+
+@pytest.mark.parametrize(("is_voter", "keys"), [(True, {b"00000": 0}), (False, {})])
+def test_a_member_that_abstains_trusts_its_own_records_only_as_a_voter(is_voter, keys) -> None:
+    member = CopyingVoter(range(1))
+    listing = abstaining(member, is_voter=is_voter)
+    listing.ask(RangeAsked(7, None, 100))
+    assert member.member.effects == [ChangeDone(7, ListedKeys(None, keys), at_once=True)]
+    listing.ask(RangeAsked(8, None, 100), near=[B])
+    sent = member.member.effects[-1]
+    assert (sent.peer, sent.at_once) == (B, True)
+    assert [each.key for each in sent.message.known] == list(keys)
+
+
+def test_a_member_that_abstains_lists_the_newest_records_as_far_as_all_have_answered() -> None:
+    def record(key: bytes, count: int, value: Value | None) -> KeyRecord:
+        return KeyRecord(key, Ballot(count, 7), value, ())
+
+    member = CopyingVoter(range(0))
+    listing = abstaining(member, is_voter=True)
+    listing.ask(RangeAsked(7, None, 100), near=[B, C])
+    request = member.asks()[0][1].request
+    old, new = Value(b"old", 1_000), Value(b"new", 2_000)
+    of_b = (record(b"deleted", 1, old), record(b"kept", 2, new))
+    of_c = (record(b"deleted", 2, None), record(b"kept", 1, old), record(b"later", 1, old))
+    listing.receive(B, Records(request, b"kept", of_b))
+    assert member.member.effects == []
+    listing.receive(C, Records(request, b"later", of_c))
+    keys = ListedKeys(b"kept", {b"kept": 2_000})
+    assert member.member.effects == [ChangeDone(7, keys, at_once=True)]
+    assert member.contents() == {}

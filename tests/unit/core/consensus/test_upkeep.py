@@ -3,6 +3,8 @@ from typing import Any
 
 import pytest
 
+from meshlb.core.clock.expiries import TimeFrame
+from meshlb.core.clock.ticks import TICK_S
 from meshlb.core.consensus import due_keys
 from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO
@@ -12,15 +14,18 @@ from meshlb.core.consensus.events import (
     PeerMessages,
     ProcessLagged,
     ProcessPaused,
+    Send,
     StraysOffered,
 )
-from meshlb.core.consensus.guesses import Guesses
+from meshlb.core.consensus.guesses import NOTE_KEYS, Guesses
 from meshlb.core.consensus.proposer import CHANGE_TIMEOUT_S, Completed, WallClockEstimate
 from meshlb.core.consensus.state import LocalMember, Quorum, StrayState
 from meshlb.core.consensus.upkeep import (
     CHECK_EVERY_S,
     FORGET_AFTER_S,
     KEYS_PER_STEP,
+    LOOKS_PER_STEP,
+    STEP_S,
     TURN_MS,
     WALK_AGAIN_S,
     Upkeep,
@@ -28,9 +33,10 @@ from meshlb.core.consensus.upkeep import (
 from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.model import NodeName
 from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX
-from meshlb.wire.values import DeletionsCheck, Prepare, ValueKey
+from meshlb.wire.values import DeletionsCheck, DeletionsKnown, Forget, Prepare, ValueKey
 from tests.fakes.voters import Cluster
 from tests.sim.values.disk import Disk
+from tests.unit.core.consensus.elector import voters_of
 
 
 class Alone:
@@ -43,12 +49,13 @@ class Alone:
         self.started: list[bytes] = []
         """The key of each change; its token is its place, counted from 1."""
         acceptor = Acceptor(self.disk, member)
-        guesses = Guesses(member, self.disk, acceptor)
+        self.guesses = Guesses(member, self.disk, acceptor)
         self.clock = WallClockEstimate()
-        self.upkeep = Upkeep(member, self.disk, acceptor, self.clock, guesses, self.start)
+        self.upkeep = Upkeep(member, self.disk, acceptor, self.clock, self.guesses, self.start)
 
     def start(self, now: float, key: ValueKey, change: Any, base: Any) -> int:
         self.started.append(key)
+        self.last_change = change
         return len(self.started)
 
     def run(self) -> bool:
@@ -185,6 +192,9 @@ def test_values_expire_in_time_although_the_notes_have_no_room_for_all(monkeypat
     assert deleted == due
     alone.upkeep.run(now + WALK_AGAIN_S, is_alone=False, may_clear=True)
     assert not alone.member.notes.needs_walk, "distant expiries alone are no reason for a walk"
+    overdue = with_expiries({b"%d" % number: 1 for number in range(20)})
+    overdue.upkeep.run(2.0, is_alone=False, may_clear=True)
+    assert len(set(overdue.started)) == 20, "the walk itself deletes those that have no room"
 
 
 def test_postponed_expiries_do_not_use_up_the_deletions_of_a_step() -> None:
@@ -277,3 +287,252 @@ def test_many_deletions_are_checked_in_several_messages() -> None:
     cluster.run(3 * FORGET_AFTER_S)
     sizes = [len(each.deletions) for each in cluster.sent if isinstance(each, DeletionsCheck)]
     assert max(sizes) == KEY_BALLOTS_PER_MESSAGE_MAX
+
+
+# One member, whose peers the test plays ----------------------------------------------------
+
+AGREED = Ballot(1, 1)
+OF_MINORITY = Ballot(0, 0, stamp=9)
+LASTING = Record(AGREED, AGREED, Value(b"1"))
+DELETION = Record(AGREED, AGREED, None)
+
+
+def quorum_of(names: str) -> Quorum:
+    by_store = {store: name for name, store in voters_of(names)}
+    return Quorum(1, tuple(by_store.values()), len(names) // 2 + 1, by_store)
+
+
+@pytest.mark.parametrize(
+    ("voters", "is_stale", "is_alone", "before", "after"),
+    [
+        ("b", True, False, StrayState.NOT, StrayState.STALE),
+        ("b", True, False, StrayState.FOREIGN, StrayState.FOREIGN),
+        ("b", True, True, StrayState.NOT, StrayState.NOT),
+        ("b", False, False, StrayState.NOT, StrayState.NOT),
+        ("", True, False, StrayState.NOT, StrayState.NOT),
+    ],
+)
+def test_changes_of_a_non_voter_become_stray_once_it_reaches_the_voters(
+    voters, is_stale, is_alone, before, after
+) -> None:
+    alone = Alone()
+    alone.member.quorum = quorum_of(voters)
+    alone.member.state.stray = before
+    if is_stale:
+        alone.member.notes.mark_stale(b"k")
+    alone.upkeep.run(0.0, is_alone=is_alone, may_clear=False)
+    assert alone.member.state.stray is after
+
+
+@pytest.mark.parametrize("stray", StrayState)
+def test_stray_records_stay_until_the_voters_have_everything(stray: StrayState) -> None:
+    alone = Alone()
+    alone.member.state.stray = stray
+    is_cleared = alone.upkeep.run(0.0, is_alone=False, may_clear=False)
+    assert is_cleared == (stray in (StrayState.STALE, StrayState.FOREIGN))
+    alone.disk.put(b"k", LASTING)
+    assert not alone.upkeep.run(0.0, is_alone=False, may_clear=False)
+    assert (alone.disk.get(b"k"), alone.started) == (LASTING, [])
+
+
+def test_a_renamed_member_that_removes_its_records_can_no_longer_replace_the_voter() -> None:
+    alone = Alone()
+    alone.member.state.stray = StrayState.RENAMED
+    for key in (b"k", NOTE_KEYS + b"k"):
+        alone.disk.put(key, LASTING)
+    assert [alone.run(), alone.run()] == [False, True]
+    assert (alone.member.state.stray, alone.started) == (StrayState.STALE, [])
+
+
+def test_a_minority_change_on_disk_is_read_with_the_majority_until_it_is_agreed() -> None:
+    alone = Alone()
+    alone.disk.put(b"k", LASTING._replace(accepted=OF_MINORITY))
+    assert not alone.upkeep.has_repaired_all
+    alone.upkeep.run(0.0, is_alone=True, may_clear=False)
+    assert alone.started == []
+    for token in (1, 2):
+        assert not alone.upkeep.has_repaired_all
+        alone.run()
+        alone.run()
+        assert alone.started == [b"k"] * token
+        value, answer = alone.last_change(LASTING.value)
+        assert value is LASTING.value
+        alone.upkeep.completed(Completed(token, b"k", answer))
+        alone.disk.put(b"k", LASTING)
+    assert alone.upkeep.has_repaired_all
+    assert (alone.upkeep.taken, alone.upkeep.refused) == (0, 0)
+
+
+@pytest.mark.parametrize(
+    ("record", "per_step"), [(LASTING, LOOKS_PER_STEP), (DELETION, KEYS_PER_STEP)]
+)
+def test_a_walk_takes_limited_steps_and_does_not_rest_between_them(record, per_step) -> None:
+    alone = Alone()
+    for number in range(2 * per_step):
+        alone.disk.put(b"%d" % number, record)
+    alone.run()
+    alone.upkeep.rest(0.0)
+    assert (alone.upkeep.has_repaired_all, alone.upkeep.due_at) == (False, STEP_S)
+    alone.run()
+    assert alone.upkeep.has_repaired_all
+
+
+def test_walks_handle_the_keys_for_which_the_notes_have_no_room() -> None:
+    alone = with_expiries({b"later expired": 1})
+    notes = alone.member.notes
+    notes.deletions.update(dict.fromkeys(range(due_keys.DELETIONS_MAX), 0))
+    alone.disk.put(b"deleted", DELETION)
+    alone.disk.put(b"lasting", LASTING._replace(accepted=OF_MINORITY))
+    alone.upkeep.run(1_000.0, is_alone=True, may_clear=False)
+    assert set(alone.started) == {b"later expired"}
+    alone.disk.remove(b"deleted")
+    alone.upkeep.run(999.0 + WALK_AGAIN_S, is_alone=True, may_clear=False)
+    assert notes.unlisted_bytes == due_keys.deletion_bytes(b"deleted")
+    alone.upkeep.run(1_000.0 + WALK_AGAIN_S, is_alone=True, may_clear=False)
+    assert notes.unlisted_bytes == 0
+
+
+@pytest.mark.parametrize(
+    ("add_work", "due_at"),
+    [
+        (lambda member: member.notes.expires(b"k", 501), TICK_S),
+        (lambda member: member.notes.expires(b"k", 499), STEP_S),
+        (lambda member: member.notes.mark_stale(b"k"), STEP_S),
+        (lambda member: member.notes.put(b"k", DELETION), STEP_S),
+        (lambda member: setattr(member.state, "stray", StrayState.STALE), STEP_S),
+    ],
+    ids=["later expiry", "expiry", "stale", "deletion", "stray"],
+)
+def test_upkeep_rests_only_without_work_and_waking_never_delays_it(add_work, due_at) -> None:
+    alone = with_expiries({})
+    alone.run()
+    add_work(alone.member)
+    alone.upkeep.rest(0.0)
+    assert alone.upkeep.due_at == due_at
+    for now in (0.0, STEP_S / 2):
+        alone.upkeep.wake(now)
+        assert alone.upkeep.due_at == STEP_S
+
+
+def starts_at(alone: Alone, *times: float) -> list[float]:
+    """Run at each of `times`, and return the time of each change that is started."""
+    found = []
+    for now in times:
+        alone.started.clear()
+        alone.upkeep.run(now, is_alone=False, may_clear=True)
+        found += [now] * len(alone.started)
+    return found
+
+
+def test_a_non_voter_deletes_an_expired_value_last_and_tries_again_after_a_round() -> None:
+    alone = with_expiries({b"k": 1})
+    alone.member.quorum = quorum_of("bcd")
+    assert starts_at(alone, 0, 7.25, 7.5, 15.25, 15.5) == [7.5, 15.5]
+
+
+def test_a_value_whose_expiry_was_removed_is_left_alone() -> None:
+    alone = with_expiries({b"k": 0})
+    alone.member.notes.expires(b"k", 1_000)
+    assert starts_at(alone, 2) == []
+
+
+@pytest.mark.parametrize(("is_clock_set", "deleted_at"), [(False, 61.5), (True, 60)])
+def test_a_value_that_has_expired_only_by_a_guess_is_deleted_once_that_is_certain(
+    is_clock_set: bool, deleted_at: float
+) -> None:
+    alone = with_expiries({b"k": 1})
+    alone.guesses.use(TimeFrame(doubt_ms=60_000, is_guess=True))
+    assert starts_at(alone, 2, 3) == []
+    if is_clock_set:
+        alone.guesses.use(TimeFrame())
+    assert starts_at(alone, 60, 61.5) == [deleted_at]
+
+
+def with_old_deletions(voters: str, *records: Record) -> Alone:
+    """Return a voter that may forget `records`, whose keys count from b"0", at the time 0."""
+    alone = Alone()
+    alone.member.quorum = quorum_of(voters)
+    alone.run()
+    for number, record in enumerate(records):
+        alone.disk.put(b"%d" % number, record)
+        alone.member.notes.put(b"%d" % number, record)
+    alone.member.notes.period += 2
+    return alone
+
+
+def check(alone: Alone, now: float) -> DeletionsKnown | None:
+    """Return the answer of a voter that knows all deletions, if a check is sent."""
+    alone.upkeep.deletions.check(now)
+    effects, alone.member.effects = alone.member.effects, []
+    if not effects:
+        return None
+    return DeletionsKnown(effects[0].message.request, effects[0].message.deletions)
+
+
+def test_a_deletion_is_forgotten_once_every_voter_has_answered_the_latest_check() -> None:
+    alone = with_old_deletions("abc", DELETION)
+    deletions = alone.upkeep.deletions
+    first = check(alone, 0.0)
+    deletions.answered("b", first)
+    assert check(alone, CHECK_EVERY_S - 0.1) is None
+    second = check(alone, CHECK_EVERY_S)
+    assert deletions.unresponsive == {"c"}
+    for voter, answer in (("c", first), ("b", second), ("b", second), ("x", second)):
+        deletions.answered(voter, answer)
+    assert (deletions.unresponsive, alone.disk.get(b"0")) == (set(), DELETION)
+    deletions.answered("c", second)
+    forget = Forget(1, ((b"0", AGREED),))
+    assert alone.member.effects == [Send("b", forget), Send("c", forget)]
+    assert alone.disk.get(b"0") is None
+    alone.member.effects.clear()
+    for now in (10.0, 20.0):
+        assert (check(alone, now), deletions.unresponsive) == (None, set())
+
+
+def test_the_second_voter_checks_more_rarely_and_a_missing_voter_ends_its_check() -> None:
+    alone = with_old_deletions("ba", DELETION)
+    assert check(alone, 0.0)
+    assert check(alone, CHECK_EVERY_S) is None
+    answer = check(alone, 60.0)
+    alone.upkeep.deletions.wait(60.0)
+    assert alone.upkeep.deletions.unresponsive == set()
+    alone.upkeep.deletions.answered("b", answer)
+    assert alone.disk.get(b"0") == DELETION
+
+
+def test_a_full_check_is_followed_by_the_next_one_at_once() -> None:
+    alone = with_old_deletions("a", *[DELETION] * (KEY_BALLOTS_PER_MESSAGE_MAX + 1))
+    for left in (1, 0):
+        check(alone, 0.0)
+        assert len(alone.disk.scan(None, 10)) == left
+
+
+def test_deletions_of_keys_from_a_minority_are_kept_until_an_outdated_voter_is_back() -> None:
+    marked = DELETION._replace(earlier=(ZERO,))
+    alone = with_old_deletions("abC", DELETION, marked, DELETION._replace(accepted=OF_MINORITY))
+    notes = alone.member.notes
+    for now in (0.0, 10.0):
+        assert check(alone, now).deletions == ((b"0", AGREED),)
+    assert (list(notes.deletions), list(notes.stale)) == ([b"0", b"2"], [b"2"])
+    assert not notes.needs_walk
+    alone.member.quorum = quorum_of("abc")
+    check(alone, 20.0)
+    alone.upkeep.run(WALK_AGAIN_S, is_alone=False, may_clear=True)
+    check(alone, WALK_AGAIN_S)
+    assert (b"1", AGREED) in check(alone, WALK_AGAIN_S + FORGET_AFTER_S).deletions
+    assert not notes.needs_walk
+
+
+def test_an_isolated_member_without_room_forgets_old_deletions_of_its_own_keys() -> None:
+    alone = with_old_deletions("abc", DELETION)
+    notes = alone.member.notes
+    notes.deletions_bytes_max = 0
+    notes.set_isolated(is_isolated=True)
+    notes.created(b"own")
+    alone.disk.put(b"own", DELETION)
+    notes.put(b"own", DELETION)
+    for now in (0.0, CHANGE_TIMEOUT_S):
+        alone.upkeep.deletions.wait(now)
+        assert alone.disk.get(b"own") == DELETION
+    alone.upkeep.deletions.wait(FORGET_AFTER_S)
+    assert alone.disk.scan(None, 10) == [(b"0", DELETION)]
