@@ -49,3 +49,17 @@ def test_a_minority_ballot_sorts_between_its_base_and_the_next_ballot() -> None:
     changed = base._replace(stamp=1)
     assert base < changed < next_of(base) == next_of(changed)
     assert base_of(changed) == base == base_of(base)
+
+
+def test_the_greatest_heeded_count_is_taken_over() -> None:
+    ballots = Ballots(7, 0)
+    ballots.observe(Ballot(COUNT_HEEDED_MAX, 9))
+    assert ballots.new(0).counter == COUNT_HEEDED_MAX + 2
+
+
+def test_the_ballot_that_is_promised_in_advance_is_reserved_too() -> None:
+    ballots = Ballots(7, 0)
+    ballots.new(0)
+    ballots.observe(Ballot(ballots.reserved - 2, 9))
+    last = ballots.new(0)
+    assert next_of(last).counter <= ballots.reserved

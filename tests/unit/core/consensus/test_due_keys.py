@@ -1,8 +1,16 @@
 from unittest.mock import patch
 
+import pytest
+
 from meshlb.core.consensus import due_keys
 from meshlb.core.consensus.ballots import ZERO
-from meshlb.core.consensus.due_keys import STALE_MAX, DueKeys
+from meshlb.core.consensus.due_keys import (
+    DELETION_BYTES,
+    DISTANT_EXPIRIES_MAX,
+    STALE_MAX,
+    UNSHARED_MAX,
+    DueKeys,
+)
 from meshlb.core.consensus.value import Ballot, Record, Value
 
 
@@ -57,6 +65,90 @@ def test_many_expiries_leave_no_doubt_about_the_keys_to_repair(monkeypatch) -> N
     notes = DueKeys()
     notes.is_complete = notes.has_all_stale = True
     notes.expires(b"a", 1)
+    assert len(notes.expiries) == 0
     assert (notes.is_complete, notes.has_all_stale) == (False, True)
     notes.mark_stale(b"a")
     assert not notes.has_all_stale
+
+
+def test_a_new_index_may_lack_any_key() -> None:
+    notes = DueKeys()
+    assert (notes.needs_walk, notes.has_all_stale) == (True, False)
+
+
+def test_an_expiry_is_brought_forward_and_a_lasting_value_has_none() -> None:
+    notes = DueKeys()
+    notes.put(b"lasting", record(b"v"))
+    notes.put(b"k", record(b"v", 2_000))
+    notes.put(b"k", record(b"v", 1_000))
+    assert (len(notes.expiries), notes.expiries.get(b"k")) == (1, 1_000)
+
+
+def test_among_many_expiries_only_new_distant_ones_are_left_to_a_walk() -> None:
+    notes = DueKeys()
+    notes.is_complete = True
+    notes.soon_ms = 100
+    for number in range(DISTANT_EXPIRIES_MAX):
+        notes.expires(b"%d" % number, 900)
+    notes.expires(b"distant", 500)
+    notes.expires(b"soon", 100)
+    notes.expires(b"0", 300)
+    assert [notes.expiries.get(key) for key in (b"distant", b"soon", b"0")] == [None, 100, 300]
+    assert not notes.needs_walk
+    notes.soon_ms = 500
+    assert notes.needs_walk
+
+
+def test_each_deletion_takes_room_once_and_until_it_is_dropped() -> None:
+    notes = DueKeys()
+    notes.deletions_bytes_max = len(b"k") + DELETION_BYTES
+    notes.put(b"k", record(None))
+    notes.put(b"k", record(None))
+    assert notes.has_room_for_deletions
+    notes.unlisted_bytes = 1
+    notes.drop(b"unknown")
+    assert not notes.has_room_for_deletions
+    notes.drop(b"k")
+    assert notes.has_room_for_deletions
+
+
+@pytest.fixture
+def isolated() -> DueKeys:
+    """An isolated member has deleted two keys; it created "k" when it had no room for that."""
+    notes = DueKeys()
+    notes.deletions_bytes_max = 0
+    for key in (b"early", b"k"):
+        notes.set_isolated(is_isolated=True)
+        notes.created(key)
+        notes.put(key, record(None))
+    return notes
+
+
+def test_only_deleted_keys_that_were_created_without_room_need_no_tombstone(isolated) -> None:
+    isolated.set_isolated(is_isolated=True)
+    isolated.put(b"shared", record(None))
+    assert isolated.unshared_deletions == {b"k": 0}
+    isolated.put(b"k", record(b"v"))
+    assert isolated.unshared_deletions == {}
+
+
+def test_all_tombstones_are_needed_once_there_is_a_peer(isolated) -> None:
+    isolated.set_isolated(is_isolated=False)
+    isolated.created(b"l")
+    isolated.put(b"l", record(None))
+    assert isolated.unshared_deletions == {}
+
+
+def test_a_dropped_key_is_no_longer_unshared(isolated) -> None:
+    isolated.drop(b"k")
+    isolated.put(b"k", record(None))
+    assert isolated.unshared_deletions == {}
+
+
+def test_the_tombstones_of_too_many_unshared_keys_are_needed(isolated) -> None:
+    for number in range(UNSHARED_MAX - 2):
+        isolated.created(b"%d" % number)
+    for key in (b"last", b"beyond"):
+        isolated.created(key)
+        isolated.put(key, record(None))
+    assert list(isolated.unshared_deletions) == [b"k", b"last"]

@@ -20,7 +20,7 @@ from meshlb.core.consensus.leases import (
     GrantedLeases,
     ReadLeases,
 )
-from meshlb.core.consensus.state import LocalMember, Quorum
+from meshlb.core.consensus.state import OUTDATED, LocalMember, Quorum
 from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.model import NodeName
 from meshlb.wire.values import LeaseAsk, ValueKey
@@ -128,6 +128,7 @@ def test_a_voter_says_how_long_others_have_to_wait(voter):
 def test_a_voter_that_may_have_forgotten_its_leases_has_everybody_wait(voter):
     voter.connected(now=10.0)
     assert voter.left_s(RECORD.accepted, now=10.0) == LEASE_S
+    assert voter.left_s(ZERO, now=10.0) == 0.0
     voter.connected(now=20.0)
     assert voter.left_s(RECORD.accepted, now=20.0) == 0.0
     voter.voters_changed(now=30.0)
@@ -147,3 +148,92 @@ def test_the_oldest_of_too_many_leased_keys_is_given_up(leases):
         leases.hold(ValueKey(b"%d" % number), RECORD, voters=(B,), now=0.0)
     assert leases.attempt_of(ValueKey(b"0"), now=0.0) is None
     assert leases.attempt_of(ValueKey(b"1"), now=0.0) is not None
+
+
+def test_nothing_is_leased_to_an_outdated_voter_or_during_a_founding(member, voter):
+    assert not voter.grant(STORE_B | OUTDATED, now=0.0)
+    member.state.founding = RECORD
+    assert not voter.grant(STORE_B, now=0.0)
+
+
+def test_a_voter_forgets_the_holders_under_the_previous_list(voter):
+    voter.grant(STORE_B, now=0.0)
+    voter.voters_changed(now=0.0)
+    assert not voter.has_granted(STORE_B)
+
+
+def lease_from_b(member: LocalMember, leases: ReadLeases, now: float = 0.0) -> None:
+    leases.renew(near=[B], now=now)
+    leases.granted(B, member.effects.pop().message.request)
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        a_record(proposer=STORE_B),
+        RECORD._replace(value=None),
+        RECORD._replace(accepted=RECORD.accepted._replace(stamp=1)),
+    ],
+)
+def test_a_lease_covers_no_foreign_value_deletion_or_change_of_a_minority(member, leases, record):
+    lease_from_b(member, leases)
+    leases.hold(KEY, record, voters=(A, B), now=0.0)
+    assert leases.attempt_of(KEY, now=0.0) is None
+
+
+@pytest.mark.parametrize(
+    "end", [lambda it: it.drop(KEY), lambda it: it.connected(B), ReadLeases.clear]
+)
+def test_a_new_lease_does_not_bring_back_a_value_that_was_given_up(member, leases, end):
+    lease_from_b(member, leases)
+    leases.hold(KEY, RECORD, voters=(A, B), now=0.0)
+    end(leases)
+    lease_from_b(member, leases)
+    assert leases.attempt_of(KEY, now=0.0) is None
+
+
+def test_a_member_needs_its_own_lease_too(member, leases):
+    lease_from_b(member, leases)
+    leases.hold(KEY, RECORD, voters=(A, B), now=0.0)
+    member.state.following = RECORD
+    lease_from_b(member, leases, now=LEASE_S)
+    assert leases.attempt_of(KEY, now=LEASE_S) is None
+
+
+def test_nothing_of_the_old_leases_and_store_is_left_after_clearing(member, leases):
+    lease_from_b(member, leases)
+    leases.hold(KEY, RECORD, voters=(A, B), now=0.0)
+    leases.attempt_of(KEY, now=RENEW_S)
+    member.state.store = 70
+    leases.clear()
+    assert leases.due_at == math.inf
+    assert not leases.may_hold(a_record(proposer=70))
+    assert leases.granted(B, request=1) is False
+    leases.renew(near=[B], now=RENEW_S)
+    assert leases.granted(B, member.effects.pop().message.request), "expected a first lease"
+    assert leases.may_hold(a_record(proposer=70))
+    assert not leases.may_hold(RECORD)
+
+
+def test_reads_ask_for_leases_once_in_a_while(member, leases):
+    for now in (0.0, RENEW_S / 2, RENEW_S):
+        leases.request(RECORD, near=[B], now=now)
+    assert len(member.effects) == 2
+
+
+def test_an_unfit_or_outdated_member_asks_for_no_lease(member, leases):
+    member.unfit = frozenset({A})
+    leases.request(RECORD, near=[B], now=0.0)
+    member.unfit = frozenset()
+    member.quorum = Quorum(2, (A, B), 2, {STORE_A | OUTDATED: A, STORE_B: B})
+    leases.request(RECORD, near=[B], now=0.0)
+    assert member.effects == []
+
+
+def test_a_sick_voter_is_asked_too_but_last_when_the_nearest_is_silent(member, leases):
+    member.unfit = frozenset({C})
+    leases.renew(near=[B, C], now=0.0)
+    leases.granted(C, request=1)
+    member.effects.clear()
+    leases.renew(near=[B, C], now=RENEW_S)
+    assert [each.peer for each in member.effects] == [B, C]
