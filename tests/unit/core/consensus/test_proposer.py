@@ -1,11 +1,15 @@
 """What a client of one member gets, whatever happens to the others; see also `test_agreement`."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from meshlb.core.consensus.ballots import COUNT_BITS, ZERO
+from meshlb.core.clock.expiries import TimeFrame
+from meshlb.core.consensus.acceptor import FOUNDING_KEY, LIST_KEY
+from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, next_of
 from meshlb.core.consensus.events import (
+    ChangeAsked,
     ChangeDone,
     Event,
     Expired,
@@ -18,26 +22,35 @@ from meshlb.core.consensus.leases import LEASE_S
 from meshlb.core.consensus.proposer import (
     ATTEMPTS_MAX,
     BACKOFF_S,
+    BACKOFF_S_MAX,
     CHANGE_TIMEOUT_S,
+    FAR_S,
     LOOK_PATIENCE_S,
+    LOOKS_ALL_EVERY_S,
     PATIENCE_S,
+    PREPARES_ALL_S,
     RESEND_S,
+    STAMP_RANDOM_BITS,
     WAITING_PER_KEY_MAX,
 )
-from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, ChangedError, Value
+from meshlb.core.consensus.state import NOTHING, StrayState
+from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, ChangedError, Record, Value
 from meshlb.model import NodeName
 from meshlb.wire.values import (
     Abstention,
     Accept,
     Agreed,
+    DelegateResult,
     Lease,
     LeaseAsk,
     LeaseEnd,
     Look,
     Prepare,
     ValueKey,
+    Vote,
 )
 from tests.fakes.voters import PENDING, Cluster
+from tests.unit.core.consensus.scripted_proposer import LIST, Node, at_rest, ballot
 
 A, B, C = map(NodeName, "abc")
 ONE, TWO = Value(b"1"), Value(b"2")
@@ -420,3 +433,722 @@ def test_a_change_is_refused_while_too_many_keys_are_being_changed(cluster: Clus
     *_, last, surplus = (cluster.begin("a", b"%d" % n, look) for n in range(ATTEMPTS_MAX + 1))
     assert cluster.answer(last) == PENDING
     assert cluster.answer(surplus) == "too many changes are under way; nothing was changed"
+
+
+# One proposer, step by step. Numbers such as E9 are rules of protocol/spec/values.md.
+
+OLD = at_rest(ballot(10), ONE)
+NEW = at_rest(ballot(20), TWO)
+BUSY = OLD._replace(promised=ballot(30, "c"))
+STAMPED = at_rest(ballot(10, stamp=5), TWO)
+DISPUTED = TimeFrame(is_guess=True, is_disputed=True)
+
+
+def proposing(voters: str = "abc") -> Node:
+    """Return a node that has sent the Accept of an `append` to `ONE`."""
+    node = Node(OLD, voters)
+    others = voters.replace("a", "")
+    assert node.ask(append) == [f"Prepare to {others}"]
+    assert node.answer(others, OLD) == [f"Accept to {others}"]
+    return node
+
+
+def last_writer() -> Node:
+    node = proposing()
+    assert node.agree("b") == [ONE]
+    return node
+
+
+def replacing() -> Node:
+    """Return a node that has asked the first of its delegates to store an `append` to `ONE`."""
+    node = Node()
+    node.abstain("bc")
+    assert node.ask(append) == ["DelegateAsk to b"]
+    assert (node.last.since, node.last.has_value, node.last.sent_at_ms) == (None, False, 100_000)
+    assert node.delegated("b", version=ballot(10), value=ONE) == ["DelegateAsk to b"]
+    assert (node.last.since, node.last.value) == (ballot(10), Value(b"1+"))
+    return node
+
+
+@pytest.mark.parametrize(("own", "other"), [(OLD, NEW), (NEW, OLD)])
+def test_a_change_builds_on_the_greatest_ballot_of_the_promises(own: Record, other: Record) -> None:
+    node = Node(own)
+    node.ask(append)
+    assert node.answer("b", other) == ["Accept to bc"]
+    assert (node.last.value, node.agree("c")) == (Value(b"2+"), [TWO])
+
+
+def test_answers_of_strangers_and_under_other_lists_do_not_count() -> None:
+    node = proposing()
+    assert node.agree("xy") == node.answer("xy") == []
+    assert node.answer("bc", vote=Vote.OTHER_VOTERS) == []
+    assert node.agree("b") == [ONE]
+
+
+def test_the_own_vote_counts_only_once_it_is_on_disk() -> None:
+    node = Node(OLD)
+    node.disk_hangs = True
+    node.ask(append)
+    assert node.answer("b", OLD) == []
+    assert node.answer("c", OLD) == ["Accept to bc"]
+    assert node.agree("b") == []
+    assert node.agree("c") == [ONE]
+
+
+@pytest.mark.parametrize(
+    ("voters", "key"), [("abc", b"k"), ("bcd", FOUNDING_KEY)], ids=["other store", "not a founder"]
+)
+def test_a_member_without_a_vote_does_not_count_itself(voters: str, key: bytes) -> None:
+    node = Node(voters=voters)
+    node.acceptor.is_voter = False
+    node.ask(append, key)
+    assert node.answer("b") == []
+    node.answer("cd")
+    assert node.agree("b") == []
+    assert (node.agree("c"), node.acceptor.known(key)) == ([None], NOTHING)
+
+
+def test_a_proposer_that_its_own_acceptor_outbids_can_still_win() -> None:
+    node = proposing()
+    node.disk.records[b"k"] = BUSY
+    assert node.agree("b") == node.wait(PATIENCE_S / 2) == []
+    assert node.agree("c") == [ONE]
+
+
+def test_an_outbid_proposer_ignores_late_answers_and_prepares_again() -> None:
+    node = proposing()
+    node.outbid("b")
+    assert node.wait(PATIENCE_S) == []
+    node.proposer.ask_again(C)
+    assert node.agree("bc") == []
+    node.disk.records[b"k"] = at_rest(ballot(900), TWO)
+    assert node.wait(BACKOFF_S_MAX) == ["Prepare to bc"]
+    assert node.last.ballot > node.last.known == ballot(900)
+
+
+def test_a_request_is_repeated_only_to_voters_that_have_not_answered() -> None:
+    node = proposing("abcde")
+    node.agree("b")
+    for peer in "bcx":
+        node.proposer.ask_again(peer)
+    assert node.output() == ["Accept to c"]
+    assert node.wait(RESEND_S) == node.wait(RESEND_S) == ["Accept to cde"]
+
+
+def test_the_ballot_that_was_promised_in_advance_is_used_for_one_value_only() -> None:
+    node = last_writer()
+    following = next_of(node.last.ballot)
+    assert (node.ask(append), node.last.ballot) == (["Accept to bc"], following)
+    assert node.wait(CHANGE_TIMEOUT_S) == ["NOREPLICAS, unknown"]
+    assert node.ask(append) == ["Prepare to bc"]
+
+
+@pytest.mark.parametrize("event", ["voters_changed", "give_up_all"])
+def test_the_last_writer_prepares_again_after_new_voters_or_a_restore(event: str) -> None:
+    node = last_writer()
+    getattr(node.proposer, event)(node.now)
+    assert node.ask(append) == ["Prepare to bc"]
+
+
+@pytest.mark.parametrize(
+    ("record", "first"),
+    [
+        (NEW, "Prepare to bc"),
+        (NEW._replace(promised=ballot(30, "a")), "Prepare to bc"),
+        (NEW._replace(promised=ballot(30, "c")), "Look to b"),
+    ],
+)
+def test_only_the_last_winner_lets_another_attempt_finish(record: Record, first: str) -> None:
+    assert Node(record).ask(append) == ["Prepare to bc"]
+    node = last_writer()
+    node.disk.records[b"k"] = record
+    assert node.ask(append) == [first]
+
+
+def test_a_change_that_began_with_a_look_is_still_proposed() -> None:
+    node = last_writer()
+    node.disk.records[b"k"] = NEW._replace(promised=ballot(30, "c"))
+    node.ask(append)
+    assert node.agree("bc")[-1] == "Prepare to bc"
+
+
+def test_a_read_that_joins_a_repeated_look_gets_the_value_too() -> None:
+    node = Node(OLD)
+    node.ask(look)
+    node.answer("bc", BUSY)
+    node.ask(look)
+    assert node.wait(BACKOFF_S_MAX) == ["Look to b"]
+    assert node.agree("b") == [ONE, ONE]
+
+
+def test_a_proposed_change_needs_a_new_ballot_even_if_it_would_now_change_nothing() -> None:
+    node = proposing()
+    node.disk.records[b"k"] = at_rest(node.last.ballot, node.last.value)
+    node.ask(look)
+    node.proposer.voters_changed(node.now)
+    assert node.output() == ["Prepare to bc"]
+
+
+def test_a_read_takes_over_a_write_that_two_looks_have_met() -> None:
+    node = Node(OLD)
+    node.ask(look)
+    assert node.answer("b", BUSY) == ["Look to c"]
+    assert node.answer("c", BUSY) == []
+    assert node.wait(BACKOFF_S_MAX) == ["Look to b"]
+    assert node.answer("b", BUSY) == ["Look to c"]
+    assert node.wait(PATIENCE_S / 2) == []
+    assert node.answer("c", BUSY) == ["Prepare to bc"]
+    assert node.answer("b", OLD) == ["Accept to bc"]
+
+
+@pytest.mark.parametrize(
+    ("record", "then"),
+    [
+        (NOTHING, None),
+        (at_rest(ballot(1, number=LIST - 1), ONE), ONE),
+        (at_rest(ballot(1, number=LIST - 2), ONE), "Prepare to bc"),
+        (STAMPED, "Prepare to bc"),
+    ],
+)
+def test_a_look_ends_a_read_only_of_what_no_attempt_can_miss(record: Record, then: Any) -> None:
+    """E11."""
+    node = Node(record)
+    node.ask(look)
+    assert node.agree("b") == [then]
+
+
+def test_after_a_slow_read_another_one_finds_the_nearest_voter_but_not_too_often() -> None:
+    node = Node(OLD)
+    slow_s = 2 * FAR_S
+    for asked, after_s in (("b", 0), ("b", slow_s), ("bc", 0), ("c", slow_s), ("c", slow_s)):
+        assert node.ask(look) == [f"Look to {asked}"]
+        node.wait(after_s)
+        assert node.agree(asked[-1]) == [ONE]
+    node.wait(LOOKS_ALL_EVERY_S)
+    node.member.unfit = frozenset("b")
+    assert node.ask(look) == ["Look to bc"]
+    node.agree("b")
+    assert node.ask(look) == ["Look to c"], "a sick voter is asked last, however quick it is"
+
+
+def test_a_voter_that_was_silent_is_asked_last() -> None:
+    node = Node(OLD)
+    node.ask(look)
+    node.wait(LOOK_PATIENCE_S)
+    assert node.ask(look, b"other") == ["Look to c"]
+
+
+def test_a_reader_that_is_unfit_or_has_no_vote_asks_a_whole_majority() -> None:
+    assert Node(voters="bcd").ask(look) == ["Look to bc"]
+    node = Node()
+    node.member.unfit = frozenset("a")
+    assert node.ask(look) == ["Look to bc"]
+
+
+@pytest.mark.parametrize(
+    ("record", "vote", "then"),
+    [
+        (NOTHING, Vote.DONE, "Accept to bc"),
+        (NOTHING, Vote.OUTBID, "Prepare to c"),
+        (OLD, Vote.DONE, "Prepare to c"),
+    ],
+)
+def test_a_new_key_is_prepared_at_all_voters_once_it_is_contested(
+    record: Record, vote: Vote, then: str
+) -> None:
+    """E9."""
+    node = last_writer()
+    assert node.ask(append, b"new") == ["Prepare to b"]
+    assert node.answer("b", record, vote)[0] == then
+
+
+def test_new_keys_are_prepared_at_all_voters_for_a_while_after_100_ms_of_silence() -> None:
+    node = proposing()
+    node.wait(0.5)
+    node.agree("b")
+    node.ask(append, b"1")
+    assert node.wait(0.05) == []
+    assert node.wait(0.051) == ["Prepare to c"]
+    assert node.ask(append, b"2") == ["Prepare to bc"]
+    node.wait(PREPARES_ALL_S)
+    assert node.ask(append, b"3") == ["Prepare to b"]
+
+
+def test_lists_and_keys_of_a_sick_cluster_are_prepared_at_all_voters() -> None:
+    assert last_writer().ask(append, LIST_KEY) == ["Prepare to bc"]
+    unfit, abstaining = last_writer(), last_writer()
+    unfit.member.unfit = frozenset("b")
+    abstaining.member.abstainers[B] = False
+    assert unfit.ask(append, b"new") == abstaining.ask(append, b"new") == ["Prepare to bc"]
+
+
+@pytest.mark.parametrize(("own", "other"), [(OLD, STAMPED), (STAMPED, NEW)])
+def test_a_change_of_a_minority_makes_a_proposer_wait_a_while_for_all(
+    own: Record, other: Record
+) -> None:
+    node = Node(own)
+    node.ask(append)
+    assert node.answer("b", other) == []
+    assert node.wait(RESEND_S) == ["Accept to bc"]
+
+
+def test_founders_that_replace_a_list_must_all_promise() -> None:
+    node = Node()
+    node.ask(append, FOUNDING_KEY)
+    assert node.answer("b") == []
+    assert node.wait(RESEND_S) == ["Prepare to c"]
+    assert node.outbid("c") == []
+    assert node.wait(BACKOFF_S_MAX) == ["Prepare to bc"]
+
+
+def test_a_majority_of_the_founders_is_enough_for_the_first_list() -> None:
+    node = Node()
+    node.proposer.founders = replace(node.member.quorum, number=0)
+    node.ask(append, FOUNDING_KEY)
+    assert node.answer("b") == ["Accept to bc"]
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "chosen"), [(OLD, OLD, ONE), (OLD, NOTHING, TWO), (NOTHING, NOTHING, TWO)]
+)
+def test_a_list_that_most_founders_have_accepted_outranks_a_later_ballot(
+    own: Record, other: Record, chosen: Value
+) -> None:
+    node = Node()
+    node.member.state.founding = own
+    node.ask(append, FOUNDING_KEY)
+    node.answer("b", other)
+    node.answer("c", NEW)
+    assert node.agree("b") == [chosen]
+
+
+def test_a_list_needs_a_majority_whatever_holds_for_values() -> None:
+    alone, short, apart = Node(), Node(), Node()
+    alone.become(is_alone=True)
+    short.become(is_short=True, is_read_only=True)
+    apart.guesses.use(DISPUTED)
+    for node in (alone, short, apart):
+        assert node.ask(look, LIST_KEY) == ["Look to bc"]
+        assert node.agree("b") == [None]
+        assert node.ask(append, LIST_KEY) == ["Prepare to bc"]
+        node.answer("b")
+        node.proposer.begin_again(node.now)
+        assert node.wait(RESEND_S) == ["Accept to bc"]
+
+
+def test_an_attempt_on_a_list_ends_with_new_voters_an_abstention_or_a_restore() -> None:
+    node = Node()
+    for event in (node.proposer.voters_changed, node.proposer.give_up_all):
+        node.ask(append, LIST_KEY)
+        event(node.now)
+        assert node.output() == ["NOREPLICAS, unchanged"]
+    node.ask(append, LIST_KEY)
+    assert node.become(is_alone=True) == []
+    assert node.abstain() == ["MISCONF, unchanged"]
+
+
+def test_a_writer_waits_for_the_longest_lease_that_a_voter_names() -> None:
+    node = Node(OLD, "abcde")
+    node.ask(append)
+    node.answer("c", OLD, leased_ms=400)
+    assert node.answer("d", OLD, leased_ms=100) == node.wait(0.3999) == []
+    assert node.wait(0.001) == ["Accept to bcde"]
+
+
+def test_a_refusal_of_the_lease_holder_is_not_its_consent() -> None:
+    node = Node(OLD)
+    node.ask(append)
+    assert node.answer("c", OLD, leased_ms=400) == node.outbid("b") == []
+
+
+def test_the_only_voter_waits_for_nothing_but_the_leases_of_former_voters() -> None:
+    assert Node(BUSY, "a").ask(append) == [ONE]
+    node = Node(OLD, "a")
+    node.acceptor.lender.voters_changed(node.now)
+    assert node.ask(append) == []
+    assert node.wait(LEASE_S) == [ONE]
+
+
+def lease_holder(value: Value = TWO) -> Node:
+    node = Node(OLD)
+    node.leases.renew([B], node.now)
+    node.proposer.lease_granted(B, 1)
+    node.ask(lambda _: (value, None))
+    node.answer("b", OLD)
+    node.agree("b")
+    assert node.proposer.leased(b"k", node.now) == value
+    return node
+
+
+def test_a_lease_serves_no_value_that_may_be_expired_or_replaced() -> None:
+    expired = lease_holder(Value(b"1", 100_010))
+    expired.wait(0.02)
+    apart = lease_holder()
+    apart.guesses.use(DISPUTED)
+    alone = lease_holder()
+    alone.become(is_alone=True)
+    promised = lease_holder()
+    promised.acceptor.prepare(Prepare(1, LIST, b"k", ballot(90), ZERO), promised.now)
+    failed = lease_holder()
+    failed.ask(append)
+    failed.proposer.give_up_all(failed.now)
+    nodes = expired, apart, alone, promised, failed
+    assert [node.proposer.leased(b"k", node.now) for node in nodes] == [None] * len(nodes)
+
+
+@pytest.mark.parametrize(("early", "leased"), [("c", None), ("bc", Value(b"1+"))])
+def test_an_answer_from_before_a_first_lease_backs_no_local_read(
+    early: str, leased: Value | None
+) -> None:
+    node = proposing("abcde")
+    node.leases.renew([], node.now)
+    for voter in early:
+        node.proposer.lease_granted(voter, 1)
+    node.agree("b")
+    node.proposer.lease_granted(B, 1)
+    assert (node.agree("c"), node.proposer.leased(b"k", node.now)) == ([ONE], leased)
+
+
+@pytest.mark.parametrize("has_won", [False, True])
+def test_an_expiry_is_reported_once_by_the_member_whose_attempt_has_won(has_won: bool) -> None:
+    node = Node(at_rest(ballot(10), Value(b"1", 5)))
+    node.ask(append)
+    node.answer("b")
+    origin = node.last.ballot if has_won else ballot(10)
+    node.outbid("bc")
+    node.wait(BACKOFF_S_MAX)
+    node.answer("b", at_rest(ballot(500), TWO, origin))
+    node.ask(append)
+    assert ("expired" in node.agree("b")) == has_won
+    assert "expired" not in node.agree("b")
+
+
+def test_a_read_deletes_and_reports_an_expired_value() -> None:
+    node = Node(at_rest(ballot(10), Value(b"1", 5)), "a")
+    assert (node.ask(look), node.disk.get(b"k").value) == (["expired", None], None)
+
+
+def test_a_change_that_writes_back_the_same_value_still_gets_a_new_version() -> None:
+    node = Node(OLD)
+    node.ask(look)
+    node.ask(append)
+    node.ask(lambda _: (ONE, None))
+    assert node.agree("b") == [ONE, "Prepare to bc"]
+
+
+def test_a_read_that_takes_over_an_unknown_key_proposes_nothing() -> None:
+    node = Node()
+    node.ask(look)
+    for _ in range(2):
+        node.answer("bc", Record(ballot(30), ZERO, None))
+        node.wait(BACKOFF_S_MAX)
+    node.ask(look)
+    assert node.answer("b") == [None, None]
+
+
+def test_a_ballot_that_was_promised_in_advance_is_reserved_like_any_other() -> None:
+    node = last_writer()
+    for _ in range(3):
+        node.ask(append)
+        node.agree("b")
+    used = node.last.ballot
+    node.ask(append, b"other")
+    assert node.last.ballot > used
+
+
+def test_an_expiry_is_reported_although_its_proposer_is_alone_by_then() -> None:
+    node = Node(at_rest(ballot(10), Value(b"1", 5)))
+    node.ask(append)
+    node.answer("b")
+    node.disk.records[b"k"] = at_rest(node.last.ballot, node.last.value)
+    node.ask(append)
+    assert node.become(is_alone=True) == ["expired", None, Value(b"+"), "Records to bc"]
+
+
+def test_a_failed_change_gets_no_version() -> None:
+    [answer] = Node(OLD, "a").ask(append, since=ballot(9), is_versioned=True)
+    assert isinstance(answer, ChangedError)
+
+
+# While clocks disagree (E54)
+
+
+def test_changes_wait_until_the_clocks_agree() -> None:
+    node = Node(OLD)
+    node.ask(append)
+    node.guesses.use(DISPUTED)
+    assert node.wait(RESEND_S) == []
+    assert not node.proposer.awaits(Agreed((node.last.request,)))
+    node.proposer.ask_again(B)
+    assert node.answer("b", OLD) == []
+    node.guesses.use(TimeFrame())
+    node.proposer.begin_again(node.now)
+    assert node.output() == ["Prepare to bc"]
+
+
+def test_only_a_change_that_was_never_proposed_may_be_tried_again() -> None:
+    node = proposing()
+    node.guesses.use(DISPUTED)
+    node.ask(append)
+    assert node.wait(CHANGE_TIMEOUT_S) == ["NOREPLICAS, unknown", "TRYAGAIN, unchanged"]
+
+
+def test_a_minority_with_a_disputed_clock_keeps_its_changes_to_itself() -> None:
+    node = Node(OLD)
+    node.guesses.use(DISPUTED)
+    node.become(is_alone=True)
+    assert node.ask(append) == [ONE]
+
+
+@pytest.mark.parametrize(
+    ("voters", "near", "expiry_ms", "notes", "is_shared"),
+    [
+        ("a", "", 200_000, 1, False),
+        ("abcde", "", 200_000, 1, False),
+        ("abcde", "b", 200_000, 1, True),
+        ("abcde", "b", 0, 0, False),
+    ],
+)
+def test_a_member_notes_the_expiries_that_it_guesses_on_its_own(
+    voters: str, near: str, expiry_ms: int, notes: int, is_shared: bool
+) -> None:
+    node = Node(OLD, voters)
+    node.proposer.near = list(near)
+    node.guesses.use(TimeFrame(is_guess=True))
+    node.become(is_alone=len(voters) > 1)
+    node.ask(lambda _: (Value(b"1", expiry_ms), None))
+    assert (node.guesses.count, node.member.state.has_shared_guess) == (notes, is_shared)
+
+
+# While voters abstain or are away
+
+
+def test_the_others_finish_what_a_member_has_proposed_before_it_abstained() -> None:
+    node = proposing()
+    assert node.abstain("b") == node.agree("b") == []
+    assert (node.agree("c"), node.disk.get(b"k").value) == ([ONE], ONE)
+
+
+def test_a_proposal_that_the_others_cannot_finish_is_settled_at_once() -> None:
+    assert proposing().abstain(is_short=True) == ["MISCONF, unknown"]
+    assert proposing().become(is_alone=True) == [ONE, "Records to bc"]
+    node = proposing()
+    node.member.state.reserved += 1
+    node.member.save()
+    assert node.abstain("b") == ["MISCONF, unknown"]
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_an_answer_does_not_wait_for_the_disk_of_a_member_that_abstains(is_alone: bool) -> None:
+    node = Node(OLD, "a")
+    node.member.save()
+    node.disk.commit()
+    node.member.abstains = "the disk is full"
+    node.become(is_alone=is_alone, is_read_only=True)
+    node.proposer.start(ChangeAsked(1, b"k", look), node.now)
+    assert node.member.effects == [ChangeDone(1, ONE, at_once=True)]
+
+
+def test_a_member_that_abstains_uses_no_new_ballot() -> None:
+    node = proposing()
+    node.abstain("b")
+    node.outbid("bc")
+    assert node.wait(BACKOFF_S_MAX) == ["MISCONF, unknown"]
+    assert node.ask(append, base=ballot(10)) == ["MISCONF, unchanged"]
+
+
+@pytest.mark.parametrize(
+    ("result", "then"),
+    [
+        (DelegateResult.DONE, [ONE, "DelegateAsk to b"]),
+        (DelegateResult.CHANGED, ["DelegateAsk to b"]),
+        (DelegateResult.REFUSED, ["DelegateAsk to c"]),
+        (DelegateResult.UNKNOWN, ["MISCONF, unknown", "DelegateAsk to b"]),
+    ],
+)
+def test_a_delegated_change_is_repeated_only_if_it_was_certainly_not_made(
+    result: DelegateResult, then: list[Any]
+) -> None:
+    """E60."""
+    node = replacing()
+    node.ask(look)
+    assert (node.delegated("b", result), node.last.since) == (then, None)
+
+
+def test_a_delegated_change_waits_for_its_delegate_whatever_else_happens() -> None:
+    node = replacing()
+    node.proposer.lost(C, node.now)
+    node.proposer.begin_again(node.now)
+    node.proposer.voters_changed(node.now)
+    node.proposer.postpone(1.0)
+    assert node.abstain("cb") == node.delegated("c") == node.wait(CHANGE_TIMEOUT_S) == []
+    node.proposer.lost(B, node.now)
+    assert node.output() == ["MISCONF, unknown"]
+    assert node.delegated("b") == []
+
+
+def test_a_silent_delegate_is_passed_over_unless_it_is_the_last_one() -> None:
+    node = Node()
+    node.ask(look)
+    assert node.abstain("bc") == ["DelegateAsk to b"]
+    node.proposer.ask_again(B)
+    assert node.wait(RESEND_S / 2) == []
+    assert node.wait(RESEND_S / 2) == ["DelegateAsk to c"]
+    node.proposer.postpone(2 * RESEND_S)
+    assert node.wait(CHANGE_TIMEOUT_S) == node.ask(look) == []
+    assert node.delegated("c", version=None, value=ONE) == [ONE, "DelegateAsk to b"]
+
+
+@pytest.mark.parametrize(("is_strict", "answer"), [(False, ONE), (True, "MISCONF, unchanged")])
+def test_a_delegate_without_a_majority_is_the_last_resort(is_strict: bool, answer: Any) -> None:
+    node = Node(voters="abcde", is_strict=is_strict)
+    node.abstain("bcd")
+    node.ask(look)
+    assert node.delegated("b", DelegateResult.REFUSED) == ["DelegateAsk to c"]
+    assert node.proposer.last_delegated is None
+    assert node.delegated("c", is_alone=True) == ["DelegateAsk to d"]
+    assert node.delegated("d", value=ONE, is_alone=True) == [answer]
+
+
+def test_the_version_that_a_delegate_names_can_be_changed() -> None:
+    node = Node()
+    node.abstain("b")
+    node.ask(append, since=ballot(10))
+    assert node.delegated("b", version=ballot(10)) == ["DelegateAsk to b"]
+
+
+def test_the_last_answer_of_a_delegate_is_kept_only_during_the_abstention() -> None:
+    node = replacing()
+    assert node.proposer.last_delegated.value == ONE
+    node.member.abstains = ""
+    node.become()
+    assert (node.delegated("b"), node.proposer.last_delegated) == ([ONE], None)
+
+
+@pytest.mark.parametrize(
+    ("record", "after_b", "after_c"),
+    [(OLD, [ONE], []), (at_rest(ballot(1, number=LIST - 2), ONE), [], [ONE]), (STAMPED, [], [])],
+)
+def test_a_read_without_ballots_needs_all_voters_for_a_value_of_an_old_list(
+    record: Record, after_b: list[Value], after_c: list[Value]
+) -> None:
+    """E61."""
+    node = Node(record, is_strict=True)
+    node.become(is_short=True, is_read_only=True)
+    assert node.ask(look) == ["Look to bc"]
+    assert (node.agree("b"), node.agree("c")) == (after_b, after_c)
+
+
+def test_a_member_without_a_vote_repeats_its_look_once_all_voters_have_answered() -> None:
+    node = Node(voters="bcd")
+    node.abstain()
+    node.ask(look)
+    assert node.answer("bcd", BUSY) == []
+    assert node.wait(BACKOFF_S_MAX) == ["Look to bcd"]
+
+
+def test_a_read_without_ballots_is_refused_after_two_looks() -> None:
+    node = Node(OLD)
+    node.abstain()
+    node.ask(look)
+    assert node.answer("bc", BUSY) == []
+    assert node.wait(BACKOFF_S_MAX) == ["Look to bc"]
+    assert node.answer("bc", BUSY) == ["MISCONF, unchanged"]
+
+
+@pytest.mark.parametrize("voters", ["ab", "abc"])
+def test_a_read_takes_the_newest_record_of_all_if_voters_may_be_alone(voters: str) -> None:
+    node = Node(OLD, voters)
+    node.disk.put(b"k", OLD)
+    node.disk_hangs = True
+    node.abstain(is_short=True)
+    node.ask(look)
+    assert node.agree(voters[1:-1]) == []
+    assert node.answer(voters[-1], STAMPED) == [TWO]
+    node.ask(look)
+    node.proposer.lost(node.proposer.near.pop(), node.now)
+    assert node.output() == ["MISCONF, unchanged"]
+
+
+def test_a_member_that_is_alone_first_takes_over_the_newest_record_that_it_can_reach() -> None:
+    """E59."""
+    node = Node(OLD, "abcde")
+    node.proposer.near.remove("e")
+    node.member.abstainers = {B: True, C: False}
+    node.become(is_alone=True, is_short=True, must_look=True)
+    assert node.ask(append) == ["Look to bcde"]
+    assert node.agree("bc") == []
+    assert node.answer("d", NEW) == [TWO, "Records to bde"]
+
+
+@pytest.mark.parametrize(
+    ("near", "is_strict", "awaited"), [("b", False, "cde"), ("bc", False, ""), ("b", True, "")]
+)
+def test_a_member_that_is_behind_awaits_voters_until_it_reaches_a_majority(
+    near: str, is_strict: bool, awaited: str
+) -> None:
+    node = Node(voters="abcde", is_strict=is_strict)
+    node.member.is_behind = True
+    node.proposer.near = list(near)
+    assert node.proposer.awaited_voters == list(awaited)
+
+
+def test_a_minority_refuses_if_it_knows_that_its_values_are_outdated() -> None:
+    behind, restored = Node(OLD), Node(OLD)
+    behind.member.is_behind = True
+    restored.member.state.is_restored = True
+    restored.member.state.stray = StrayState.RESTORED
+    for node in (behind, restored):
+        node.proposer.near = []
+        node.become(is_alone=True)
+        assert node.ask(look) == ["NOREPLICAS, unchanged"]
+
+
+def test_an_isolated_member_without_a_vote_serves_clients_but_takes_no_offer() -> None:
+    node = Node(OLD, "bcd")
+    node.proposer.near = []
+    node.become(is_alone=True)
+    assert node.ask(look) == [ONE]
+    assert node.ask(append, base=ballot(10)) == ["NOREPLICAS, unchanged"]
+
+
+@pytest.mark.parametrize(("before_ms", "after_ms"), [(1, 100_000), (200_000, 200_000)])
+def test_a_stamp_follows_the_wall_clock_but_never_goes_back(before_ms: int, after_ms: int) -> None:
+    node = Node(at_rest(ballot(10, stamp=before_ms << STAMP_RANDOM_BITS), ONE))
+    node.become(is_alone=True)
+    node.ask(append)
+    record = node.disk.get(b"k")
+    assert (record.value, record.accepted.stamp >> STAMP_RANDOM_BITS) == (Value(b"1+"), after_ms)
+
+
+def test_only_a_key_that_was_created_in_isolation_needs_no_tombstone() -> None:
+    node = Node(OLD)
+    node.member.notes.set_isolated(is_isolated=True)
+    node.member.notes.deletions_bytes_max = -1
+    node.become(is_alone=True)
+    for key in (b"k", b"new"):
+        node.ask(append, key)
+        node.ask(lambda _: (None, None), key)
+    assert list(node.member.notes.unshared_deletions) == [b"new"]
+
+
+# Pauses
+
+
+def test_deletions_are_needed_for_one_timeout_after_a_pause() -> None:
+    proposer = Node().proposer
+    proposer.stood_still(60.0, 0.0)
+    assert proposer.needs_deletions(CHANGE_TIMEOUT_S - 0.1)
+    assert not proposer.needs_deletions(CHANGE_TIMEOUT_S + 0.1)
+
+
+def test_a_postponed_change_relies_on_deletions_only_under_the_same_voters() -> None:
+    proposer = Node().proposer
+    asked = ChangeAsked(1, b"k", append)
+    proposer.start(asked, 0.0)
+    proposer.postpone(2.0)
+    assert not proposer.needs_deletions(CHANGE_TIMEOUT_S - 0.1)
+    assert proposer.needs_deletions(CHANGE_TIMEOUT_S + 0.1)
+    proposer.voters_changed(1.0)
+    assert asked.known_until == CHANGE_TIMEOUT_S
+    assert not proposer.needs_deletions(CHANGE_TIMEOUT_S + 0.1)
