@@ -1,5 +1,8 @@
 import random
 
+import pytest
+
+from meshlb.core.clock.expiries import SavedClock, StoredTime
 from meshlb.core.consensus.acceptor import (
     FOUNDING_KEY,
     LIST_KEY,
@@ -8,9 +11,10 @@ from meshlb.core.consensus.acceptor import (
     Acceptor,
 )
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, next_of
-from meshlb.core.consensus.state import LocalMember
+from meshlb.core.consensus.leases import LEASE_S
+from meshlb.core.consensus.state import NOTHING, LocalMember, StrayState
 from meshlb.core.consensus.value import Ballot, Record, Value
-from meshlb.wire.limits import VALUE_PART_BYTES_MAX
+from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX, VALUE_PART_BYTES_MAX
 from meshlb.wire.values import Accept, KeyBallot, KeyRecord, Look, Prepare, ValueKey, Vote
 from tests.sim.values.disk import Disk
 
@@ -59,11 +63,13 @@ def test_a_request_that_comes_twice_is_answered_twice_and_done_once() -> None:
     before = acceptor.known(K)
     assert accept(acceptor, ballot(5), b"1") is Vote.DONE
     assert acceptor.known(K) == before
+    assert acceptor.stored == [K]
 
 
 def test_an_attempt_under_another_voter_list_is_outbid() -> None:
     asked = Prepare(1, 2, K, ballot(5), ZERO)
     assert an_acceptor().prepare(asked, 0.0).vote is Vote.OUTBID
+    assert an_acceptor().accept(Accept(1, 2, K, ballot(5), None, ())).vote is Vote.OUTBID
 
 
 def test_a_value_that_the_requester_already_has_is_not_sent() -> None:
@@ -93,6 +99,7 @@ def test_a_deletion_is_not_forgotten_where_a_value_has_taken_its_place() -> None
     accept(acceptor, ballot(5), None)
     accept(acceptor, ballot(7), b"new")
     assert not acceptor.knows_deletion(KeyBallot(K, ballot(5)))
+    assert not acceptor.knows_deletion(KeyBallot(K, ballot(7)))
     acceptor.forget(KeyBallot(K, ballot(5)))
     assert acceptor.known(K).value == Value(b"new")
 
@@ -103,6 +110,7 @@ def test_a_copy_replaces_older_records_and_no_promise() -> None:
     prepare(acceptor, ballot(9, 3))
     assert not acceptor.learn(KeyRecord(K, ballot(4), Value(b"0"), ()))
     assert acceptor.learn(KeyRecord(K, ballot(7), Value(b"2"), ()))
+    assert not acceptor.learn(KeyRecord(K, ballot(7), Value(b"2"), ()))
     assert acceptor.known(K).value == Value(b"2")
     assert acceptor.known(K).promised == ballot(9, 3)
 
@@ -130,6 +138,8 @@ def test_of_the_two_registers_one_decides() -> None:
     acceptor = an_acceptor()
     assert accept(acceptor, ballot(5), b"list", FOUNDING_KEY) is Vote.DONE
     assert accept(acceptor, ballot(5), b"list", LIST_KEY) is Vote.OUTBID
+    assert accept(acceptor, ballot(9), b"list", LIST_KEY) is Vote.OUTBID
+    assert acceptor.stored == []
 
 
 def test_a_promise_in_the_founding_register_also_holds_in_the_other_one() -> None:
@@ -150,6 +160,7 @@ def test_an_accepted_voter_list_is_also_reported_by_the_founding_register() -> N
     assert accept(acceptor, ballot(9), b"next list", FOUNDING_KEY) is Vote.DONE
     later = acceptor.prepare(Prepare(2, 1, FOUNDING_KEY, ballot(12), ZERO), 0.0)
     assert later.accepted == ballot(9)
+    assert acceptor.prepare(Prepare(3, 1, K, ballot(12), ZERO), 0.0).accepted == ZERO
 
 
 def test_a_repeated_request_is_refused_once_a_greater_attempt_has_a_promise() -> None:
@@ -163,6 +174,7 @@ def test_a_deletion_is_known_only_by_its_own_ballot() -> None:
     acceptor = an_acceptor()
     accept(acceptor, ballot(5), None)
     assert [acceptor.knows_deletion(KeyBallot(K, ballot(n))) for n in (5, 9)] == [True, False]
+    assert an_acceptor().knows_deletion(KeyBallot(K, ballot(5))), "it is already forgotten"
 
 
 def test_a_read_does_not_bring_back_a_record_whose_deletion_may_have_been_forgotten() -> None:
@@ -190,3 +202,132 @@ def test_a_value_that_needs_several_parts_is_alone_in_its_answer() -> None:
     accept(acceptor, ballot(5), bytes(VALUE_PART_BYTES_MAX + 1), ValueKey(b"a"))
     accept(acceptor, ballot(5), b"small", ValueKey(b"b"))
     assert acceptor.newer({}, None, None)[1] == b"a"
+
+
+def on_disk(disk: Disk) -> tuple[Acceptor, LocalMember]:
+    member = LocalMember(disk, random.Random(1), "a")
+    return Acceptor(disk, member), member
+
+
+def test_a_member_that_abstains_confirms_only_what_is_on_its_disk() -> None:
+    disk = Disk()
+    acceptor, member = on_disk(disk)
+    member.save()
+    disk.commit()
+    accept(acceptor, ballot(5), b"v")
+    member.abstains = "the disk is full"
+    asked = Look(1, 1, K, ballot(5))
+    assert acceptor.look(asked).promised == ballot(8)
+    disk.commit()
+    assert acceptor.look(asked) is None
+    assert not acceptor.is_written(LIST_KEY), "the registers are not among the records"
+    member.state.number += 1
+    assert acceptor.look(asked).promised == ballot(8)
+
+
+@pytest.mark.parametrize(("proposer", "leased_ms"), [(7, 0), (9, LEASE_S * 1000)])
+def test_a_promise_names_the_lease_of_another_writer(proposer: int, leased_ms: float) -> None:
+    acceptor = an_acceptor()
+    accept(acceptor, ballot(5), b"v")
+    acceptor.lender.grant(7, 0.0)
+    assert acceptor.prepare(Prepare(1, 1, K, ballot(9, proposer), ZERO), 0.0).leased_ms == leased_ms
+
+
+@pytest.mark.parametrize(
+    ("writer", "holder", "is_confirmed"), [(7, 7, False), (7, 9, True), (9, 9, True)]
+)
+def test_a_copy_is_not_confirmed_if_its_writer_may_still_serve_the_older_value(
+    writer: int, holder: int, is_confirmed: bool
+) -> None:
+    acceptor = an_acceptor()
+    accept(acceptor, ballot(5), b"1")
+    acceptor.lender.grant(holder, 0.0)
+    acceptor.learn(KeyRecord(K, ballot(9, writer), Value(b"2"), ()))
+    assert (acceptor.look(Look(1, 1, K, ballot(9, writer))) is None) == is_confirmed
+
+
+def test_a_refusal_carries_no_value() -> None:
+    acceptor = an_acceptor()
+    accept(acceptor, ballot(5), b"v")
+    assert acceptor.prepare(Prepare(1, 1, K, ballot(3), ZERO), 0.0).value is None
+
+
+def test_a_read_does_not_repair_the_records_of_a_member_without_a_vote() -> None:
+    acceptor, _ = on_disk(Disk())
+    accept(acceptor, ballot(5), b"stray")
+    acceptor.repair(K, Record(ZERO, ballot(9), Value(b"agreed")))
+    assert acceptor.known(K).value == Value(b"stray")
+
+
+def holding(sizes_bytes: list[int]) -> Acceptor:
+    """Return an acceptor with values of these sizes, under the keys 000, 001 and so on."""
+    acceptor = an_acceptor()
+    for number, size_bytes in enumerate(sizes_bytes):
+        accept(acceptor, ballot(5), bytes(size_bytes), ValueKey(b"%03d" % number))
+    return acceptor
+
+
+@pytest.mark.parametrize(("limit", "upto"), [(2, b"001"), (4, None)])
+def test_a_pull_covers_all_further_keys_only_if_it_names_them_all(
+    limit: int, upto: bytes | None
+) -> None:
+    acceptor = holding([1, 1, 1])
+    assert acceptor.pull(1, None, limit).upto == acceptor.packed_pull(1, None, limit).upto == upto
+
+
+def test_a_packed_pull_gets_the_accepted_records_of_its_range_that_differ() -> None:
+    acceptor = holding([1, 1, 1])
+    asked = acceptor.packed_pull(1, None, 2)
+    prepare(acceptor, ballot(9), ValueKey(b"000 promised"))
+    accept(acceptor, ballot(9), b"new", ValueKey(b"001"))
+    assert acceptor.differing(asked) == ([KeyRecord(b"001", ballot(9), Value(b"new"), ())], b"001")
+
+
+@pytest.mark.parametrize(
+    ("sizes_bytes", "count"),
+    [
+        ([100_000] * 3, 2),
+        ([VALUE_PART_BYTES_MAX + 1, 1], 1),
+        ([1] * (KEY_BALLOTS_PER_MESSAGE_MAX + 1), KEY_BALLOTS_PER_MESSAGE_MAX),
+    ],
+)
+@pytest.mark.parametrize("known", [0, 1])
+def test_the_answer_to_a_packed_pull_fits_a_message_and_says_how_far_it_goes(
+    sizes_bytes: list[int], count: int, known: int
+) -> None:
+    requester = an_acceptor()
+    if known:
+        accept(requester, ballot(5), b"v")
+    found, upto = holding(sizes_bytes).differing(requester.packed_pull(1, None, 10))
+    assert (len(found), upto) == (count, b"%03d" % (count - 1))
+
+
+def restored(disk: Disk, value: Value | None) -> tuple[Acceptor, LocalMember]:
+    acceptor, member = on_disk(disk)
+    member.state.is_restored = True
+    member.state.stray = StrayState.RESTORED
+    member.state.time = StoredTime(SavedClock(last_ms=300, date_ms=200))
+    acceptor.learn(KeyRecord(K, ballot(5), value, ()))
+    return acceptor, member
+
+
+@pytest.mark.parametrize(("value", "aside"), [(Value(b"v", 900), [Value(b"v", 800)]), (None, [])])
+def test_a_restored_value_is_set_aside_with_its_date_when_it_is_removed(
+    value: Value | None, aside: list[Value]
+) -> None:
+    disk = Disk()
+    acceptor, member = restored(disk, value)
+    acceptor.remove(K, acceptor.known(K))
+    assert [record.value for record in disk.aside.values()] == aside
+    assert (acceptor.known(K), member.state.stray) == (NOTHING, StrayState.STALE)
+
+
+class DiskWithoutRoomAside(Disk):
+    def set_aside(self, key: bytes, record: Record) -> bool:
+        return False
+
+
+def test_a_restored_value_stays_if_it_cannot_be_set_aside() -> None:
+    acceptor, member = restored(DiskWithoutRoomAside(), Value(b"v"))
+    acceptor.remove(K, acceptor.known(K))
+    assert (acceptor.known(K).value, member.state.stray) == (Value(b"v"), StrayState.RESTORED)

@@ -1,14 +1,18 @@
 """What waiting changes make of a value, without members that agree on it."""
 
+import pytest
+
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO
 from meshlb.core.consensus.changes import (
     EARLIER_MAX,
     EXPIRED_KEPT_MS,
     AppliedChanges,
     apply,
+    began_in_minority,
+    has_expired,
 )
 from meshlb.core.consensus.events import ChangeAsked
-from meshlb.core.consensus.value import Ballot, Record, Value
+from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, ChangedError, Record, Value
 from meshlb.errors import NoMajorityError
 
 MINE, THEIRS = 7, 8
@@ -120,3 +124,116 @@ def test_a_record_names_only_its_latest_origins() -> None:
         ballot(20),
         *earlier[:-1],
     )
+
+
+def test_a_change_gets_the_answer_of_its_latest_winning_attempt_but_no_version() -> None:
+    asked = append(b"b")
+    applied(record(b"a"), asked)
+    asked.tried = {ballot(10, MINE): b"first", ballot(12, MINE): b"second"}
+    applied(record(b"ab", *asked.tried), asked)
+    assert (asked.answer, asked.changes) == (b"second", -1)
+
+
+@pytest.mark.parametrize(
+    ("counts", "now", "is_unknown"), [([5], 4.9, False), ([5], 5.1, True), ([1, 5], 0.0, True)]
+)
+def test_a_change_is_repeated_only_if_the_record_would_show_all_its_attempts(
+    counts: list[int], now: float, is_unknown: bool
+) -> None:
+    asked = append(b"b")
+    asked.tried = {ballot(count, MINE): b"" for count in counts}
+    full = record(b"a", *(ballot(2 + 2 * n, 10 + n) for n in range(EARLIER_MAX)))
+    apply([asked], full, now, wall_ms=0.0, store=MINE)
+    assert isinstance(asked.answer, NoMajorityError) == is_unknown
+
+
+@pytest.mark.parametrize(
+    ("accepted", "changes"),
+    [
+        (ballot(19), 0),
+        (ballot(20), 1),
+        (ballot(20)._replace(stamp=5), 1),
+        (ballot(20)._replace(stamp=6), 0),
+    ],
+)
+def test_an_offer_is_taken_only_on_top_of_the_attempt_that_it_builds_on(
+    accepted: Ballot, changes: int
+) -> None:
+    offer = append(b"b")
+    offer.base = ballot(20)._replace(stamp=5)
+    made = applied(Record(ZERO, accepted, None), offer)
+    assert (made.changes, offer.answer) == (changes, b"" if changes else False)
+
+
+@pytest.mark.parametrize(
+    ("before", "base", "is_marked"),
+    [
+        (Record(ZERO, ZERO, None), None, False),
+        (Record(ZERO, ZERO, None), ZERO, True),
+        (Record(ZERO, ZERO._replace(stamp=5), None), None, True),
+        (Record(ZERO, ballot(20)._replace(stamp=5), None), None, False),
+        (record(b"a"), ballot(20), False),
+        (record(b"a", ZERO), ballot(20), True),
+    ],
+)
+def test_only_a_key_that_was_created_without_the_voters_is_marked(
+    before: Record, base: Ballot | None, is_marked: bool
+) -> None:
+    asked = append(b"b")
+    asked.base = base
+    assert began_in_minority(applied(before, asked).record) == is_marked
+
+
+@pytest.mark.parametrize(("accepted", "changes"), [(ballot(20), 1), (ZERO, 1), (ballot(21), 0)])
+def test_of_two_changes_for_one_version_at_most_the_first_is_made(
+    accepted: Ballot, changes: int
+) -> None:
+    first, second = append(b"b"), append(b"c")
+    first.since = second.since = ballot(20)
+    assert applied(Record(ZERO, accepted, None), first, second).changes == changes
+    assert isinstance(second.answer, ChangedError)
+
+
+def test_a_value_may_grow_to_the_limit_and_no_further() -> None:
+    assert applied(record(bytes(VALUE_BYTES_MAX - 1)), append(b"b"), append(b"c")).changes == 1
+
+
+def test_the_earliest_expiry_is_not_taken_for_none() -> None:
+    assert [has_expired(Value(b"", at_ms), 5.0) for at_ms in (0, 1)] == [False, True]
+
+
+BRIEF = Value(b"brief", 1_050)
+
+
+def put(value: Value | None, **options: int) -> ChangeAsked:
+    return ChangeAsked(1, b"k", lambda _: (value, None), **options)
+
+
+@pytest.mark.parametrize(
+    ("expires_at_ms", "waiting", "value", "is_end"),
+    [
+        (1_000, [], Value(b"a", 1_000), False),
+        (1_000, [put(BRIEF)], BRIEF, True),
+        (1_000, [put(Value(b"b"), waits_since_ms=999)], Value(b"b"), True),
+        (1_000, [put(Value(b"b")), put(None)], None, True),
+        (1_000, [put(None, is_versioned=True), put(None)], None, True),
+        (0, [put(BRIEF, is_versioned=True)], BRIEF, False),
+    ],
+)
+def test_an_expiry_is_reported_when_the_expired_value_is_replaced(
+    expires_at_ms: int, waiting: list[ChangeAsked], value: Value | None, is_end: bool
+) -> None:
+    made = applied(record(b"a", expires_at_ms=expires_at_ms), *waiting, wall_ms=1_100.0)
+    assert (made.record.value, made.is_end) == (value, is_end)
+
+
+@pytest.mark.parametrize(
+    ("wall_ms", "written", "is_kept"),
+    [(2_999, None, True), (3_000, None, False), (2_999, BRIEF, False)],
+)
+def test_a_stored_value_is_kept_while_its_expiry_is_in_doubt(
+    wall_ms: int, written: Value | None, is_kept: bool
+) -> None:
+    before = record(b"a", expires_at_ms=1_000)
+    made = apply([put(written)], before, 0.0, wall_ms=wall_ms, store=MINE, doubt_ms=2_000)
+    assert (made.record.value, made.is_end) == ((before.value, False) if is_kept else (None, True))
