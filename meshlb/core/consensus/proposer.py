@@ -193,7 +193,7 @@ class _Attempt:
     quorum: Quorum = NO_QUORUM
     message: Prepare | Accept | Look | None = None
     """The request that the voters are asked to answer now."""
-    change: Sequence[NodeName] = ()
+    asked: Sequence[NodeName] = ()
     """The few voters that were asked first; empty if all were."""
     answers: dict[NodeName, RecordAnswer] = field(default_factory=dict)
     is_refused: bool = False
