@@ -2,8 +2,19 @@
 
 from itertools import count
 
+import pytest
+
 from meshlb.core.membership.events import SendStream, StreamClosed, StreamReceived, ViewChanged
-from meshlb.core.membership.majority import CHANGE_S, PARTED_S, RENEWALS, UNANSWERED
+from meshlb.core.membership.gossip import Outbox
+from meshlb.core.membership.majority import (
+    CHANGE_S,
+    FIRST_QUESTION,
+    PARTED_S,
+    RENEWALS,
+    UNANSWERED,
+    Majority,
+)
+from meshlb.core.membership.members import View
 from meshlb.core.membership.membership import Membership
 from meshlb.core.membership.timings import LAN
 from meshlb.model import NodeName
@@ -13,6 +24,7 @@ from tests.fakes.swim import (
     ALIVE,
     LEFT,
     address_of,
+    member,
     membership,
     only,
     open_stream,
@@ -193,3 +205,61 @@ def test_a_voter_that_leaves_confirms_nothing_from_then_on() -> None:
     (view,) = only(ViewChanged, node.receive(StreamReceived(FIVE[1], (told("b", LEFT),)), 0.1))
     assert not view.quorate
     assert not node.has_majority
+
+
+LEASE_S = 8.0
+
+
+@pytest.fixture
+def lease() -> Majority:
+    """The lease of voter a, which b has confirmed at time 0; c has no stream."""
+    outbox = Outbox(View(member("a")))
+    outbox.streams["b"] = None
+    lease = Majority("a", outbox, lease_s=LEASE_S)
+    assert not lease.is_held
+    lease.set_voters("abc", "abc", 0.0)
+    lease.acked(FIRST_QUESTION, "b", 0.0)
+    assert lease.is_held
+    return lease
+
+
+@pytest.mark.parametrize(("voters", "confirmed"), [("abd", "ab"), ("acd", "a"), ("bcd", "b")])
+def test_only_those_that_stay_voters_keep_their_confirmation(lease, voters, confirmed) -> None:
+    lease.set_voters(voters, voters, 1.0)
+    assert lease.confirmed(1.0) == set(confirmed)
+
+
+def test_a_node_without_its_store_stops_counting_itself_at_once(lease: Majority) -> None:
+    lease.set_voters("abc", "bc", 1.0)
+    assert not lease.is_held
+
+
+def test_a_voter_is_out_of_reach_without_a_stream_or_once_its_answer_expires(lease) -> None:
+    assert lease.out_of_reach(LEASE_S - 0.1) == ["c"]
+    assert sorted(lease.out_of_reach(LEASE_S)) == ["b", "c"]
+
+
+def test_a_voter_that_is_not_asked_owes_no_answer(lease: Majority) -> None:
+    lease.set_voters("abc", "ac", 1.0)
+    assert lease.silent(LEASE_S) == {"c"}
+    assert lease.out_of_reach(LEASE_S) == ["c"]
+
+
+def test_the_timer_is_due_half_a_second_after_a_needed_stream_has_closed(lease) -> None:
+    lease.stream_closed("b", 0.25)
+    assert lease.next_deadline() == 0.75
+
+
+def test_a_late_answer_of_a_voter_that_has_left_is_void(lease: Majority) -> None:
+    lease.left("b")
+    assert lease.next_deadline() <= 0.0
+    lease.acked(FIRST_QUESTION, "b", 0.1)
+    assert lease.confirmed(0.1) == {"a"}
+
+
+def test_a_voter_is_awaited_until_it_answers_the_latest_request(lease: Majority) -> None:
+    lease.ask(1.0)
+    lease.acked(FIRST_QUESTION, "c", 1.0)
+    for _ in range(2):
+        lease.acked(FIRST_QUESTION + 1, "b", 1.0)
+        assert lease.awaited == ["c"]

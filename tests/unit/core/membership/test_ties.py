@@ -6,10 +6,13 @@ from typing import Any
 import pytest
 
 from meshlb.core.membership.events import Effect, StreamClosed, StreamReceived
-from meshlb.core.membership.ties import CALM_S, UNREACHED, TieReport
+from meshlb.core.membership.gossip import Outbox
+from meshlb.core.membership.members import Member, View
+from meshlb.core.membership.ties import CALM_S, NO_TIE, UNREACHED, TieBreaker, TieReport
+from meshlb.core.membership.timings import LAN
 from meshlb.wire.messages import Ack, Ping, PingRequest
 from meshlb.wire.versions import ALL_FEATURES, WITNESS, Feature, announced_by
-from tests.fakes.swim import ALIVE, LEFT, member, membership, open_stream, sent_to, tell, told
+from tests.fakes.swim import ALIVE, DEAD, LEFT, member, membership, open_stream, sent_to, tell, told
 
 
 class West:
@@ -167,3 +170,99 @@ def test_a_node_that_starts_during_a_tie_joins_its_own_side(linked: str, owners:
         open_stream(node, name)
     node.set_synced(0.0)
     assert node.ownership.owners == tuple(owners)
+
+
+# The tie breaker alone, with the times of T2 to T5 in membership.md ----------------------------
+
+A, B, C, D = (member(name, synced=True) for name in "abcd")
+DIAL_S = LAN.contact_max_s + 2
+
+
+def aside(loser: Member) -> Member:
+    return replace(loser, stands_aside=True)
+
+
+def breaker(
+    me: Member, *others: Member, linked: str = "w", is_strict: bool = True
+) -> tuple[TieBreaker, Outbox]:
+    outbox = Outbox(View(me))
+    outbox.streams = dict.fromkeys(linked)
+    for other in others:
+        outbox.view.apply(other.update(), 0.0)
+    return TieBreaker(outbox, LAN, is_strict=is_strict), outbox
+
+
+def review(ties: TieBreaker, now: float, *, cut: str = "", **unreached_by: str) -> bool:
+    """Deliver the reports of others through the witness; return whether c stands aside."""
+    for author, names in unreached_by.items():
+        ties.receive("w", TieReport(author, tuple(names), has_majority=True, pools=1), now)
+    return ties.review(cut, now, has_majority=True)
+
+
+@pytest.mark.parametrize(
+    ("linked", "cut", "times"), [("w", "", [2, 3]), ("aw", "a", [0, 1, 2, 3]), ("aw", "", [])]
+)
+def test_a_missed_member_is_reported_each_second(linked, cut, times) -> None:
+    ties, outbox = breaker(C, A, linked=linked)
+    posted = []
+    for now in (0, 0.5, 1, 1.5, 2, 2.5, 3):
+        review(ties, now, cut=cut)
+        posted += [(now, UNREACHED.unpack(m.payload)) for m in sent_to(outbox.drain(), "w")]
+    assert posted == [(now, TieReport("c", ("a",), has_majority=True, pools=0)) for now in times]
+
+
+def test_a_bystander_posts_nothing_and_knows_a_tie_until_the_reports_expire() -> None:
+    ties, outbox = breaker(C, A, B, linked="abw")
+    review(ties, 0.0, a="b", b="a")
+    review(ties, 3.9)
+    assert (ties.tie, ties.relays) == (({"a"}, {"b"}), {"a": "w", "b": "w"})
+    review(ties, 4.0)
+    assert (ties.tie, ties.relays) == (NO_TIE, {})
+    assert outbox.drain() == []
+
+
+@pytest.mark.parametrize(("others", "tie"), [([A], ({"a"}, {"c"})), ([A, B], NO_TIE)])
+def test_in_the_default_mode_a_single_member_loses_only_without_a_bystander(others, tie) -> None:
+    ties, _ = breaker(C, *others, linked="bw", is_strict=False)
+    review(ties, 0.0, cut="a", a="c")
+    assert ties.tie == tie
+
+
+@pytest.mark.parametrize(
+    ("winner", "loses_at", "yields_at"), [(A, 0, DIAL_S), (A, 10, 12), (aside(A), 10, 10 + DIAL_S)]
+)
+def test_a_loser_waits_both_for_a_dial_and_for_all_reports(winner, loses_at, yields_at) -> None:
+    ties, _ = breaker(C, winner)
+    review(ties, 0.0, cut="a")
+    assert not review(ties, loses_at, cut="a", a="c")
+    assert not review(ties, yields_at - 0.1, a="c")
+    assert review(ties, yields_at, a="c")
+
+
+def test_a_member_returns_only_after_a_dial_time_in_the_majority() -> None:
+    ties, _ = breaker(aside(C), A, linked="aw")
+    assert [review(ties, now) for now in (0.0, DIAL_S - 0.1, DIAL_S)] == [True, True, False]
+
+
+def test_a_loser_does_not_return_although_its_rival_stands_aside_too() -> None:
+    ties, _ = breaker(aside(C), aside(A))
+    review(ties, 0.0, a="c")
+    assert review(ties, DIAL_S, a="c")
+
+
+@pytest.mark.parametrize(
+    ("other", "linked", "is_strict", "joins"),
+    [
+        (A, "d", True, True),
+        (A, "d", False, False),
+        (A, "w", True, False),
+        (aside(A), "d", True, False),
+        (replace(A, state=DEAD), "d", True, False),
+        (replace(A, synced=False), "d", True, False),
+    ],
+)
+def test_a_strict_newcomer_loses_if_it_reaches_a_loser_and_misses_a_live_winner(
+    other, linked, is_strict, joins
+) -> None:
+    ties, _ = breaker(C, other, aside(D), linked=linked, is_strict=is_strict)
+    assert ties.joins_losers() is joins
