@@ -26,6 +26,7 @@ def test_a_held_pin_enters_the_table_with_the_primarys_delta(stage: Stage) -> No
     stage.asked_to_hold(B, KEY, PIN)
     stage.hear(B, Delta(BootId(1), 0, 1, (record_from_pin(KEY, PIN, now=NOW),)))
     assert stage.store[KEY] == PIN
+    assert stage.machine.next_deadline() is None
     assert announced(stage.wait(HELD_S)) == []
 
 
@@ -75,6 +76,8 @@ def test_a_former_primary_reports_its_proposal_to_the_new_primary(stage: Stage) 
     assert (pin.backend, pin.rank) == ("s1", Rank.PROVISIONAL)
     again = stage.asked_to_hold(newcomer, key, a_pin("s1", stamp_ms=1))
     assert the_answer(again) == (newcomer, Verdict.DONE, None)
+    moved = stage.asked_to_hold(newcomer, key, a_pin("s2", epoch=1))
+    assert the_answer(moved) == (newcomer, Verdict.DONE, None)
 
 
 def test_a_later_provisional_pin_does_not_undo_a_held_one(stage: Stage) -> None:
@@ -102,6 +105,7 @@ def test_a_pin_held_for_a_silent_primary_is_announced_after_a_while(stage: Stage
     stage.asked_to_hold(B, KEY, PIN)
     assert announced(stage.wait(HELD_S - 0.1)) == []
     assert announced(stage.wait(0.1)) == [(KEY, "s1", Rank.QUORATE)]
+    assert stage.machine.counters.announced == 1
 
 
 def test_a_hedged_claim_is_answered_with_what_is_held_and_everybody_is_told(stage: Stage) -> None:
@@ -200,3 +204,51 @@ def test_pins_that_contradict_a_proposal_are_detected(known: Pin) -> None:
 )
 def test_an_older_or_identical_pin_does_not_contradict_a_proposal(known: Pin) -> None:
     assert not contradicts(known, PROPOSED, NOW)
+
+
+PROVISIONAL = a_pin("s7", epoch=2, rank=Rank.PROVISIONAL, stamp_ms=900)
+
+
+@pytest.mark.parametrize(
+    ("changes", "first"),
+    [
+        ({}, Verdict.EXISTS),
+        ({"expires_at": NOW - TTL_S}, Verdict.DONE),
+        ({"epoch": 1}, Verdict.DONE),
+        ({"backend": "s1"}, Verdict.DONE),
+    ],
+)
+def test_a_backup_objects_once_if_clients_may_follow_a_rival_pin(stage, changes, first) -> None:
+    stage.store[KEY] = dataclasses.replace(PROVISIONAL, **changes)
+    verdicts = [the_answer(stage.asked_to_hold(B, KEY, PROPOSED))[1] for _ in range(2)]
+    assert verdicts == [first, Verdict.DONE]
+
+
+@pytest.mark.parametrize(
+    ("held", "known"),
+    [
+        (PIN, PROVISIONAL),
+        (PROPOSED, dataclasses.replace(PROVISIONAL, epoch=3)),
+        (PROPOSED, a_pin("s7", epoch=2)),
+    ],
+    ids=["another pin is held", "a later epoch", "the same rank"],
+)
+def test_a_held_pin_does_not_hide_a_rival_in_the_table(stage: Stage, held: Pin, known: Pin) -> None:
+    stage.asked_to_hold(B, KEY, held)
+    stage.store[KEY] = known
+    record = record_from_pin(KEY, known, now=NOW)
+    assert the_answer(stage.asked_to_hold(B, KEY, PROPOSED)) == (B, Verdict.EXISTS, record)
+
+
+def test_the_grace_of_a_known_pin_follows_the_proposed_lifetime() -> None:
+    assert not contradicts(a_pin("s7", expires_at=NOW - 30), a_pin(expires_at=NOW + 100), NOW)
+
+
+def test_held_pins_fall_due_two_seconds_after_their_latest_request() -> None:
+    held = PreparedPins()
+    for number, after_s in [(1, 0.0), (2, 0.5), (1, 1.0)]:
+        held.add(a_key(number), PIN, primary=B, now=NOW + after_s)
+    assert held.overdue(NOW + 2.5) == [(a_key(2), PIN)]
+    assert held.next_deadline() == NOW + 3
+    assert held.release_all() == [(a_key(1), PIN)]
+    assert len(held) == 0

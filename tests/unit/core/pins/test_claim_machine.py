@@ -3,8 +3,16 @@ from typing import Any
 
 import pytest
 
-from meshlb.core.pins.events import PeerCaughtUp, PeerConnected, Stored, TablesCompared
-from meshlb.core.pins.pin import EPOCH_MAX, ClaimOutcome, claim_from_proposal, record_from_pin
+from meshlb.core.membership.events import ViewChanged
+from meshlb.core.pins.events import (
+    ClaimDone,
+    PeerCaughtUp,
+    PeerConnected,
+    PeerLost,
+    Stored,
+    TablesCompared,
+)
+from meshlb.core.pins.pin import EPOCH_MAX, ClaimOutcome, Pin, claim_from_proposal, record_from_pin
 from meshlb.model import BackendName, BootId, NodeName
 from meshlb.wire.messages import Delta, PullChunk, Rank, Verdict, ViewMarker
 from tests.fakes.claims import (
@@ -18,6 +26,7 @@ from tests.fakes.claims import (
     sent,
     the_answer,
     the_done,
+    the_replicate,
 )
 from tests.fakes.pins import NOW, a_key, a_pin, a_proposal
 
@@ -137,3 +146,126 @@ def test_a_claim_that_no_member_makes_is_ignored_and_counted(spoilt: dict[str, A
     claim = claim_from_proposal(proposal, request=9, is_hedged=False)
     assert stage.hear(C, dataclasses.replace(claim, **spoilt)) == []
     assert stage.machine.counters.refused == 1
+
+
+KEY = key_held_by(ME, B)
+B_IS_SICK = ViewChanged((ME, B), 1, quorate=True, unawaited=B)
+
+
+def delta_of(pin: Pin) -> Delta:
+    return Delta(BootId(1), 0, 1, (record_from_pin(KEY, pin, now=NOW),))
+
+
+@pytest.mark.parametrize(
+    ("event", "is_alone"),
+    [
+        (PeerLost(B), True),
+        (PeerLost(C), False),
+        (ViewChanged(OWNERS, 2, quorate=False), True),
+        (ViewChanged((ME,), 2, quorate=True), False),
+        (B_IS_SICK, True),
+    ],
+)
+def test_a_node_may_decide_alone_without_the_majority_or_a_holder(stage, event, is_alone) -> None:
+    stage.tell(event)
+    assert stage.machine.may_decide_alone(KEY, NOW) is is_alone
+
+
+@pytest.mark.parametrize("is_strict", [False, True])
+def test_in_a_tie_a_strict_node_neither_decides_alone_nor_asks_its_backup(is_strict: bool) -> None:
+    stage = Stage(is_strict=is_strict)
+    stage.machine.has_tie = True
+    stage.machine.watch_ties(lambda: True)
+    assert stage.machine.may_decide_alone(KEY, NOW) is not is_strict
+    assert bool(sent(stage.start(a_proposal(KEY)))) is not is_strict
+
+
+def test_a_provisional_pin_from_the_disk_is_agreed_on_and_delays_no_other_timer(stage) -> None:
+    stage.store[KEY] = a_pin("s7", rank=Rank.PROVISIONAL)
+    stage.machine.add_provisional(KEY, NOW)
+    assert the_replicate(stage.wait(1))[1].pin.backend == "s7"
+    assert stage.machine.next_deadline() < stage.now + 1
+
+
+@pytest.mark.parametrize("pin", [a_pin(), a_pin("", rank=Rank.PROVISIONAL)])
+def test_an_agreed_pin_or_a_tombstone_needs_no_confirmation(stage: Stage, pin: Pin) -> None:
+    stage.hear(B, delta_of(pin))
+    assert stage.machine.next_deadline() is None
+
+
+@pytest.mark.parametrize(
+    ("view", "is_repeated"),
+    [
+        (ViewChanged((ME, C), 3, quorate=True), False),
+        (ViewChanged((ME, C), 3, quorate=True, excused=B), True),
+        (ViewChanged((ME, C), 3, quorate=True, other_side=frozenset({B})), True),
+        (ViewChanged((ME, C), 3, quorate=False, other_side=frozenset({B})), False),
+    ],
+)
+def test_news_on_a_former_owners_new_stream_is_repeated_if_it_is_excused_or_a_loser(
+    stage, view, is_repeated
+) -> None:
+    stage.tell(view)
+    stage.connect(B)
+    stage.store[KEY] = a_pin("s1")
+    assert bool(announced(stage.hear(B, delta_of(a_pin("s2", epoch=1))))) is is_repeated
+
+
+def test_a_leaving_node_claims_at_its_successor_and_repeats_all_news(stage: Stage) -> None:
+    stage.start(a_proposal(KEY))
+    ((peer, claim),) = sent(stage.machine.leave(NOW))
+    assert (peer, claim.key) == (B, KEY)
+    assert announced(stage.hear(B, delta_of(a_pin()))) == [(KEY, "s1", Rank.QUORATE)]
+
+
+def test_a_waiting_hedged_claim_gets_the_pin_as_soon_as_it_is_held(stage: Stage) -> None:
+    key = key_held_by(B, ME)
+    stage.start(a_proposal(key, "s2"))
+    stage.wait(0.1)
+    effects = stage.asked_to_hold(B, key, a_pin("s1"))
+    assert the_done(effects).pin.backend == "s1"
+    assert announced(effects) == [(key, "s1", Rank.QUORATE)]
+
+
+@pytest.mark.parametrize("is_quorate", [False, True])
+def test_a_local_pin_outlasts_a_view_that_does_not_bring_the_majority_back(stage, is_quorate):
+    stage.enter(OWNERS, view_id=2, is_quorate=is_quorate)
+    local = stage.machine.replica.pin_locally(KEY, a_pin(), NOW)
+    stage.enter(OWNERS, view_id=3, is_quorate=is_quorate)
+    assert stage.machine.replica.look_up(KEY, NOW) == local
+
+
+def test_a_marker_is_not_withheld_because_of_an_earlier_stream(stage: Stage) -> None:
+    stage.connect(B, has_diverged=True)
+    assert sent(stage.connect(B)) == [(B, ViewMarker(1))]
+
+
+@pytest.mark.parametrize(
+    ("owners", "known", "moved_from", "is_at_once"),
+    [
+        pytest.param((ME, B), a_pin(expires_at=NOW), "", True, id="an expired pin"),
+        pytest.param((ME, B), a_pin("", epoch=1), "", False, id="a tombstone"),
+        pytest.param((ME, B), None, "s0", False, id="a move"),
+        pytest.param((C, B), None, "", False, id="not an owner"),
+    ],
+)
+def test_only_the_fit_owner_of_a_pair_pins_ahead_and_only_new_keys(
+    stage, owners, known, moved_from, is_at_once
+) -> None:
+    stage.tell(dataclasses.replace(B_IS_SICK, owners=owners))
+    key = key_held_by(B, ME)
+    if known is not None:
+        stage.store[key] = known
+    effects = stage.start(a_proposal(key, moved_from=moved_from))
+    assert (ClaimDone in map(type, effects)) is is_at_once
+
+
+@pytest.mark.parametrize("news", [B_IS_SICK, PeerConnected(B, BootId(1))])
+def test_a_stalled_owner_is_awaited_again_after_a_new_view_or_stream(stage: Stage, news) -> None:
+    stage.tell(B_IS_SICK)
+    stage.connect(B)
+    stage.start(a_proposal(a_key(1)))
+    stage.wait(1)
+    the_done(stage.start(a_proposal(a_key(2))))
+    stage.tell(news)
+    assert ClaimDone not in map(type, stage.start(a_proposal(a_key(3))))

@@ -2,6 +2,7 @@ from dataclasses import replace
 
 import pytest
 
+from meshlb.core.membership.events import ViewChanged
 from meshlb.core.pins import claimer as claimer_module
 from meshlb.core.pins.claimer import CLAIM_TIMEOUT_S, REPEAT_S
 from meshlb.core.pins.events import (
@@ -193,6 +194,7 @@ def test_anybody_has_a_provisional_pin_agreed_on_that_its_primary_forgot_as_well
     record = record_from_pin(key, a_pin("s1", rank=Rank.PROVISIONAL, claimer=C), now=NOW)
     stage.hear(C, Delta(BootId(1), 0, 1, (record,)))
     for _ in range(CONFIRM_FOR_OTHERS_LOOKS):
+        stage.hear(B, Delta(BootId(1), 0, 1, (record,)))  # A repetition does not restart the wait.
         assert claims(stage.wait(CONFIRM_EVERY_S)) == []
     assert claims(stage.wait(CONFIRM_EVERY_S)) == [(B, False)]
 
@@ -291,3 +293,95 @@ def test_a_client_beyond_the_limit_of_one_key_is_answered_at_once(
     monkeypatch.setattr(claimer_module, "WAITING_PER_KEY_MAX", 1)
     stage.start(PROPOSAL)
     assert the_done(stage.start(PROPOSAL, token=2)).outcome is ClaimOutcome.PROVISIONAL
+
+
+@pytest.mark.parametrize(("key", "attempts_max"), [(KEY, 2), (key_held_by(B, C, nth=1), 1)])
+def test_a_background_claim_neither_doubles_an_attempt_nor_exceeds_the_limit(
+    stage, monkeypatch, key, attempts_max
+) -> None:
+    monkeypatch.setattr(claimer_module, "ATTEMPTS_MAX", attempts_max)
+    stage.start(PROPOSAL)
+    stage.store[key] = a_pin(rank=Rank.PROVISIONAL, claimer=ME)
+    stage.machine.add_provisional(key, NOW - CONFIRM_EVERY_S)
+    assert stage.wait(0) == []
+
+
+# Records and news that do not answer a claim ---------------------------------------------------
+
+
+def test_an_expired_pin_is_claimed_again(stage: Stage) -> None:
+    stage.store[KEY] = a_pin(expires_at=NOW)
+    assert claims(stage.start(PROPOSAL)) == [(B, False)]
+
+
+def test_an_answer_with_the_pin_of_another_key_counts_as_a_refusal(stage: Stage) -> None:
+    ((_, claim),) = sent(stage.start(PROPOSAL))
+    record = record_from_pin(key_held_by(C, B), a_pin(), now=NOW)
+    assert stage.hear(B, ClaimAnswer(claim.request, Verdict.DONE, record)) == []
+    assert stage.machine.next_deadline() == NOW + 0.02
+
+
+@pytest.mark.parametrize("pin", [a_pin("s1"), a_pin("", epoch=1)])
+def test_a_delta_with_the_rejected_pin_or_a_tombstone_ends_no_move(stage: Stage, pin: Pin) -> None:
+    stage.start(MOVE)
+    assert stage.hear(C, Delta(BootId(1), 0, 1, (record_from_pin(KEY, pin, now=NOW),))) == []
+
+
+def test_a_claim_that_is_answered_with_a_tombstone_gets_a_local_pin(stage: Stage) -> None:
+    done = the_done(answer(stage, stage.start(PROPOSAL), Verdict.EXISTS, a_pin("", epoch=1)))
+    assert (done.pin.backend, done.outcome) == ("s1", ClaimOutcome.PROVISIONAL)
+    assert stage.store[KEY].is_tombstone
+
+
+@pytest.mark.parametrize(("epoch", "moved_from"), [(3, ""), (4, "s1")])
+def test_a_move_starts_from_a_tombstone_unless_it_knows_a_later_epoch(stage, epoch, moved_from):
+    stage.store[KEY] = a_pin("", epoch=3)
+    ((_, claim),) = sent(stage.start(replace(MOVE, moved_from_epoch=epoch)))
+    assert (claim.moved_from, claim.moved_from_epoch) == (moved_from, epoch)
+
+
+def test_an_earlier_pin_of_this_node_is_not_counted_as_new_again(stage: Stage) -> None:
+    effects = answer(stage, stage.start(PROPOSAL), Verdict.EXISTS, a_pin(claimer=ME))
+    assert the_done(effects).outcome is ClaimOutcome.HIT
+
+
+@pytest.mark.parametrize(
+    ("proposal", "is_local"),
+    [(PROPOSAL, False), (MOVE, True), (replace(PROPOSAL, moved_from_epoch=1), True)],
+)
+def test_a_provisional_answer_is_a_local_pin_after_a_move_or_an_unpin(stage, proposal, is_local):
+    answer(stage, stage.start(proposal), Verdict.DONE, a_pin("s2", epoch=2, rank=Rank.PROVISIONAL))
+    assert (stage.machine.replica.look_up(KEY, NOW) is not None) is is_local
+
+
+@pytest.mark.parametrize("news", [PeerCaughtUp(B), ViewChanged(OWNERS, 2, quorate=True)])
+def test_a_local_move_is_claimed_at_once_after_a_new_stream_or_view(stage, news) -> None:
+    stage.store[KEY] = a_pin("s1")
+    stage.start(MOVE)
+    stage.wait(CLAIM_TIMEOUT_S)
+    stage.tell(news)
+    assert claims(stage.wait(0)) == [(B, False)]
+
+
+def test_a_suspicion_shortens_only_the_wait_before_the_hedge(stage: Stage) -> None:
+    stage.start(PROPOSAL)
+    assert stage.machine.next_deadline() == NOW + 0.1
+    stage.tell(SuspectsChanged(frozenset({B})))
+    assert stage.machine.next_deadline() == NOW + 0.02
+    stage.wait(0.02)
+    assert stage.machine.counters.hedged == 1
+    stage.tell(PeerLost(B))
+    assert stage.machine.next_deadline() == stage.now + REPEAT_S
+
+
+def test_a_node_expects_to_decide_alone_for_ten_seconds_after_it_had_to(stage: Stage) -> None:
+    stage.start(PROPOSAL)
+    stage.wait(1)
+    assert stage.machine.may_decide_alone(KEY, NOW + 10.9)
+    assert not stage.machine.may_decide_alone(KEY, NOW + 11)
+
+
+def test_a_claim_is_repeated_without_a_hedge_once_there_is_no_backup(stage: Stage) -> None:
+    stage.start(PROPOSAL)
+    assert claims(stage.enter((C,), view_id=2)) == [(C, False)]
+    assert claims(stage.wait(REPEAT_S)) == [(C, False)]

@@ -100,3 +100,16 @@ def test_questions_are_bounded(rig: AskingPrimary, monkeypatch: pytest.MonkeyPat
     questions = rig.ask()
     assert len(rig.queries) == 1
     assert sum(rig.answer(peer, question) for peer, question in questions.items()) == 1
+
+
+def test_an_excused_member_without_a_stream_is_not_given_up(rig: AskingPrimary) -> None:
+    rig.node.lives = {}
+    rig.node.excused = B.name
+    rig.ask()
+    assert rig.tried.possible_holders(a_key()) == {B}
+
+
+def test_an_answered_question_does_not_delay_the_next_one(rig: AskingPrimary) -> None:
+    rig.answer(B.name, rig.ask()[B.name])
+    rig.tried.proposed(a_key(), PIN, rig.node.next_request(), B, NOW)
+    assert list(rig.ask()) == [B.name]

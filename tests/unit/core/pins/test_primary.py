@@ -6,7 +6,7 @@ from meshlb.core.pins import primary as primary_module
 from meshlb.core.pins.backup import contradicts
 from meshlb.core.pins.events import Effect, PeerCaughtUp, PeerConnected, PeerLost
 from meshlb.core.pins.pin import EPOCH_MAX, ClaimOutcome, Pin, pin_from_record, record_from_pin
-from meshlb.core.pins.primary import MAKING_TIMEOUT_S
+from meshlb.core.pins.primary import MAKING_TIMEOUT_S, is_in_last_epoch
 from meshlb.core.pins.slots import PATIENCE_SUSPECTED_S, RETRY_S
 from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import (
@@ -151,6 +151,7 @@ def test_a_proposal_that_the_backup_refuses_twice_is_retried_after_a_delay(stage
     again = backup_says(stage, asked, Verdict.EXISTS, named)
     refused = backup_says(stage, again, Verdict.EXISTS, named)
     assert not any(isinstance(message, Replicate) for _, message in sent(refused))
+    assert stage.machine.next_deadline() == NOW + RETRY_S
     assert the_replicate(stage.wait(RETRY_S))[1].pin.backend == "s1"
 
 
@@ -349,3 +350,143 @@ def test_a_claim_beyond_the_limit_is_not_kept_waiting(
     effects = stage.claimed_by(B, PROPOSAL)
     assert answers(effects) == [(B, Verdict.NOT_READY, "")]
     assert stage.machine.counters.overflowed == 1
+    assert stage.machine.claims_waiting == 1
+
+
+@pytest.mark.parametrize(("expires_at", "is_last"), [(NOW + 1, True), (NOW, False)])
+def test_a_tombstone_of_the_last_epoch_blocks_its_key_until_it_expires(expires_at, is_last) -> None:
+    known = a_pin("", epoch=EPOCH_MAX, expires_at=expires_at)
+    assert is_in_last_epoch(known, PROPOSAL, NOW) is is_last
+
+
+# Late, refused and malformed answers -----------------------------------------------------------
+
+
+def test_a_silent_backups_answer_is_used_for_two_more_seconds(stage: Stage) -> None:
+    asked = stage.claimed_by(C, PROPOSAL)
+    assert answers(stage.wait(0.7)) == [(C, Verdict.DONE, "s1")]
+    assert sent(stage.wait(1.9)) == []
+    assert announced(backup_says(stage, asked, Verdict.DONE)) == [(KEY, "s1", Rank.QUORATE)]
+
+
+@pytest.mark.parametrize("refuses_after_s", [MAKING_TIMEOUT_S - 0.01, MAKING_TIMEOUT_S])
+def test_a_backup_that_has_refused_is_not_awaited_beyond_the_timeout(stage, refuses_after_s):
+    stage.claimed_by(C, PROPOSAL)
+    asked = stage.tell(PeerCaughtUp(B))  # The first request stays unanswered.
+    stage.wait(refuses_after_s)
+    backup_says(stage, asked, Verdict.FENCED)
+    stage.wait(0.01)
+    the_replicate(stage.claimed_by(C, PROPOSAL, request=10))
+
+
+def test_an_overdue_proposal_whose_outcome_is_known_does_not_block_a_move(stage: Stage) -> None:
+    overdue = stage.claimed_by(C, PROPOSAL)
+    stage.wait(MAKING_TIMEOUT_S)
+    stage.store[KEY] = a_pin("s1", epoch=3)
+    asked = stage.claimed_by(C, MOVE, request=10)
+    assert backup_says(stage, overdue, Verdict.DONE) == []
+    assert answers(backup_says(stage, asked, Verdict.DONE)) == [(C, Verdict.DONE, "s2")]
+
+
+def test_only_the_answer_to_the_latest_request_is_used(stage: Stage) -> None:
+    first = stage.claimed_by(C, PROPOSAL)
+    stage.tell(PeerCaughtUp(B))
+    assert backup_says(stage, first, Verdict.DONE) == []
+
+
+@pytest.mark.parametrize(
+    ("verdict", "pin"), [(Verdict.EXISTS, None), (Verdict.FENCED, a_pin("s7"))]
+)
+def test_an_answer_whose_pin_does_not_fit_its_verdict_is_a_refusal(stage, verdict, pin) -> None:
+    assert backup_says(stage, stage.claimed_by(C, PROPOSAL), verdict, pin) == []
+    assert the_replicate(stage.wait(RETRY_S))[1].pin.backend == "s1"
+
+
+def test_a_pin_that_no_store_can_keep_is_not_adopted(stage: Stage) -> None:
+    absurd = a_pin("s7", epoch=EPOCH_MAX + 1, rank=Rank.PROVISIONAL)
+    again = backup_says(stage, stage.claimed_by(C, PROPOSAL), Verdict.EXISTS, absurd)
+    assert the_replicate(again + stage.wait(RETRY_S))[1].pin.backend == "s1"
+
+
+def test_a_backup_that_is_back_and_refuses_gets_the_whole_time_again(stage: Stage) -> None:
+    stage.claimed_by(C, PROPOSAL)
+    stage.tell(PeerLost(B))
+    assert stage.machine.next_deadline() == NOW + PATIENCE_SUSPECTED_S
+    backup_says(stage, stage.connect(B), Verdict.FENCED)
+    assert answers(stage.wait(MAKING_TIMEOUT_S / 2)) == []
+
+
+def test_a_pin_is_proposed_once_the_backup_has_a_stream_again(stage: Stage) -> None:
+    stage.tell(PeerLost(B))
+    stage.claimed_by(C, PROPOSAL)
+    assert stage.wait(PATIENCE_SUSPECTED_S / 2) == []
+    stage.connect(B)
+    the_replicate(stage.hear(B, ViewMarker(1)))
+
+
+@pytest.mark.parametrize("has_markers", [False, True])
+def test_the_stream_of_a_third_member_does_not_affect_a_claim(has_markers: bool) -> None:
+    stage = Stage(has_markers=has_markers)
+    stage.claimed_by(B, PROPOSAL)
+    stage.tell(PeerLost(C))
+    assert sent(stage.connect(C)) == [(C, ViewMarker(1))]
+    assert stage.machine.next_deadline() == NOW + MAKING_TIMEOUT_S
+
+
+# Choice of the answer ------------------------------------------------------------------------
+
+
+def test_all_claims_that_wait_for_the_barrier_are_answered() -> None:
+    stage = Stage(has_markers=False)
+    for peer in (B, C):
+        stage.claimed_by(peer, PROPOSAL)
+    assert stage.machine.claims_waiting == 2
+    effects = stage.wait(MAKING_TIMEOUT_S)
+    assert answers(effects) == [(B, Verdict.DONE, "s1"), (C, Verdict.EXISTS, "s1")]
+
+
+def test_a_backup_without_its_primary_serves_only_hedged_claims_and_agrees_on_nothing(stage):
+    proposal = a_proposal(key_held_by(B, ME))
+    stage.tell(PeerLost(B))
+    assert answers(stage.claimed_by(C, proposal)) == [(C, Verdict.FENCED, "")]
+    assert the_answer(stage.claimed_by(C, proposal, is_hedged=True))[2].rank is Rank.PROVISIONAL
+
+
+def test_a_strict_minority_answers_without_agreement() -> None:
+    stage = Stage(is_strict=True)
+    stage.enter(OWNERS, view_id=2, is_quorate=False)
+    assert the_answer(stage.claimed_by(C, PROPOSAL))[2].rank is Rank.PROVISIONAL
+
+
+@pytest.mark.parametrize("view", [{"is_quorate": False}, {"has_markers": False}])
+def test_a_provisional_pin_is_the_answer_while_none_can_be_agreed_on(stage: Stage, view) -> None:
+    stage.enter(OWNERS, view_id=2, **view)
+    stage.store[KEY] = a_pin("s7", rank=Rank.PROVISIONAL)
+    assert answers(stage.claimed_by(C, PROPOSAL)) == [(C, Verdict.EXISTS, "s7")]
+
+
+@pytest.mark.parametrize(("is_quorate", "epoch"), [(True, 6), (False, 5)])
+def test_a_move_follows_the_later_epoch_of_an_expired_tombstone(stage, is_quorate, epoch) -> None:
+    stage.enter(OWNERS, view_id=2, is_quorate=is_quorate)
+    stage.store[KEY] = a_pin("", epoch=5, expires_at=NOW)
+    assert the_replicate(stage.claimed_by(C, MOVE))[1].pin.epoch == epoch
+
+
+def test_a_provisional_pin_is_proposed_with_the_whole_lifetime_of_the_claim(stage: Stage) -> None:
+    stage.store[KEY] = a_pin(rank=Rank.PROVISIONAL, expires_at=NOW + 5)
+    assert the_replicate(stage.claimed_by(C, PROPOSAL))[1].pin.expires_in_ms == TTL_S * 1_000
+
+
+def test_a_move_without_agreement_leaves_the_unconfirmed_pin_that_it_rejects(stage: Stage) -> None:
+    stage.claimed_by(C, PROPOSAL)
+    stage.wait(MAKING_TIMEOUT_S)
+    move = a_proposal(KEY, "s2", moved_from="s1")
+    assert answers(stage.claimed_by(C, move, request=10)) == [(C, Verdict.DONE, "s2")]
+
+
+def test_a_minority_does_not_propose_the_unconfirmed_pin_that_a_move_rejects(stage: Stage) -> None:
+    stage.claimed_by(C, PROPOSAL)
+    stage.enter((B, C), view_id=2)
+    stage.enter(OWNERS, view_id=3, is_quorate=False)
+    asked = stage.claimed_by(C, a_proposal(KEY, "s2", moved_from="s1"), request=10)
+    assert the_replicate(asked)[1].pin.backend == "s2"

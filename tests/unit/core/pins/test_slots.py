@@ -1,7 +1,10 @@
+import math
+
 import pytest
 
-from meshlb.core.pins.slots import MARKERS_MAX, SLOTS, Barrier, SlotMap, slot_of, weight
+from meshlb.core.pins.slots import MARKERS_MAX, SLOTS, Barrier, LocalNode, SlotMap, slot_of, weight
 from meshlb.model import NodeName, SessionKey
+from tests.fakes.pins import a_key
 
 FIVE = [NodeName(f"lb-{number}") for number in range(5)]
 B, C = NodeName("b"), NodeName("c")
@@ -92,3 +95,66 @@ def test_a_new_view_drops_the_markers_of_too_many_strangers(barrier: Barrier) ->
     barrier.receive(NodeName("new"), 3)
     barrier.enter(3, frozenset({NodeName("new")}))
     assert barrier.is_complete
+
+
+def test_a_void_marker_does_not_complete_a_later_view(barrier: Barrier) -> None:
+    barrier.receive(B, 2)
+    barrier.void(B)
+    barrier.enter(2, OTHERS)
+    assert barrier.missing == OTHERS
+
+
+def test_a_known_stranger_can_replace_its_marker_at_the_limit(barrier: Barrier) -> None:
+    for number in range(MARKERS_MAX):
+        barrier.receive(NodeName(str(number)), 5)
+    barrier.receive(NodeName("0"), 6)
+    barrier.enter(5, frozenset("01"))
+    assert barrier.missing == {"0"}
+
+
+HANDOVERS = {
+    "no owner has gone": (["bc"], "b", False),
+    "an owner has gone": (["bcd"], "b", True),
+    "an owner went in an earlier view": (["bcd", "bc"], "b", True),
+    "it became an owner only after that": (["bd", "bc"], "b", False),
+    "it has been gone itself since": (["bcd", "b"], "b", False),
+}
+
+
+@pytest.mark.parametrize(("views", "owners", "is_awaited"), HANDOVERS.values(), ids=HANDOVERS)
+def test_an_excused_member_is_awaited_if_it_alone_may_have_a_pin(views, owners, is_awaited) -> None:
+    barrier = Barrier()
+    for view_id, earlier in enumerate(views):
+        barrier.enter(view_id, frozenset(earlier))
+    barrier.enter(9, frozenset(owners), excused=C, now=100.0)
+    assert barrier.awaits_handover is is_awaited
+    assert barrier.handover_ends_at == (110.0 if is_awaited else math.inf)
+
+
+def test_an_early_marker_ends_a_handover_for_good(barrier: Barrier) -> None:
+    barrier.enter(2, frozenset(), excused=C)
+    barrier.receive(C, 3)
+    assert barrier.awaits_handover
+    for view_id in (3, 4):
+        barrier.enter(view_id, frozenset(), excused=C)
+        assert barrier.is_complete
+        assert barrier.handover_ends_at == math.inf
+
+
+def test_a_key_has_the_holders_of_its_slot() -> None:
+    slots = SlotMap(FIVE)
+    for slot in range(20):
+        assert slots.holders(a_key(slot=slot)) == slots.slot_holders(slot)
+
+
+def test_a_node_reaches_itself_without_a_stream() -> None:
+    assert LocalNode(B).is_linked(B)
+
+
+@pytest.mark.parametrize(
+    ("quorate", "may_lose", "may_agree"),
+    [(True, False, True), (True, True, False), (False, False, False)],
+)
+def test_a_strict_node_agrees_only_in_a_safe_majority(quorate, may_lose, may_agree) -> None:
+    node = LocalNode(B, is_strict=True, quorate=quorate, may_lose_tie=lambda: may_lose)
+    assert node.may_agree is may_agree

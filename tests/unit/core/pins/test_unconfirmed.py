@@ -111,6 +111,7 @@ def test_a_proposal_is_forgotten_once_all_possible_holders_are_given_up(
     tried.adopt(a_key(), PIN, C, NOW)
     assert tried.possible_holders(a_key()) == {B, C}
     tried.give_up(a_key(), C)
+    assert tried.possible_holders(a_key()) == {B}
     assert tried.get(a_key(), NOW) == PIN
     tried.give_up(a_key(), B)
     assert tried.get(a_key(), NOW) is None
@@ -132,7 +133,10 @@ def test_too_many_requests_without_an_answer_are_not_all_remembered(tried: Uncon
         tried.proposed(a_key(), PIN, request, C, NOW)
     tried.answered(1, Verdict.FENCED)
     tried.answered(1 + UNANSWERED_MAX, Verdict.EXISTS)
+    assert tried.possible_holders(a_key()) == {B}
     assert tried.get(a_key(), NOW) == PIN
+    tried.give_up(a_key(), B)
+    assert len(tried) == 0
 
 
 def test_it_is_forgotten_after_a_while(tried: UnconfirmedPins) -> None:
@@ -152,3 +156,33 @@ def test_the_oldest_is_forgotten_when_there_are_too_many(
     tried.proposed(a_key(3), PIN, 3, B, NOW)
     assert tried.get(a_key(), NOW) is None
     assert tried.get(a_key(2), NOW) == PIN
+
+
+def test_a_pin_of_a_later_epoch_replaces_a_proposal_and_its_requests(tried) -> None:
+    later = a_pin("s7", epoch=2)
+    tried.adopt(a_key(), later, C, NOW)
+    tried.answered(1, Verdict.DONE)
+    assert tried.get(a_key(), NOW) == later
+    assert tried.possible_holders(a_key()) == {C}
+
+
+@pytest.mark.parametrize(("verdict", "epoch"), [(None, 1), (Verdict.DONE, 1), (Verdict.FENCED, 0)])
+def test_a_backup_cannot_replace_its_pin_if_that_may_be_held_or_is_newer(tried, verdict, epoch):
+    tried.adopt(a_key(), PIN, C, NOW)
+    if verdict is not None:
+        tried.answered(1, verdict)
+    tried.adopt(a_key(), a_pin("s8", epoch=epoch), C, NOW)
+    assert tried.get(a_key(), NOW).backend == "s1"
+
+
+def test_a_backup_that_is_given_up_has_refused_all_its_requests(tried: UnconfirmedPins) -> None:
+    tried.proposed(a_key(), PIN, 2, B, NOW)
+    tried.give_up(a_key(), B)
+    assert tried.possible_holders(a_key()) == set()
+    tried.released(a_key(), B, upto=3)  # A late answer is harmless.
+    assert len(tried) == 0
+
+
+def test_a_proposal_is_forgotten_when_its_pin_expires(tried: UnconfirmedPins) -> None:
+    tried.proposed(a_key(2), a_pin(expires_at=NOW + 1), 2, B, NOW)
+    assert tried.get(a_key(2), NOW + 1) is None
