@@ -2,6 +2,7 @@ from dataclasses import replace
 
 import pytest
 
+from meshlb.core.affinity.table import moves_of, place_of_moves
 from meshlb.core.pins.digest import (
     Buckets,
     before,
@@ -72,3 +73,30 @@ def test_the_live_hash_omits_expired_pins_but_includes_tombstones_in_grace() -> 
     stone = tombstone(a_pin(), stamp_ms=5, by=NodeName("n"), now=NOW)
     dead: tuple[SessionKey, Pin] = (a_key(1), a_pin(expires_at=NOW))
     assert live_hash([dead, (a_key(2), stone)], NOW) == record_hash(a_key(2), stone)
+
+
+def test_a_move_is_reported_but_a_new_or_touched_pin_is_not() -> None:
+    buckets = Buckets()
+    moves = []
+    buckets.on_moved = lambda *move: moves.append(move)
+    count = moves_of(buckets.moves, LAST)
+    buckets.replace(LAST, None, a_pin(expires_at=NOW))
+    buckets.replace(LAST, a_pin(expires_at=NOW), a_pin())
+    assert moves_of(buckets.moves, LAST) == count
+    buckets.replace(LAST, a_pin(), a_pin("s2"))
+    assert moves_of(buckets.moves, LAST) != count
+    assert moves == [(LAST, a_pin(), a_pin("s2"))]
+    assert buckets.moved == {place_of_moves(buckets.moves, LAST)}
+    assert buckets.changed == {BUCKETS - 1}
+
+
+def test_another_table_counts_as_a_move_of_every_key() -> None:
+    buckets = Buckets()
+    buckets.replace(LAST, None, a_pin())
+    totals = []
+    buckets.on_restart = lambda: totals.append(buckets.total)
+    count = moves_of(buckets.moves, FIRST)
+    buckets.restart([0] * BUCKETS)
+    assert moves_of(buckets.moves, FIRST) != count
+    assert totals == [record_hash(LAST, a_pin())]
+    assert (buckets.total, buckets.changed) == (0, set())

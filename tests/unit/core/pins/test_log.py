@@ -3,8 +3,17 @@ from dataclasses import replace
 import pytest
 
 from meshlb.core.pins import log as log_module
-from meshlb.core.pins.log import DELTA_PINS_MAX, DELTA_SPAN_MAX, SPAN_PER_ENTRY_MAX, ReplicationLog
+from meshlb.core.pins.log import (
+    DELTA_PINS_MAX,
+    DELTA_SPAN_MAX,
+    ENTRY_S,
+    SHORT_LOG_ENTRIES,
+    SPAN_PER_ENTRY_MAX,
+    LogPositions,
+    ReplicationLog,
+)
 from meshlb.model import BootId, NodeName
+from meshlb.wire.messages import Delta, DeltaAck
 from tests.fakes.pins import NOW, a_key, a_pin
 
 BOOT, PEER = BootId(7), NodeName("lb-2")
@@ -196,3 +205,62 @@ def test_a_restarted_peer_with_a_gap_gets_only_what_a_member_lacks(log, other_se
         log.close(NodeName("other"))
     assert not log.open(PEER, 0, 0)
     assert log.next_delta(PEER, NOW).after_seq == min(5_500, other_seq)
+
+
+def test_a_short_log_is_not_trimmed(log: ReplicationLog) -> None:
+    fill(log, SHORT_LOG_ENTRIES)
+    assert not log.trim(NOW + 86_400)
+    assert len(log) == SHORT_LOG_ENTRIES
+    assert log.since(log.last_seq, NOW) is None
+
+
+def test_trimming_goes_in_steps_and_a_trimmed_key_can_return(log: ReplicationLog) -> None:
+    pin = a_pin(expires_at=NOW)
+    for key in [a_key(1)] + [a_key(2)] * (DELTA_SPAN_MAX + 1):
+        log.append(key, pin)
+    assert [log.trim(NOW), log.trim(NOW)] == [True, False]
+    log.append(a_key(1), pin)
+    assert [record.key for record in log.since(0, NOW).pins] == [a_key(2), a_key(1)]
+
+
+@pytest.mark.parametrize(("periods", "is_expected"), [(1, True), (2, False)])
+def test_entries_are_kept_for_a_disconnected_peer_only_for_a_while(log, periods, is_expected):
+    log.open(PEER, BOOT, 0)
+    log.close(PEER)
+    for period in reversed(range(periods)):
+        log.trim(NOW - period * ENTRY_S)
+    fill(log, log_module.READ_ENTRIES_MAX + 1)
+    log.trim(NOW)
+    assert log.open(PEER, BOOT, 0) is is_expected
+
+
+@pytest.mark.parametrize(("seq", "after_seq"), [(0, SHORT_LOG_ENTRIES), (1, 1)])
+def test_a_peer_that_had_read_all_continues_or_is_shown_its_gap(log, seq, after_seq):
+    log.append(a_key(slot=1), a_pin(expires_at=NOW))
+    fill(log, SHORT_LOG_ENTRIES)
+    log.open(PEER, BOOT, log.last_seq)
+    log.close(PEER)
+    log.trim(NOW)
+    log.open(PEER, BOOT, seq)
+    assert log.next_delta(PEER, NOW).after_seq == after_seq
+
+
+def test_an_ack_of_a_peer_without_a_stream_is_ignored(log: ReplicationLog) -> None:
+    fill(log, 1)
+    log.ack(PEER, BOOT, 1)
+    assert log.unread(PEER) == 1
+
+
+def test_a_delta_that_was_built_before_asks_for_an_ack_too(log: ReplicationLog) -> None:
+    fill(log, 1)
+    pins = log.since(0, NOW).pins
+    log.ask_for_acks()
+    assert log.since(0, NOW) == Delta(BOOT, 0, 1, pins, True)
+
+
+@pytest.mark.parametrize(("boot_id", "seq", "kept"), [(BOOT, 9, 9), (BOOT, 2, 5), (BOOT + 1, 2, 2)])
+def test_a_covered_position_goes_back_only_for_another_boot(boot_id, seq, kept) -> None:
+    positions = LogPositions()
+    positions.cover(PEER, BOOT, 5)
+    positions.cover(PEER, boot_id, seq)
+    assert positions.position(PEER) == DeltaAck(boot_id, kept)

@@ -13,6 +13,7 @@ READ = {
     "what comes twice leads not back": ([(7, 0, 9), (7, 0, 3)], (7, 9), True),
     "of a new start of the peer": ([(7, 0, 9), (8, 0, 2)], (8, 2), True),
     "of one that is trimmed already": ([(7, 4, 9)], (7, 9), False),
+    "without its first entry": ([(7, 1, 9)], (7, 9), False),
 }
 
 

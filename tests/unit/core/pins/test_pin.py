@@ -8,18 +8,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core.pins.pin import (
-    DRIFT_MS_MAX,
+    ANY_IF_UNPINNED,
     EPOCH_MAX,
-    GRACE_S_MAX,
     LIFETIME_S_MAX,
     NEVER,
-    STAMP_MS_MAX,
     TOMBSTONE_GRACE_S,
     TOMBSTONE_HELD_S_MAX,
     Pin,
     StampClock,
+    claim_from_proposal,
+    endpoint_key,
     epoch_after,
+    inquiry_key,
     is_acceptable,
+    is_claimable,
     is_conflict,
     is_in_grace,
     merge,
@@ -27,6 +29,7 @@ from meshlb.core.pins.pin import (
     pin_from_record,
     prolonged,
     proposal_from_claim,
+    proposal_from_pin,
     record_from_pin,
     renewed,
     same_pin,
@@ -34,7 +37,7 @@ from meshlb.core.pins.pin import (
     touch_interval_s,
     touched,
 )
-from meshlb.model import NodeName
+from meshlb.model import KeySource, NodeName
 from meshlb.wire.messages import Claim, Rank
 from tests.fakes.pins import NOW, a_key, a_pin, a_proposal
 
@@ -56,6 +59,7 @@ WINNERS = {
     "an earlier stamp": (a_pin("s1", stamp_ms=1), a_pin("s2", stamp_ms=2)),
     "of equal stamps, the later claimer": (a_pin("s2", claimer="n2"), a_pin("s1", claimer="n1")),
     "of one pin, the one that lives longer": (a_pin(expires_at=NOW + 20), a_pin(expires_at=NOW)),
+    "of one pin, the one that ends earlier": (a_pin(ends_at=NOW + 9_000), a_pin()),
 }
 
 
@@ -85,6 +89,7 @@ def test_equal_pins_keep_the_later_expiry_and_the_earlier_end() -> None:
 )
 def test_two_agreed_backends_of_one_epoch_are_a_conflict(other: Pin, conflicts: bool) -> None:
     assert is_conflict(a_pin("s1"), other) is conflicts
+    assert is_conflict(other, a_pin("s1")) is conflicts
 
 
 def test_a_tombstone_beats_its_pin_and_outlives_it_by_the_grace_period() -> None:
@@ -92,7 +97,7 @@ def test_a_tombstone_beats_its_pin_and_outlives_it_by_the_grace_period() -> None
     stone = tombstone(pin, stamp_ms=5, by=NodeName("n2"), now=NOW)
     assert merge(pin, stone) is stone
     assert (stone.is_tombstone, stone.epoch) == (True, 5)
-    assert stone.expires_at == pin.expires_at + TOMBSTONE_GRACE_S
+    assert stone.expires_at == pin.expires_at + 3_600
 
 
 def test_a_tombstone_is_prolonged_by_its_grace_until_it_is_too_old() -> None:
@@ -171,7 +176,7 @@ def test_an_expired_pin_has_grace_for_as_long_as_a_use_may_be_unheard_of(
     pin: Pin, after_s: float, has_grace: bool
 ) -> None:
     assert is_in_grace(pin, TTL_S, NOW + after_s) is has_grace
-    assert touch_interval_s(7 * 86_400) == GRACE_S_MAX, "however long the ttl"
+    assert touch_interval_s(7 * 86_400) == 300, "however long the ttl"
 
 
 # Records -------------------------------------------------------------------------------------
@@ -203,9 +208,9 @@ def test_a_peer_can_make_no_pin_immortal_nor_give_it_an_end_that_no_store_can_ke
 @pytest.mark.parametrize(
     ("fields", "is_kept"),
     [
-        ({"epoch": EPOCH_MAX, "stamp_ms": STAMP_MS_MAX}, True),
-        ({"epoch": EPOCH_MAX + 1}, False),
-        ({"stamp_ms": STAMP_MS_MAX + 1}, False),
+        ({"epoch": 2**32 - 1, "stamp_ms": 2**48 - 1}, True),
+        ({"epoch": 2**32}, False),
+        ({"stamp_ms": 2**48}, False),
     ],
 )
 def test_a_record_that_no_store_can_keep_is_not_acceptable(
@@ -227,7 +232,7 @@ def test_stamps_follow_the_wall_clock_and_grow_even_when_it_goes_back() -> None:
 
 
 @pytest.mark.parametrize(
-    ("seen_ms", "next_ms"), [(5_000, 5_001), (1_000 + DRIFT_MS_MAX + 1, 1_000)]
+    ("seen_ms", "next_ms"), [(5_000, 5_001), (61_000, 61_001), (61_001, 1_000)]
 )
 def test_a_stamp_is_later_than_those_seen_but_for_clocks_that_run_far_ahead(
     seen_ms: int, next_ms: int
@@ -239,10 +244,57 @@ def test_a_stamp_is_later_than_those_seen_but_for_clocks_that_run_far_ahead(
 
 def test_a_pin_without_an_end_is_limited_in_its_lifetime_too() -> None:
     absurd = replace(RECORD, expires_in_ms=2**64 - 1, ends_in_ms=0)
-    assert pin_from_record(absurd, now=NOW).expires_at == NOW + LIFETIME_S_MAX
+    assert pin_from_record(absurd, now=NOW).expires_at == NOW + 400 * 86_400
 
 
 def test_a_claim_cannot_ask_for_an_endless_pin() -> None:
     claim = Claim(1, a_key(), RECORD.pool, RECORD.backend, RECORD.by, 2**63, 2**63, "", 0, False)
     proposal = proposal_from_claim(claim)
     assert proposal.ttl_s == proposal.max_age_s == LIFETIME_S_MAX
+
+
+# Identities, proposals and derived keys --------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        a_pin("s2"),
+        a_pin(pool="other"),
+        a_pin(by=KeySource.PATH),
+        a_pin(epoch=1),
+        a_pin(rank=Rank.MINORITY),
+        a_pin(stamp_ms=1),
+        a_pin(claimer="n2"),
+    ],
+)
+def test_every_field_but_the_lifetime_belongs_to_the_identity(other: Pin) -> None:
+    assert not same_pin(a_pin(), other)
+    assert merge(a_pin(), other) == merge(other, a_pin())
+
+
+def test_an_expired_pin_does_not_prevail_over_a_new_one() -> None:
+    assert not a_pin(epoch=5, expires_at=NOW).has_reached(0, NOW)
+
+
+def test_a_move_is_a_failover_unless_it_follows_another_proxy() -> None:
+    assert MOVE.is_failover
+    assert not replace(MOVE, by_hash=ANY_IF_UNPINNED).is_failover
+    assert not a_proposal(a_key()).is_failover
+
+
+def test_a_proposal_arrives_as_it_was_sent() -> None:
+    proposal = replace(MOVE, ttl_s=0.001, max_age_s=90.0)
+    claim = claim_from_proposal(proposal, request=1, is_hedged=False)
+    assert is_claimable(claim)
+    assert proposal_from_claim(claim) == proposal
+
+
+def test_a_pin_is_claimed_again_with_the_lifetime_that_it_has_left() -> None:
+    pin = a_pin(expires_at=NOW + 10, ends_at=NOW + 90)
+    assert proposal_from_pin(a_key(), pin, now=NOW) == a_proposal(a_key(), ttl_s=10, max_age_s=90)
+
+
+def test_derived_keys_invert_the_last_byte_or_the_last_four_bits() -> None:
+    assert endpoint_key(a_key(0x125A)) == a_key(0x12A5)
+    assert inquiry_key(a_key(0x125A)) == a_key(0x1255)

@@ -3,9 +3,10 @@ import dataclasses
 import pytest
 
 from meshlb.core.pins import local_pins
+from meshlb.core.pins.events import Stored
 from meshlb.core.pins.local_pins import LOCAL_PIN_MINORITY_S, LOCAL_PIN_S
 from meshlb.core.pins.pin import EPOCH_MAX, TOMBSTONE_GRACE_S, record_from_pin
-from meshlb.core.pins.replica import Replica
+from meshlb.core.pins.replica import Fallback, Replica
 from meshlb.core.pins.slots import LocalNode
 from meshlb.model import NodeName
 from meshlb.wire.messages import Rank
@@ -48,6 +49,10 @@ def test_the_time_that_a_delivery_took_is_no_change(table: Table) -> None:
     assert not table.replica.merge(KEY, a_pin(expires_at=NOW + 100.09, ends_at=NOW + 200.1), NOW)
     assert table.store[KEY] is mine
     assert table.replica.merge(KEY, a_pin(expires_at=NOW + 100.2, ends_at=NOW + 200), NOW)
+    assert not table.replica.merge(KEY, a_pin(expires_at=NOW + 100, ends_at=NOW + 199.95), NOW)
+    assert table.replica.merge(KEY, a_pin(expires_at=NOW + 100, ends_at=NOW + 199.8), NOW)
+    table.store[KEY] = a_pin(expires_at=NOW + 100)
+    assert not table.replica.merge(KEY, a_pin(expires_at=NOW + 100.09), NOW)
 
 
 def test_a_live_pin_takes_the_place_of_a_dead_one_whatever_their_epochs(table: Table) -> None:
@@ -60,6 +65,7 @@ def test_a_dead_pin_does_not_come_back_over_a_live_one(table: Table) -> None:
     table.store[KEY] = live = a_pin("s2", epoch=0)
     dead = a_pin("s1", epoch=5, stamp_ms=1, expires_at=NOW - 1)
     assert not table.replica.merge(KEY, dead, NOW)
+    assert not table.replica.merge(KEY, dataclasses.replace(dead, expires_at=NOW), NOW)
     assert table.store[KEY] is live
 
 
@@ -79,6 +85,8 @@ def test_a_conflict_is_counted_and_a_move_is_none(table: Table) -> None:
     assert table.node.counters.conflicts == 0
     table.replica.merge(KEY, a_pin("s3", epoch=1, stamp_ms=9_999), NOW)
     assert table.node.counters.conflicts == 1
+    table.replica.merge(KEY, a_pin("s4", epoch=1), NOW + TTL_S)
+    assert table.node.counters.conflicts == 1, "expired pins do not conflict"
 
 
 def test_a_record_that_no_honest_member_sends_is_refused_and_counted(table: Table) -> None:
@@ -204,3 +212,54 @@ def test_a_local_pin_that_has_ended_goes_even_if_its_client_never_returns() -> N
     for now in (NOW, NOW + local_pins.SWEEP_EVERY_S):
         pins.find(a_key(3), None, now)
     assert list(pins) == [a_key(2)]
+
+
+def test_an_unpin_ends_a_local_pin_even_without_a_record(table: Table) -> None:
+    table.replica.pin_locally(KEY, a_pin("s2"), NOW)
+    table.replica.unpin(KEY, NOW)
+    assert table.replica.look_up(KEY, NOW) is None
+
+
+@pytest.mark.parametrize("records", [{}, {KEY: a_pin("s1")}])
+def test_a_touch_does_not_put_a_local_pin_into_the_table(table: Table, records) -> None:
+    table.store.update(records)
+    local = table.replica.pin_locally(KEY, a_pin("s2", epoch=1), NOW)
+    assert table.replica.touch(KEY, local, TTL_S, NOW) is None
+    assert table.store == records
+
+
+# Without agreement ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("expired_s", "backend"), [(1, "s1"), (TTL_S, "s2")])
+def test_a_node_alone_renews_a_pin_in_grace_and_replaces_an_older_one(table, expired_s, backend):
+    table.store[KEY] = a_pin("s1", epoch=3, expires_at=NOW - expired_s)
+    pin = Fallback(table.node, table.replica).pin_alone(a_proposal(KEY, "s2"), "me", NOW)
+    assert (pin.backend, pin.epoch, pin.expires_at) == (backend, 3, NOW + TTL_S)
+    assert table.node.effects == [Stored(KEY, pin)]
+
+
+@pytest.mark.parametrize("records", [{}, {KEY: a_pin(rank=Rank.PROVISIONAL, expires_at=NOW)}])
+def test_a_pin_that_is_gone_or_expired_is_neither_confirmed_nor_moved(table, records) -> None:
+    fallback = Fallback(table.node, table.replica)
+    table.store[KEY] = a_pin(rank=Rank.PROVISIONAL)
+    fallback.add_provisional(KEY, NOW)
+    fallback.add_move(a_proposal(KEY), a_pin("s2", epoch=1), NOW)
+    table.store.clear()
+    table.store.update(records)
+    assert fallback.due(NOW + 1) == []
+    fallback.add_move(a_proposal(KEY), a_pin("s2", epoch=1), NOW + 1)
+    assert fallback.next_deadline() is None
+
+
+def test_each_move_is_claimed_every_second_while_there_is_a_majority(table: Table) -> None:
+    fallback = Fallback(table.node, table.replica)
+    moves = [a_proposal(a_key(number), "s2", moved_from="s1") for number in (1, 2)]
+    for move in moves:
+        table.store[move.key] = a_pin("s1")
+        fallback.add_move(move, a_pin("s2", epoch=1), NOW)
+    assert [fallback.due(NOW + after_s) for after_s in (1, 1.9, 2)] == [moves, [], moves]
+    table.node.quorate = False
+    assert fallback.due(NOW + 3) == []
+    fallback.add_move(moves[0], a_pin("s2", epoch=1), NOW + 3)
+    assert fallback.next_deadline() is None

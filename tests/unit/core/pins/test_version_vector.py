@@ -1,3 +1,5 @@
+import pytest
+
 from meshlb.core.pins import log as vector
 from meshlb.core.pins.log import ORIGIN_LAG_S, ORIGINS_MAX, VersionVector
 from meshlb.model import BootId, NodeName
@@ -68,6 +70,8 @@ def test_a_peer_whose_stream_ends_is_forgotten() -> None:
     vector.forget(PEER)
     assert ahead(vector, ORIGIN_LAG_S) is None
     assert vector.of(PEER) == {}
+    vector.update(PEER, [Position(GONE, BOOT, 9)])
+    assert ahead(vector, ORIGIN_LAG_S) is None, "the wait begins again"
 
 
 def test_only_so_many_origins_are_remembered() -> None:
@@ -86,3 +90,19 @@ def test_a_lost_member_is_noticed_and_covered_after_thousands_of_others() -> Non
         ahead(made, 0.0)
         assert ahead(made, ORIGIN_LAG_S) == expected
         made.cover(made.of(PEER))
+
+
+def test_entries_that_were_read_of_another_boot_do_not_hide_lag() -> None:
+    vector = VersionVector()
+    vector.update(PEER, [Position(GONE, BootId(BOOT + 1), 1)])
+    ahead(vector, 0.0, read=9)
+    assert ahead(vector, ORIGIN_LAG_S, read=9) == PEER
+
+
+@pytest.mark.parametrize(("others", "found"), [(ORIGINS_MAX - 1, None), (ORIGINS_MAX, PEER)])
+def test_covered_origins_that_nobody_reports_are_forgotten_beyond_the_limit(others, found) -> None:
+    vector = VersionVector()
+    vector.cover(dict.fromkeys([GONE, *map(str, range(others))], (BOOT, 9)))
+    vector.update(PEER, [Position(GONE, BOOT, 9)])
+    ahead(vector, 0.0)
+    assert ahead(vector, ORIGIN_LAG_S) == found
