@@ -329,3 +329,36 @@ def test_a_peer_cannot_prove_itself_with_an_empty_secret_of_its_own() -> None:
     dialler = initiator()
     (refused,) = dialler.receive(welcome(dialler, stranger))
     assert refused.reason is Refusal.OTHER_SECRET
+
+
+def test_a_message_of_the_greatest_length_is_awaited() -> None:
+    assert (
+        responder().receive(bytes([FrameKind.HELLO]) + HANDSHAKE_FRAME_BYTES_MAX.to_bytes(2)) == []
+    )
+
+
+def test_each_message_is_taken_only_once_and_only_under_its_own_kind() -> None:
+    def assert_unexpected(side: Initiator | Responder, message: bytes) -> None:
+        with pytest.raises(WireError, match="not expected"):
+            side.receive(message)
+
+    dialler, dialled = initiator(), responder()
+    hello, answer = dialler.start().payload, welcome(initiator(), responder())
+    for side, message in ((dialled, hello), (dialler, answer)):
+        assert_unexpected(side, bytes([FrameKind.PROVE]) + message[1:])
+        side.receive(message)
+        assert_unexpected(side, message)
+    dialler.confirm()
+    assert_unexpected(dialler, handshake.frame(FrameKind.PROVE))
+    assert_unexpected(dialler, handshake.frame(FrameKind.ACCEPT, b"a body"))
+
+
+def test_only_the_first_byte_of_a_stream_can_announce_tls() -> None:
+    (refused,) = responder().receive(b"\x16\x03\x01")
+    assert refused.reason is Refusal.NO_TLS
+    dialled = responder()
+    assert dialled.receive(b"\x01\x00") == dialled.receive(b"\x16") == []
+    dialled = responder()
+    welcome(initiator(), dialled)
+    with pytest.raises(WireError):
+        dialled.receive(b"\x16")

@@ -19,6 +19,7 @@ from meshlb.wire.seal import (
     FrameOpener,
     FrameSealer,
     Keyring,
+    ReplayWindow,
     cluster_label,
 )
 
@@ -186,3 +187,45 @@ def test_a_sealer_that_is_restored_from_a_snapshot_skips_the_counters_used_since
     for now, each in restored.items():
         each.note_time(now)
         assert peer.open(each.seal(b"after")).plain == b"after"
+
+
+@pytest.mark.parametrize("name", ["n", "n" * 63])
+def test_datagrams_open_at_the_limits_of_their_sizes(name: str) -> None:
+    sender, receiver = sealer(name=name), opener()
+    receiver.introduce(NodeName(name), BOOT)
+    for plain in (b"", b"x" * DATAGRAM_PLAIN_BYTES_MAX):
+        assert receiver.open(sender.seal(plain)).plain == plain
+    assert refusal(receiver, sender.seal(b"")[:-1]) == "malformed"
+
+
+def test_another_introduction_keeps_the_window() -> None:
+    receiver, datagram = opener(), sealer().seal(b"")
+    receiver.open(datagram)
+    receiver.introduce(LB_1, BOOT)
+    assert refusal(receiver, datagram) == "replay"
+
+
+@pytest.mark.parametrize("jump", [2, 2_047, 2_048, 2_049])
+def test_a_jump_leaves_the_skipped_counters_fresh_within_the_window(jump: int) -> None:
+    """Rule S5."""
+    window = ReplayWindow()
+    window.accept(jump)
+    fresh = [counter for counter in range(jump + 1) if window.is_fresh(counter)]
+    assert fresh == [counter for counter in range(1, jump) if jump - counter < 2_048]
+
+
+def test_the_counter_grows_by_one_unless_more_than_ten_seconds_have_passed() -> None:
+    """Rule S2."""
+    sender, receiver, counters = sealer(), opener(), []
+    for now in (100, 110, 50, 61):
+        sender.note_time(now)
+        counters.append(receiver.open(sender.seal(b"")).counter)
+    assert counters[:3] == [1, 2, 3]
+    assert counters[3] > 1_000_000
+
+
+def test_a_frame_opens_with_its_last_byte() -> None:
+    sender, receiver = FrameSealer(OLD), FrameOpener(OLD)
+    for plain in (b"a long one", b"short"):
+        opened = [list(receiver.receive(bytes([byte]))) for byte in sender.seal(plain)]
+        assert opened[-1] == [plain]

@@ -32,6 +32,7 @@ def allow(*entries: str) -> AllowList:
         ("10.0.0.0/8:443", ["10.9.9.9:443"], ["11.0.0.1:443"]),
         ("[fd00::/8]:443", ["[fd00::1]:443"], ["[fe80::1]:443", "10.0.0.1:443"]),
         ("127.0.0.1:80", ["[::ffff:127.0.0.1]:80"], ["[::1]:80"]),
+        ("a.test:80-81", ["a.test:80", "a.test:81"], ["a.test:79", "a.test:82"]),
     ],
 )
 def test_an_entry_matches_only_its_hosts_and_ports(
@@ -68,6 +69,11 @@ def test_an_entry_matches_only_its_hosts_and_ports(
         "127.1:443",
         "::1:443",
         "[10.0.0.1]:443",
+        "[fd00::11:443",
+        "fd00::1]:443",
+        "a.test:-80",
+        "a.test:80-",
+        "a.test:81-80",
         ":443",
     ],
 )
@@ -120,6 +126,7 @@ PUBLIC = [
     "2606:4700::1111",
     "::ffff:8.8.8.8",
     "64:ff9b::8.8.8.8",
+    "2002:808:808::",
 ]
 
 
@@ -151,6 +158,8 @@ def test_a_name_leads_elsewhere_where_the_address_is_allowed_at_this_port() -> N
         (b"[::ffff:a00:7]:443", Address("10.0.0.7", 443)),
         (b"::1", None),
         (b"[::1", None),
+        (b"[::11:443", None),
+        (b"[fe80::1%eth0]:443", None),
         (b"[10.0.0.7]x:443", None),
         (b"a..example:443", None),
         (b"-a.example:443", None),
@@ -175,6 +184,7 @@ def test_a_destination_has_one_spelling(authority: bytes, destination: Address |
 
 
 def test_without_a_port_there_is_no_destination_for_connect() -> None:
+    assert destination_of(b"control.example", default_port=80) == Address("control.example", 80)
     assert destination_of(b"control.example") is None
 
 
@@ -218,3 +228,9 @@ def test_private_networks_do_not_include_the_metadata_services_of_clouds(ip: str
     allowed = AllowList([AllowedDestination.parse("*:80")], private=True)
     assert allowed.takes_address(ip_address("100.100.100.1"), 80)
     assert not allowed.takes_address(ip_address(ip), 80)
+
+
+def test_a_public_address_is_open_to_an_allowed_name_but_cannot_be_named_itself() -> None:
+    listed = allow("control.example:443")
+    assert listed.takes_address(ip_address(PUBLIC[0]), 443)
+    assert not listed.takes_host(Address(PUBLIC[0], 443))

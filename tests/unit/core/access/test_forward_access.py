@@ -12,6 +12,7 @@ from meshlb.core.access.forward_access import (
     clearance_of,
 )
 from meshlb.core.access.networks import Networks
+from meshlb.core.expressions import expression_of
 from meshlb.errors import DownstreamError
 from meshlb.model import Address
 
@@ -30,3 +31,45 @@ def test_a_client_without_an_address_does_not_pass_a_rule_about_addresses():
     denied = AccessCondition(among=Networks(["10.0.0.0/8"]))
     with pytest.raises(DownstreamError, match="unknown"):
         clearance_of([AccessRule(None, [denied]), ALLOW], ASKED)
+
+
+def listed(*entries: str) -> AllowList:
+    return AllowList(map(AllowedDestination.parse, entries))
+
+
+def expressions(*texts: str):
+    return [expression_of(text) for text in texts]
+
+
+REQUESTS = {
+    "get": AccessRequest(ip_address("10.0.0.1"), "ann", "GET", Address("a.test", 80), b"/%61?b"),
+    "put": AccessRequest(ip_address("10.1.0.1"), "bob", "PUT", Address("b.test", 81), b"/"),
+    "connect": AccessRequest(ip_address("192.0.2.1"), "", "CONNECT", Address("10.9.0.1", 443)),
+}
+
+
+@pytest.mark.parametrize(
+    ("tests", "passing"),
+    [
+        ({"among": Networks(["10.0.0.0/8"])}, ["get", "put"]),
+        ({"not_among": Networks(["10.0.0.0/16"])}, ["put", "connect"]),
+        ({"users": frozenset(["*"])}, ["get", "put"]),
+        ({"methods": frozenset(["PUT"])}, ["put"]),
+        ({"hosts": expressions("^a", "^b")}, ["get", "put"]),
+        ({"paths": expressions(r"^/a\?b$")}, ["get"]),
+        ({"paths": expressions(".*")}, ["get", "put"]),
+        ({"urls": expressions(r"^http://a.test/a\?b$")}, ["get"]),
+        ({"urls": expressions("^http://b.test:81/$", "^10.9.0.1:443$")}, ["put", "connect"]),
+        ({"to": listed("a.test:*")}, ["get"]),
+        ({"to": listed("10.0.0.0/8:22", "10.0.0.0/8:443")}, ["connect"]),
+    ],
+)
+def test_a_condition_passes_only_its_own_requests(tests, passing):
+    results = {name: AccessCondition(**tests).test(asked) for name, asked in REQUESTS.items()}
+    assert results == {name: name in passing for name in REQUESTS}
+
+
+def test_a_name_without_addresses_is_in_no_network():
+    inside = [AccessCondition(to=listed("10.0.0.0/8:*"))]
+    assert clearance_of([AccessRule(None, inside), ALLOW], ASKED).takes_name([], 443)
+    assert not clearance_of([AccessRule(None, unless=inside), ALLOW], ASKED).takes_name([], 443)

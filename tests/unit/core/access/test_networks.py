@@ -40,3 +40,10 @@ def test_routes_with_the_same_networks_share_one_list():
     texts = [f"10.0.{n}.0/24" for n in range(100)]
     one, other = (RouteSettings.model_validate({"from": [*texts]}) for _ in range(2))
     assert one.from_ is other.from_ is Networks.of(one.from_)
+
+
+@pytest.mark.parametrize("text", ["10.20.30.40/32", "192.168.4.0/24", "2001:db8::/32", "fc00::/7"])
+def test_a_network_reaches_exactly_from_its_first_address_to_its_last(text):
+    first, last = ip_network(text)[0], ip_network(text)[-1]
+    found = [Networks([text]).has(address) for address in (first - 1, first, last, last + 1)]
+    assert found == [False, True, True, False]

@@ -91,3 +91,9 @@ def test_a_password_that_is_too_long_is_refused_even_if_it_is_right(beyond) -> N
     password = b"a" * (PASSWORD_BYTES_MAX + beyond)
     hashed = b"{SHA}" + base64.b64encode(hashlib.sha1(password).digest())
     assert matches(hashed, password) != beyond
+    assert list(match_in_steps(hashed, password)) == [not beyond]
+
+
+def test_the_highest_allowed_costs_are_not_a_fault() -> None:
+    assert fault_of(b"$2b$14$" + b"a" * 53) == ""
+    assert fault_of(b"$6$rounds=100000$a$" + b"a" * 86) == ""

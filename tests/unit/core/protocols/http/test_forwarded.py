@@ -15,6 +15,7 @@ from meshlb.core.protocols.http.forwarded import (
     with_client_address,
 )
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
+from meshlb.core.protocols.tls.client_identity import TlsClient
 
 PROXY = b"10.0.0.9"
 STRANGER = b"203.0.113.7"
@@ -120,6 +121,7 @@ def test_a_proxy_is_trusted_by_its_address(client, is_trusted):
         ("[2001:db8::7]:51234", b"2001:db8::7"),
         ("[2001:db8::7]", b"2001:db8::7"),
         ("203.0.113.7:", PROXY),
+        ("203.0.113.7, , 10.1.1.1,", b"203.0.113.7"),
         ("", PROXY),
     ],
 )
@@ -266,6 +268,8 @@ def test_other_fields_stay_as_they_are():
         (b"for=a, b, for=c", [{b"for": b"c"}]),
         (b'for="' + b"," * 9 + b'"', []),
         (b"for=a b", []),
+        (b'for=",,,,"', [{b"for": b",,,,"}]),
+        (b'for=",,,,,"', []),
         (b"", []),
     ],
 )  # fmt: skip
@@ -333,3 +337,42 @@ def test_the_habits_of_a_limited_number_of_proxies_are_remembered() -> None:
     for number in range(CLIENTS_MAX):
         writer.origin(b"10.1.%d.%d" % divmod(number, 256), listed)
     assert writer.origin(PROXY, both) == PROXY
+
+
+@pytest.mark.parametrize("peer", [PROXY, STRANGER])
+def test_clients_at_one_address_keep_their_own_certificates(peer):
+    writer = trusting()
+    for certificate in (b"of ann", b"of bob"):
+        facts = writer.facts(TlsClient.of(peer, certificate, b""), request(LIST))
+        assert (facts.address, facts.address.certificate) == (STRANGER, certificate)
+        assert facts.is_relayed == (peer == PROXY)
+
+
+@pytest.mark.parametrize(
+    ("said", "line"),
+    [
+        ([ELEMENTS + ";host=a.test"], b"X-Forwarded-Host: a.test"),
+        ([ELEMENTS + ';host="a.test/b"'], b"X-Forwarded-Host: shop.example:8080"),
+        ([ELEMENTS + ";proto=http", "X-Forwarded-Ssl: on"], b"X-Forwarded-Proto: http"),
+        ([ELEMENTS + ";proto=http", "X-Forwarded-Ssl: on", LIST], b"X-Forwarded-Proto: https"),
+    ],
+)
+def test_host_and_scheme_come_from_the_kind_of_field_that_names_the_client(said, line):
+    assert line in trusting().facts(PROXY, request(*said)).lines.split(b"\r\n")
+
+
+@pytest.mark.parametrize(
+    ("listed", "elements", "origin"),
+    [
+        ("10.1.1.1", "for=10.2.2.2", b"10.1.1.1"),
+        ("203.0.113.7, 10.1.1.1", "for=203.0.113.7, for=10.2.2.2", STRANGER),
+    ],
+)
+def test_the_list_decides_if_both_fields_differ_only_in_trusted_hops(listed, elements, origin):
+    both = request(f"X-Forwarded-For: {listed}", f"Forwarded: {elements}")
+    assert trusting().origin(PROXY, both) == origin
+
+
+def test_forwarded_is_also_rewritten_for_a_request_without_a_host():
+    told = with_client_address(b"Forwarded: for=a\r\nX-Forwarded-Proto: http\r\n", STRANGER)
+    assert b'Forwarded: for=203.0.113.7;host="";proto=http\r\n' in told

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.core.protocols.http.paths import plain_path, served_path
+from meshlb.core.protocols.http.paths import plain_path, readings, served_path
 
 
 @pytest.mark.parametrize(
@@ -30,3 +30,8 @@ def test_served_path_resolves_dots_slashes_and_parameters_like_a_lenient_backend
     assert served_path(b"/x%2F..//admin;v=1") == b"/admin"
     assert served_path(b"//") == b"/"
     assert served_path(b"/a%20b//%2e/c/") == b"/a%20b/c/"
+
+
+def test_only_an_ambiguous_path_has_several_readings():
+    assert readings(b"/%61/b") == (b"/a/b",)
+    assert readings(b"/%61//b;c") == (b"/a//b;c", b"/a/b;c", b"/a/b")

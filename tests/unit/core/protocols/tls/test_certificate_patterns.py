@@ -3,7 +3,10 @@
 import pytest
 
 from meshlb.config import advice, parse
-from meshlb.core.protocols.tls.certificate_patterns import expected_of_pattern
+from meshlb.core.protocols.tls.certificate_patterns import (
+    expected_of_expression,
+    expected_of_pattern,
+)
 from meshlb.proxy.routing.conditions import FieldConditions
 from tests.fakes.certificates import Authority
 
@@ -17,6 +20,11 @@ from tests.fakes.certificates import Authority
         ("serial", "00:9f:01", "9F01"),
         ("serial", "0x101", "0101"),
         ("serial", "-01", "-01"),
+        ("serial", "0", "00"),
+        ("sha1", "00" + "ab" * 19, "00" + "ab" * 19),
+        ("verify", "success", "SUCCESS"),
+        ("verify", "S*", "S*"),
+        ("subject", "CN=ann", "CN=ann"),
         ("common_name", "Jörg*", r"J\C3\B6rg*"),
         ("common_name", r"J\C3\B6rg\5C", r"J\C3\B6rg\5C"),
         ("common_name", r"CORP\dave", r"CORP\5Cdave"),
@@ -37,6 +45,8 @@ def test_other_spellings_match(name, written, text):
         f"certificate.fingerprint = '{'ab' * 20}'",
         "certificate.serial = '4096 (0x1000)'",
         "certificate.verify = 'FAILED'",
+        "certificate.sha1 = 'xy*'",
+        "certificate.common_name = ''",
         "certificate.subject = '/O=Shop/CN=ann'",
         "certificate.subject = 'CN=ann, O=Shop'",
         "certificate.issuer = 'CN = Devices'",
@@ -60,3 +70,10 @@ def test_a_value_that_cannot_match_causes_a_warning(tmp_path, condition):
         directory=tmp_path,
     )
     assert any("matches no certificate" in line for line in advice.warnings(settings))
+
+
+@pytest.mark.parametrize(
+    ("name", "text"), [("sha1", "^ab"), ("sha1", "(?i)^AB"), ("serial", r"^AB\d")]
+)
+def test_an_expression_that_can_match_causes_no_warning(name, text):
+    assert expected_of_expression(name, text) == ""
