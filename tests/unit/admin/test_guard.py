@@ -2,7 +2,8 @@ import httpx
 import pytest
 from starlette.responses import PlainTextResponse
 
-from meshlb.admin.guard import OPEN_PATHS, Guard
+from meshlb.admin.guard import OPEN_PATHS, Guard, token_of
+from meshlb.config.admin_tokens import AdminRole, AdminToken
 
 TOKEN = "correct-horse"
 BEARER = f"Bearer {TOKEN}"
@@ -108,3 +109,17 @@ async def test_other_local_users_reach_only_the_monitoring_endpoints() -> None:
         for method in ("GET", "PUT", "POST", "DELETE"):
             answer = await ask(method, path, is_owners=False)
             assert answer.json()["error"]["code"] == "other_user"
+
+
+async def test_the_application_learns_which_token_has_admitted_a_request() -> None:
+    named, seen = AdminToken("ci", AdminRole.EVERYTHING, "of-ci"), []
+
+    async def app(scope, receive, send) -> None:
+        seen.append(token_of(scope))
+        await PlainTextResponse("let in")(scope, receive, send)
+
+    guard = Guard(app, token=lambda: TOKEN, is_owners=lambda: False, named_tokens=lambda: [named])
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app=guard)) as client:
+        for path in ("/v1/status", "/healthz"):
+            await client.get(f"http://lb-1{path}", headers={"authorization": "Bearer of-ci"})
+    assert seen == [named, None]

@@ -4,6 +4,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -52,6 +53,8 @@ def test_the_user_at_the_other_end_of_a_connection_is_known(listens_at, connects
         server = connects_to.removeprefix("::ffff:"), listening_port
         assert user_of((host.removeprefix("::ffff:"), port), server) == os.getuid()
         assert user_of(("192.0.2.1", port), server) is None
+        with listening.accept()[0] as served:
+            assert is_owners(served)
 
 
 @pytest.mark.usefixtures("_source")
@@ -107,3 +110,17 @@ def test_an_unmapped_user_in_a_user_namespace_is_not_the_owner() -> None:
     argv = [*unshare, sys.executable, "-c", ASKS_ITSELF]
     told = subprocess.run(argv, capture_output=True, text=True, cwd=ROOT)
     assert told.stdout == "False\n", told.stderr
+
+
+def test_only_root_is_an_owner_of_another_users_node(listening, monkeypatch) -> None:
+    user = os.geteuid()
+    monkeypatch.setattr(os, "geteuid", lambda: user + 1)
+    with socket.create_connection(listening.getsockname()), listening.accept()[0] as served:
+        assert is_owners(served) == (user == 0)
+
+
+def test_a_connection_that_is_lost_during_the_look_up_has_no_owner(listening) -> None:
+    with socket.create_connection(listening.getsockname()), listening.accept()[0] as served:
+        losing = Mock(wraps=served)
+        losing.getpeername.side_effect = [served.getpeername(), OSError("not connected")]
+        assert not is_owners(losing)

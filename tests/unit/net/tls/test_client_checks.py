@@ -1,15 +1,21 @@
 """Which connected clients satisfy a listener's demands."""
 
+import re
+import socket
 import ssl
+import time
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from meshlb.config.schema.tls import ClientCheckSettings
 from meshlb.net.tls.client_checks import AUTHORITY_NAMES_BYTES_MAX, ClientCheck, client_check_of
-from tests.fakes.certificates import Authority, Files
+from meshlb.net.tls.verification import Verification
+from tests.fakes.certificates import DAY, Authority, Files, unverified
+from tests.unit.net.tls.devices import Device, listener
 
 
 def test_a_list_in_der_revokes_clients_of_an_intermediate_that_is_trusted_alone(
@@ -55,3 +61,115 @@ def test_the_names_of_too_many_authorities_stay_out_of_the_handshake(tmp_path: P
         with suppress(ssl.SSLWantReadError):
             end.do_handshake()
     assert 0 < back.pending < AUTHORITY_NAMES_BYTES_MAX
+
+
+def check_of(*trusted: Authority, lists: bytes = b"", **options) -> ClientCheck:
+    if trusted:
+        options["client_ca"] = trusted[0].directory / "trusted"
+        options["client_ca"].write_bytes(b"".join(each.ca.read_bytes() for each in trusted))
+    if lists:
+        options["client_crl"] = trusted[0].directory / "lists"
+        options["client_crl"].write_bytes(lists)
+    return ClientCheck(ClientCheckSettings.model_construct(**options))
+
+
+def verified(check: ClientCheck, *certificates: Path) -> Verification:
+    chain = b"".join(ssl.PEM_cert_to_DER_cert(each.read_text()) for each in certificates)
+    noted: list[Verification] = []
+    is_accepted = check.accepts(check.authorities, chain, noted.append)
+    (found,) = noted
+    assert is_accepted == (found.error == 0)
+    return found
+
+
+def test_each_demand_changes_the_digest_and_decides_on_clients_without_a_known_chain(tmp_path):
+    root, other = Authority(tmp_path), Authority(tmp_path, "other")
+    checks = {
+        "none": check_of(),
+        "same": check_of(root),
+        "optional": check_of(root, client_verify="optional"),
+        "more": check_of(root, other),
+        "other": check_of(other),
+        "lists": check_of(root, lists=root.revoking()),
+        "depth 0": check_of(root, client_verify_depth=0),
+        "depth 1": check_of(root, client_verify_depth=1),
+    }
+
+    def accepting(authorities: frozenset[bytes]) -> list[str]:
+        return [name for name, check in checks.items() if check.accepts(authorities, b"")]
+
+    assert len({check.digest for check in checks.values()}) == len(checks)
+    assert accepting(frozenset()) == ["none", "optional"]
+    assert accepting(checks["same"].authorities) == ["none", "same", "optional", "more"]
+
+
+def test_a_context_gets_the_mode_and_checks_the_lists(tmp_path):
+    root, context = Authority(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    check_of(root, lists=root.revoking()).load(context)
+    assert context.verify_mode == ssl.CERT_REQUIRED
+    assert context.verify_flags & ssl.VERIFY_CRL_CHECK_LEAF
+
+
+@pytest.mark.parametrize(
+    ("depth", "signed", "reason"),
+    [
+        (1, {}, ""),
+        (0, {}, "certificate chain too long"),
+        (1, {"begins": DAY}, ""),
+        (1, {"ends": -DAY / 2}, "certificate has expired"),
+        (1, {"roles": (x509.ExtendedKeyUsageOID.SERVER_AUTH,)}, r"\w+ certificate purpose"),
+    ],
+)
+def test_a_connected_client_is_verified_again_but_may_be_ahead_of_the_clock(
+    tmp_path, depth, signed, reason
+):
+    root = Authority(tmp_path)
+    issuer = Authority(tmp_path, "issuer", issuer=root)
+    check = check_of(root, client_verify_depth=depth)
+    assert re.fullmatch(
+        reason, verified(check, issuer.sign("ann", **signed).cert, issuer.ca).reason
+    )
+
+
+@pytest.mark.parametrize("first", ["root", "own", "list"])
+def test_a_result_is_reused_until_the_first_certificate_or_list_expires(
+    tmp_path, monkeypatch, first
+):
+    ends = dict.fromkeys(("root", "own", "list"), 2 * DAY) | {first: DAY}
+    began = int(time.time())
+    root = Authority(tmp_path, ends=ends["root"])
+    own = root.sign("ann", ends=ends["own"]).cert
+    check = check_of(root, lists=root.revoking(ends=ends["list"]))
+    found = verified(check, own)
+    assert began <= found.until - DAY.total_seconds() <= time.time()
+    assert verified(check, own) is found
+    monkeypatch.setattr(time, "time", lambda: found.until + 1)
+    again = verified(check, own)
+    assert again is not found
+    assert again.until == found.until, "because OpenSSL's clock may lag by a second"
+
+
+@pytest.mark.parametrize("by_host", [False, True])
+def test_a_client_is_told_the_names_of_the_authorities(tmp_path, by_host):
+    tls = listener(Authority(tmp_path), Authority(tmp_path, "of-devices"), by_host=by_host)
+    context, hello = unverified(), ssl.MemoryBIO()
+    context.maximum_version = ssl.TLSVersion.TLSv1_2  # This version sends the names unencrypted.
+    with suppress(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), hello, server_hostname="a.test").do_handshake()
+    near, far = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    with near, tls.wrap(far) as server:
+        near.sendall(hello.read())
+        with suppress(ssl.SSLWantReadError):
+            server.shake_hands()
+        assert b"of-devices" in near.recv(65_536)
+
+
+def test_the_demands_of_a_host_replace_those_of_its_listener(tmp_path):
+    root = Authority(tmp_path)
+    issuer = Authority(tmp_path, "issuer", issuer=root)
+    lists = tmp_path / "revoked"
+    lists.write_bytes(root.revoking(issuer))
+    tls = listener(root, by_host=True, client_ca=root.ca, client_crl=lists, client_verify_depth=0)
+    assert Device(issuer.sign("ann"), issuer).visit(tls) == "full"
+    tls = listener(root, by_host=True, lists=root.revoking(issuer) + issuer.revoking())
+    assert Device(issuer.sign("ann"), issuer).visit(tls) == "certificate revoked"

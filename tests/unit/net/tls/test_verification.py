@@ -194,3 +194,27 @@ def test_without_calls_to_openssl_a_client_is_refused_after_its_handshake(tmp_pa
             assert "revoked CAs" in bob.late_refusal
     monkeypatch.setattr(time, "time", lambda: later)
     assert "expired" in refusal(ann)
+
+
+def test_a_certificate_that_is_not_yet_valid_fails_the_handshake(tmp_path):
+    root = Authority(tmp_path)
+    assert (
+        Device(root.sign("ann", begins=DAY)).visit(listener(root)) == "certificate is not yet valid"
+    )
+
+
+def test_a_trusted_ca_needs_no_complete_list_about_itself_but_must_not_have_expired(tmp_path):
+    root = Authority(tmp_path)
+    delta = root.revoking(critical=x509.DeltaCRLIndicator(1))
+    for ends, result in ((DAY, "full"), (-DAY / 2, "certificate has expired")):
+        issuer = Authority(tmp_path, "issuer", issuer=root, ends=ends)
+        tls = listener(issuer, lists=delta + issuer.revoking())
+        assert Device(issuer.sign("ann")).visit(tls) == result
+
+
+def test_an_intermediate_ca_needs_a_list_of_its_issuer(tmp_path):
+    root = Authority(tmp_path)
+    upper = Authority(tmp_path, "upper", issuer=root)
+    lower = Authority(tmp_path, "lower", issuer=upper)
+    tls = listener(upper, lists=lower.revoking())
+    assert Device(lower.sign("ann"), lower).visit(tls) == "unable to get certificate CRL"
