@@ -214,3 +214,14 @@ async def test_a_reload_applies_to_a_password_that_is_being_checked(tmp_path, na
             path.write_text("nobody:!\n" + ("" if is_removed else path.read_text()))
             await rig.reload()
         assert (await client.head()).status == (407 if is_removed else 200)
+
+
+async def test_a_denial_also_applies_to_anonymous_clients_and_to_each_request(tmp_path, names):
+    rules = f"""access = [
+        {{ path_regex = ["exe$"], deny = ["*:*"] }},
+        {{ allow = {HERE}, anonymous = true }},
+    ]"""
+    async with forwarding(tmp_path, names, "[]", options=USERS + rules) as rig:
+        client = await rig.exchange(get(rig))
+        await (await rig.accept_request("there")).answer(client)
+        assert (await client.response_to(get(rig, path=b"/a.exe"))).status == 407

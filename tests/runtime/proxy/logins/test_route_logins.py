@@ -13,7 +13,7 @@ from meshlb.upstream.queueing import Queue
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.http2_end import accepted
 from tests.runtime.proxy.logins.login_service import ALI, ASKS, USERS, asked, asking, basic
-from tests.runtime.proxy.messages import get, head, ok, post, post_chunked
+from tests.runtime.proxy.messages import chunked, get, head, ok, post, post_chunked
 from tests.runtime.proxy.rig import LOGGED, Rig, eventually, log_lines, scripted
 from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING
@@ -512,6 +512,7 @@ async def test_a_page_for_everybody_is_no_permission_where_no_path_is_named(
         (("max-age=60", "max-age=6"), False),
         (("X-Groups", "X-Roles"), True),
         (("verify", "v"), True),
+        (("fields =", 'method = "PUT", fields ='), True),
     ],
 )
 async def test_only_a_changed_login_decides_again_on_a_buffered_upload(
@@ -571,3 +572,96 @@ async def test_the_cookies_of_the_service_can_be_kept_from_errors(tmp_path, opti
         backend = await rig.accept_request()
         await backend.say(head(b"HTTP/1.1 %d X" % status, b"Content-Length: 0"))
         assert ("set-cookie" in await client.message()) == is_set
+
+
+async def test_a_service_with_its_own_host_learns_the_clients_url_but_no_forged_user(tmp_path):
+    asks = 'trusted_proxies = ["127.0.0.1"]\n' + ASKS
+    stated = b"X-Forwarded-Host: outer.test, inner.test", b"X-Forwarded-Proto: https"
+    forged = b"Remote-User: forged", b"X_Original_URL: forged", b"X-Forwarded-Uri: forged"
+    async with asking(tmp_path, ', host = "login.test"', asks=asks) as rig:
+        _, _, question = await asked(rig, get(b"/app", b"Cookie: a=1", *stated, *forged))
+        assert (question["host"], question["cookie"]) == (b"login.test", b"a=1")
+        assert question["x-original-url"] == b"https://outer.test/app"
+        assert b"forged" not in question.raw
+
+
+@pytest.mark.parametrize(("said", "status"), [(300, 300), (401, 302), (403, 403), (200, 503)])
+async def test_the_first_refusal_is_final_and_only_a_401_leads_to_sign_in(tmp_path, said, status):
+    asks = ASKS.replace('path = "/verify?a", ', "")
+    async with asking(tmp_path, ', sign_in = "/start"', asks=asks) as rig:
+        client, service, _ = await asked(rig, get(b"/app/two;readings"))
+        await service.say(head(b"HTTP/1.1 %d X" % said, b"Content-Length: %d" % len(PAGE)))
+        await service.dribble(PAGE, size=20)
+        assert (await client.message()).status == status
+
+
+async def test_a_page_at_the_named_path_admits_a_request_in_the_form_that_was_judged(tmp_path):
+    async with asking(tmp_path, asks=ASKS.replace('strip_prefix = "/app"', "")) as rig:
+        request = await let_in(rig, get(b"/app/a/../%62", ALI), ok(PAGE))
+        assert (request.line, request["authorization"]) == (b"GET /app/b HTTP/1.1", ALI[15:])
+        assert rig.backend("l1", "login").failures == 0
+
+
+async def test_a_password_login_leaves_the_path_as_it_is(tmp_path):
+    async with guarded(tmp_path) as rig:
+        assert (await heard(rig, get(b"/admin/%62", ALI))).line == b"GET /admin/%62 HTTP/1.1"
+
+
+@pytest.mark.parametrize(("is_reused", "said"), [(False, b""), (True, LETS_IN[:-1])])
+async def test_a_service_that_breaks_off_has_failed_and_is_not_asked_again(rig, is_reused, said):
+    client, service, _ = await asked(rig, get(b"/app"))
+    if is_reused:
+        await service.say(LETS_IN)
+        await (await rig.accept_request()).answer(client)
+        await client.ask(service, get(b"/app"))
+    await service.say(said)
+    await service.close()
+    assert (await client.message()).status == 503
+    assert rig.backend("l1", "login").failures == 1
+
+
+async def test_an_approval_that_does_not_end_in_time_is_a_failure(rig: Rig, unhurried):
+    client, service, _ = await asked(rig, get(b"/app"))
+    await service.say(LETS_IN[:-1])
+    assert (await client.message()).status == 503
+    assert rig.backend("l1", "login").failures == 1
+
+
+async def test_a_refusal_that_breaks_off_ends_the_clients_connection(rig: Rig):
+    client, service, _ = await asked(rig, get(b"/app"))
+    await service.say(head(b"HTTP/1.1 403 No", b"Content-Length: 9"))
+    assert (await client.head()).status == 403
+    await service.close()
+    await client.gone()
+
+
+@pytest.mark.parametrize(
+    ("line", "body"),
+    [
+        (b"GET /app HTTP/1.1", chunked(b"no")),
+        (b"GET /app HTTP/1.0", b"no"),
+        (b"HEAD /app HTTP/1.1", b""),
+    ],
+)
+async def test_a_refusal_has_the_services_cookie_and_the_clients_framing(tmp_path, line, body):
+    async with asking(tmp_path, sticky='sticky = [{ by = "cookie" }]') as rig:
+        client, service, _ = await asked(rig, head(line, b"Host: shop", *CLOSES))
+        await service.say(head(b"HTTP/1.1 401 No", b"Transfer-Encoding: chunked", *CLOSES))
+        answer = await client.head()
+        assert answer.status == 401
+        assert answer.cookie.startswith(b"MESHLB+login")
+        await service.say(chunked(b"no"))
+        assert await client.rest() == body
+        await service.gone()
+
+
+async def test_a_removed_login_adds_no_fields_to_a_buffered_upload(tmp_path):
+    async with asking(tmp_path, asks=ASKS + "buffer_requests = true\n") as rig:
+        client, service, _ = await asked(rig, post(b"ab", path=b"/app")[:-1])
+        await service.say(LETS_IN)
+        await eventually(lambda: rig.plane.counters.buffers.memory_bytes == 1)
+        await rig.reload(("auth =", "# auth ="))
+        await client.say(b"b")
+        backend = await rig.accept()
+        assert "x-user" not in await backend.message()
+        assert "set-cookie" not in await backend.answer(client)

@@ -1,17 +1,22 @@
 import base64
+from pathlib import Path
+from types import SimpleNamespace
 
 import bcrypt
 import pytest
 import trio
 
 from meshlb.core.load.adaptive_queue import LONG_S
+from meshlb.core.protocols.http.request import RequestParser
 from meshlb.errors import UpstreamError
 from meshlb.net.reactor import Reactor
 from meshlb.net.scheduler import Scheduler
 from meshlb.proxy.logins import password_check
 from meshlb.proxy.logins.password_check import ANONYMOUS, CHECKS_MAX, Users
+from meshlb.proxy.logins.route_login import PasswordLogin
 from tests.fakes.passwords import HASH_BY_TOOL
 from tests.runtime.net.reactors import reactor
+from tests.runtime.proxy.messages import get
 
 __all__ = ["reactor"]
 
@@ -41,6 +46,7 @@ def basic(credentials: str, scheme: str = "Basic") -> bytes:
         (basic("ali:\0"), ANONYMOUS),
         (b"Basic", ANONYMOUS),
         (b"Basic ?", ANONYMOUS),
+        (basic("ali:open sesame") + b"?", ANONYMOUS),
         (b"Basic /w==", ANONYMOUS),
     ],
 )
@@ -143,3 +149,34 @@ def test_the_proof_of_a_user_who_was_removed_admits_nobody() -> None:
     known = Users(HASHES)
     assert known.accept(("ali", HASHES["ali"]), None) is True
     assert known.accept(("baba", HASHES["ali"]), None) is False
+
+
+async def test_the_password_decides_once_the_hash_in_a_proof_has_changed(reactor: Reactor) -> None:
+    known, proof = Users(HASHES), ("ali", b"an earlier hash")
+    assert (known.proof_of("ali"), known.proof_of("baba")) == (("ali", HASHES["ali"]), ())
+    for credentials, stays in ((basic("ali:open sesame"), True), (basic("ali:other"), False)):
+        assert known.accept(("baba", b"a hash"), credentials) is False
+        assert known.accept(proof, credentials) == (known, credentials)
+        await known.check(credentials, reactor.scheduler)
+        assert known.accept(proof, credentials) is stays
+
+
+async def test_a_client_gets_503_if_no_thread_can_check_its_password(monkeypatch, reactor) -> None:
+    async def without_threads(*arguments, **options):
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", without_threads)
+    login = PasswordLogin(Users(HASHES), file=Path("users"), realm="shop")
+    request = RequestParser().parse(get(b"/", b"Authorization: " + basic("ali:open sesame")))
+    decision = await login.decide(SimpleNamespace(request=request, scheduler=reactor.scheduler))
+    assert decision.status == 503
+    assert login.recall(request) is None
+
+
+async def test_a_wrong_password_is_an_error_for_the_log_and_a_missing_one_is_not(reactor) -> None:
+    login = PasswordLogin(Users(HASHES), file=Path("users"), realm="shop")
+    request = RequestParser().parse(get(b"/", b"Authorization: " + basic("ali:other")))
+    wrong = await login.decide(SimpleNamespace(request=request, scheduler=reactor.scheduler))
+    missing = login.recall(RequestParser().parse(get()))
+    assert (wrong.status, missing.status, missing.error) == (401, 401, None)
+    assert wrong.error is not None
