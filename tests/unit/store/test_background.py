@@ -5,6 +5,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from structlog.testing import capture_logs
@@ -12,6 +13,7 @@ from structlog.testing import capture_logs
 from meshlb.core.pins.digest import live_hash
 from meshlb.errors import StoreError
 from meshlb.store import LmdbPins, environment
+from meshlb.store.background import BackgroundWriter
 from meshlb.store.pins import lmdb_pins, pin_journal
 from tests.fakes.pin_journal import killed
 from tests.fakes.pins import NOW, a_key, a_pin
@@ -114,3 +116,27 @@ def test_a_store_without_a_bridge_still_has_a_journal(tmp_path, disk):
             store.put(a_key(number), a_pin())
             store.commit()
         assert (store.degraded, len(store.scan(None, 500))) == (None, 200)
+
+
+def test_a_job_is_awaited_until_the_timeout_or_else_until_it_ends() -> None:
+    writer = BackgroundWriter(SimpleNamespace(is_durable=True))
+    may_end = threading.Event()
+    results = []
+    writer.run(may_end.wait, results.append)
+    try:
+        assert not writer.finish(1e-9)
+    finally:
+        may_end.set()
+    assert writer.finish()
+    assert results == [True]
+
+
+def test_the_error_of_a_failed_commit_is_passed_to_the_owner() -> None:
+    def end(failure: Exception) -> None:
+        raise failure
+
+    error = StoreError("the disk is full")
+    tables = SimpleNamespace(is_durable=False, begin=lambda _: lambda: error, end=end)
+    results = []
+    BackgroundWriter(tables).commit(lambda _: None, results.append)
+    assert results == [error]

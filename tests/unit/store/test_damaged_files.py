@@ -20,6 +20,7 @@ from meshlb.kubernetes.saved_copy import SavedCopy
 from meshlb.model import ClusterSecret, NodeName
 from meshlb.node.config.common_file import taken_file
 from meshlb.node.damaged_files import set_damaged_files_aside
+from meshlb.store.damaged_files import free_suffix, set_file_aside
 from meshlb.store.directory import OnUnusable, open_pins
 from meshlb.store.files import ClusterFile, keyring_file, members_file, overrides_file, own_secret
 from meshlb.store.integrity import Owner
@@ -179,3 +180,13 @@ def test_a_secret_that_an_earlier_release_has_removed_does_not_return(tmp_path: 
     (tmp_path / "keyring").write_bytes(b"")
     with pytest.raises(StoreError, match="which secrets were removed"):
         start(tmp_path, "keyring", "empty")
+
+
+def test_a_suffix_is_taken_if_any_of_the_files_has_it(tmp_path: Path) -> None:
+    (tmp_path / "key.unusable").touch()
+    assert free_suffix(tmp_path / "data.mdb", tmp_path / "key") == ".2.unusable"
+
+
+def test_a_damaged_file_that_cannot_be_moved_is_an_error(tmp_path: Path) -> None:
+    with pytest.raises(StoreError, match="cannot be moved"):
+        set_file_aside(tmp_path / "missing", "it is empty")

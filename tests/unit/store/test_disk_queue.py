@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from meshlb.cluster.secrets import ClusterKeys
-from meshlb.store.disk_queue import HUNG_S, WAITERS_MAX, DiskQueue
+from meshlb.store.disk_queue import COMMAND_WAIT_S_MAX, HUNG_S, WAITERS_MAX, DiskQueue
 from meshlb.store.files import NO_CLUSTER, keyring_file
 from meshlb.wire.codec import encode
 from tests.unit.cluster.saved_state import (
@@ -96,3 +96,36 @@ async def test_a_job_that_raises_is_unconfirmed_until_the_next_batch_repeats_it(
     assert (await disk.wait(), results) == (False, [8])
     disk.submit("b", lambda: 9, results.append)
     assert (await disk.wait(), results) == (True, [8, 7, 9])
+
+
+async def test_a_command_waits_only_for_the_rest_of_its_time(
+    mock_clock: MockClock, nursery
+) -> None:
+    disk = DiskQueue()
+    results = []
+
+    async def command() -> None:
+        results.append(await disk.wait(spent_s=COMMAND_WAIT_S_MAX - 3))
+
+    async with busy(disk):
+        nursery.start_soon(command)
+        await wait_all_tasks_blocked()
+        for expected in ([], [False]):
+            mock_clock.jump(2)
+            await wait_all_tasks_blocked()
+            assert results == expected
+
+
+async def test_nobody_waits_for_a_hung_disk_or_a_stopped_queue(mock_clock: MockClock) -> None:
+    disk = DiskQueue()
+    done = []
+    with capture_logs() as lines:
+        async with busy(disk):
+            disk.after(partial(done.append, "before"))
+            mock_clock.jump(HUNG_S)
+            await wait_all_tasks_blocked()
+            disk.after(partial(done.append, "hung"))
+            assert done == ["before", "hung"]
+    assert [line["log_level"] for line in lines] == ["error", "info"]
+    disk.submit("a", lambda: "stopped", done.append)
+    assert done == ["before", "hung", "stopped"]

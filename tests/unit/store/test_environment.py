@@ -1,13 +1,19 @@
+import os
 import shutil
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
+import lmdb
 import pytest
 
-from meshlb.errors import StoreError
+from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
 from meshlb.store import environment as environment_module
-from meshlb.store.environment import Environment
+from meshlb.store.environment import MAP_BYTES_MAX, Environment
+from meshlb.store.integrity import Owner, check_owner
+from tests.unit.store.faults import failing, open_files
 
 
 def write_many(environment: Environment, count: int, *, size_bytes: int = 1_000) -> None:
@@ -38,10 +44,16 @@ def test_a_map_at_its_limit_is_an_error_and_nothing_is_written(
 ) -> None:
     monkeypatch.setattr(environment_module, "MAP_BYTES_MAX", 128 * 1024)
     environment = Environment(tmp_path, map_bytes=64 * 1024)
+    reports: list[bool] = []
+    environment.on_write = reports.append
     with pytest.raises(StoreError, match="has reached"):
         write_many(environment, 1_000)
     with environment.lmdb.begin() as transaction:
         assert transaction.stat()["entries"] == 0
+    assert environment.lmdb.info()["map_size"] == 128 * 1024
+    write_many(environment, 1)
+    environment.write(lambda _: None, is_reported=False)
+    assert reports == [False, True]
     environment.close()
 
 
@@ -103,3 +115,96 @@ def test_whichever_write_of_a_commit_the_disk_refuses_the_store_goes_on(tmp_path
         if "ptrace" in ran.stderr:
             pytest.skip("no process may be traced here")
         assert ran.stdout.splitlines()[-1:] == ["1 None 12"], ran.stdout + ran.stderr
+
+
+def test_each_commit_needs_a_sync_and_is_read_only_after_its_end(tmp_path: Path) -> None:
+    with closing(Environment(tmp_path)) as environment:
+        assert environment.needs_sync
+        environment.sync()
+        assert not environment.needs_sync
+        environment.write(lambda transaction: transaction.put(b"key", b"old"))
+        assert environment.needs_sync
+        environment.sync()
+        commit = environment.begin(lambda transaction: transaction.put(b"key", b"new"))
+        failure = commit()
+        assert environment.read().get(b"key") == b"old"
+        assert environment.end(failure)
+        assert environment.read().get(b"key") == b"new"
+        assert environment.needs_sync
+
+
+@pytest.mark.parametrize(
+    ("failure", "expected"),
+    [
+        (lmdb.CorruptedError, DamagedStoreError),
+        (lmdb.PageNotFoundError, DamagedStoreError),
+        (lmdb.DiskError, StoreError),
+    ],
+)
+def test_a_failed_commit_tells_damage_from_a_full_disk(tmp_path: Path, failure, expected) -> None:
+    with closing(Environment(tmp_path)) as environment, pytest.raises(StoreError) as raised:
+        environment.end(failure("planted"))
+    assert raised.type is expected
+    assert (tmp_path / "clean").exists() == (expected is StoreError)
+
+
+@pytest.mark.parametrize(
+    ("function", "failure", "is_durable", "expected"),
+    [
+        ("lmdb.open", lmdb.InvalidError, False, DamagedStoreError),
+        ("lmdb.open", lmdb.CorruptedError, False, DamagedStoreError),
+        ("lmdb.open", lmdb.VersionMismatchError, False, UnusableStoreError),
+        ("lmdb.open", lmdb.DiskError, False, StoreError),
+        ("os.replace", OSError, True, StoreError),
+        ("fcntl.flock", BlockingIOError, False, StoreError),
+        ("fcntl.flock", OSError, False, StoreError),
+    ],
+)
+def test_a_failed_start_has_the_right_error_and_leaves_nothing_open(
+    tmp_path: Path, function, failure, is_durable, expected
+) -> None:
+    (tmp_path / "data.mdb").touch()
+    with failing(function, failure("planted")), pytest.raises(StoreError) as raised:
+        Environment(tmp_path, is_durable=is_durable)
+    assert raised.type is expected
+    assert open_files(tmp_path) == []
+    assert (tmp_path / "data.mdb").exists() == (failure is not lmdb.DiskError)
+
+
+def test_an_interrupted_or_failed_start_does_not_harm_the_next_one(tmp_path: Path) -> None:
+    (tmp_path / "data.mdb.new").write_bytes(b"half a page")
+    with closing(Environment(tmp_path, is_durable=True)) as environment:
+        write_many(environment, 3)
+    with failing("lmdb.open", lmdb.DiskError("full")), pytest.raises(StoreError):
+        Environment(tmp_path, is_durable=True)
+    with lmdb.open(str(tmp_path), readonly=True, lock=False) as tables:
+        assert tables.stat()["entries"] == 3
+
+
+def test_a_damaged_store_of_another_cluster_is_reported_as_foreign(
+    tmp_path: Path, monkeypatch
+) -> None:
+    check_owner(tmp_path, Owner("shop", "a"))
+    (tmp_path / "data.mdb").write_bytes(b"x")
+    checked = subprocess.CompletedProcess([], 1, stdout="bad page", stderr="")
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: checked)
+    for cluster, reason in {"stage": 'those of the cluster "shop"', "shop": "bad page"}.items():
+        with pytest.raises(UnusableStoreError, match=reason):
+            Environment(tmp_path, owner=Owner(cluster, "a"))
+
+
+def test_a_store_can_grow_by_the_free_space_up_to_its_limit(tmp_path: Path, monkeypatch) -> None:
+    disk = SimpleNamespace(f_blocks=100, f_bavail=10, f_frsize=1_000)
+    monkeypatch.setattr(os, "statvfs", lambda _: disk)
+    environment = Environment(tmp_path)
+    environment.close()
+    file = tmp_path / "data.mdb"
+    assert environment.available_bytes() == file.stat().st_blocks * 512 + 10_000
+    file.unlink()
+    assert environment.available_bytes() == 10_000
+    for blocks in (0, MAP_BYTES_MAX):  # Some file systems report no size.
+        disk.f_blocks = disk.f_bavail = blocks
+        assert environment.available_bytes() == MAP_BYTES_MAX
+    with failing("os.statvfs"):
+        assert environment.available_bytes() == MAP_BYTES_MAX
+        assert "planted" in str(environment.unwritable(OSError("planted")))

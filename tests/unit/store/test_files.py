@@ -18,6 +18,7 @@ from meshlb.model import (
     NodeName,
     PoolName,
 )
+from meshlb.store.damaged_files import DamagedFileError
 from meshlb.store.files import (
     NO_CLUSTER,
     ClusterFile,
@@ -30,6 +31,7 @@ from meshlb.store.files import (
 from meshlb.wire.limits import MESSAGES_PER_FRAME_MAX
 from meshlb.wire.messages import BackendOverride
 from meshlb.wire.seal import cluster_label
+from tests.unit.store.faults import open_files
 
 SHOP, STAGING = cluster_label("shop"), cluster_label("staging")
 KEYRING = (
@@ -64,6 +66,7 @@ def test_a_file_is_read_as_it_was_written_and_nobody_else_may_read_it(tmp_path: 
     assert read_private(path) == b"second"
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert list(tmp_path.iterdir()) == [path]
+    assert open_files(tmp_path) == []
 
 
 def test_a_place_that_cannot_be_used_is_one_clear_error(tmp_path: Path) -> None:
@@ -82,9 +85,10 @@ def test_the_secret_of_a_node_alone_is_made_once_and_its_own(tmp_path: Path) -> 
     assert own_secret(tmp_path) == made
     (kept,) = filter(Path.is_file, tmp_path.iterdir())
     assert stat.S_IMODE(kept.stat().st_mode) == 0o600
-    kept.write_bytes(b"short")
-    with pytest.raises(StoreError, match="remove the file"):
-        own_secret(tmp_path)
+    for content in (b"short", made[:-8] + bytes(8)):
+        kept.write_bytes(content)
+        with pytest.raises(StoreError, match="remove the file"):
+            own_secret(tmp_path)
 
 
 @of_each_file
@@ -138,3 +142,58 @@ def test_a_disk_that_takes_nothing_is_mentioned_once_until_it_does(tmp_path: Pat
         obstacle.rmdir()
         assert try_to_save()
     assert told == ["it fails"] * 2
+
+
+def bytes_file(folder: Path, label: Any = SHOP) -> ClusterFile[bytes]:
+    return ClusterFile(folder, "file", label, pack=bytes, unpack=bytes, remedy="", is_durable=False)
+
+
+def test_any_damage_to_the_header_is_noticed(tmp_path: Path) -> None:
+    file = bytes_file(tmp_path)
+    file.save(b"")
+    assert file.load() == b""
+    header = (tmp_path / "file").read_bytes()
+    for content in (header[:-1], b"?" + header[1:], b"?" * 100):
+        (tmp_path / "file").write_bytes(content)
+        assert file.peek() is None
+        with pytest.raises(DamagedFileError, match="header is missing"):
+            file.load()
+
+
+def test_another_cluster_cannot_read_a_file_that_stays_in_place(tmp_path: Path) -> None:
+    bytes_file(tmp_path).save(b"value")
+    assert bytes_file(tmp_path, STAGING).peek() is None
+    (tmp_path / f"file.{SHOP.hex()}").mkdir()
+    with pytest.raises(StoreError):
+        bytes_file(tmp_path, STAGING).load()
+    assert bytes_file(tmp_path).peek() == b"value"
+    assert bytes_file(tmp_path).load() == b"value"
+
+
+@pytest.mark.parametrize("lost", ["mark", "notes"])
+def test_a_damaged_keyring_is_dispensable_only_with_complete_notes(
+    tmp_path: Path, lost: str
+) -> None:
+    file = keyring_file(tmp_path, SHOP)
+    file.save(KEYRING)
+    path = tmp_path / "keyring"
+    content = path.read_bytes()
+    if lost == "mark":
+        (tmp_path / "keyring.new").write_bytes(b"an interrupted write")
+    else:
+        next(tmp_path.glob("retired-secrets.*")).rmdir()
+    path.write_bytes(b"")
+    with pytest.raises(StoreError, match="which secrets were removed"):
+        file.load()
+    path.write_bytes(content)
+    file.load()  # This completes the notes.
+    path.write_bytes(b"")
+    with pytest.raises(DamagedFileError):
+        file.load()
+
+
+def test_a_keyring_is_not_saved_without_its_notes(tmp_path: Path) -> None:
+    (tmp_path / f"retired-secrets.{SHOP.hex()}").touch()
+    with pytest.raises(StoreError, match="retired-secrets"):
+        keyring_file(tmp_path, SHOP).save(KEYRING)
+    assert not (tmp_path / "keyring").exists()

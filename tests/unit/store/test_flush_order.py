@@ -153,6 +153,7 @@ def test_a_value_is_flushed_by_its_commit_or_else_by_the_next_sync(disk: Disk, i
         assert store.needs_sync == is_flushed_late
         if is_flushed_late:
             store.sync()
+        assert not store.needs_sync
         assert disk.take() == ["write journal", "flush journal"]
 
 
@@ -168,6 +169,7 @@ def test_pins_need_a_sync_until_one_has_succeeded(disk: Disk) -> None:
         disk.is_failing = False
         store.sync()
         assert (disk.take(), store.needs_sync) == (["flush tables in ."], False)
+    assert not (disk.folder / "clean").exists(), "the kernel may have dropped pages"
 
 
 def test_missed_writes_are_flushed_before_the_mark_for_them_goes(disk: Disk) -> None:
@@ -195,3 +197,11 @@ def test_the_removal_of_a_secret_is_flushed_before_the_keyring_and_its_mark(disk
     notes, *others = disk.take()
     assert notes == f"flush retired-secrets.{label.hex()}"
     assert others == ["flush draft", "rename to keyring", "flush .", "flush ."]
+
+
+@pytest.mark.parametrize("is_failing", [False, True])
+def test_tables_are_marked_as_clean_only_after_a_flush(disk: Disk, is_failing: bool) -> None:
+    disk.is_failing = is_failing
+    with closing(Environment(disk.folder)):
+        disk.take()
+    assert disk.take() == ([] if is_failing else ["flush tables in .", "rename to clean"])

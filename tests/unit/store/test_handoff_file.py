@@ -5,6 +5,7 @@ from contextlib import closing
 
 from meshlb.store.handoff_file import LEFT_BYTES_MAX, HandoffFile
 from tests.memory import sparse_file
+from tests.unit.store.faults import open_files
 
 
 def test_only_the_next_process_reads_the_handoff(tmp_path):
@@ -12,6 +13,8 @@ def test_only_the_next_process_reads_the_handoff(tmp_path):
     first = HandoffFile(path)
     assert first.found == b"", "nobody was here"
     first.leave(b"known")
+    assert open_files(tmp_path) == []
+    assert path.stat().st_mode & 0o077 == 0
     second = HandoffFile(path)
     assert second.found == b"known"
     second.close()

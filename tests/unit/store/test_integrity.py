@@ -14,6 +14,7 @@ from meshlb.errors import StoreError, UnusableStoreError
 from meshlb.store import LmdbPins, integrity, walk
 from meshlb.store.integrity import Owner, check_owner, check_pages
 from tests.fakes.pins import a_key, a_pin
+from tests.unit.store.faults import failing
 
 SHOP = Owner("shop", "lb-1")
 
@@ -130,7 +131,8 @@ def test_the_reader_finds_its_modules_where_this_process_does(tmp_path: Path) ->
 def test_pins_of_another_cluster_are_not_used_and_both_are_named(tmp_path: Path) -> None:
     written(tmp_path)
     check_owner(tmp_path, SHOP)
-    check_owner(tmp_path, SHOP)
+    with failing("os.fsync"):  # The same owner needs no room on the disk.
+        check_owner(tmp_path, SHOP)
     with pytest.raises(UnusableStoreError, match=r'cluster "stage" .* cluster "shop"'):
         check_owner(tmp_path, Owner("stage", "lb-1"))
     with pytest.raises(UnusableStoreError, match="expected the pins of a node without a cluster"):
@@ -181,3 +183,43 @@ def test_a_directory_that_cannot_be_changed_is_an_error(
     monkeypatch.setattr(os, "replace", refuse)
     with pytest.raises(StoreError, match="cannot be used"):
         integrity.set_aside(tmp_path)
+
+
+@pytest.mark.parametrize("has_owner", [False, True])
+def test_empty_tables_are_sound_and_only_owned_ones_are_set_aside(
+    tmp_path: Path, has_owner: bool
+) -> None:
+    (tmp_path / "data.mdb").touch()
+    if has_owner:
+        (tmp_path / "owner").touch()
+    assert check_pages(tmp_path)
+    assert (tmp_path / "data.mdb.unusable").exists() == has_owner
+
+
+@pytest.mark.parametrize("status", [0, 2, -signal.SIGTERM, -40])
+def test_only_a_checker_that_succeeds_proves_a_store_sound(
+    tmp_path: Path, monkeypatch, status: int
+) -> None:
+    (tmp_path / "data.mdb").write_bytes(b"x")
+    (tmp_path / "owner").touch()
+    ended = subprocess.CompletedProcess([], status, stdout="a warning", stderr="")
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: ended)
+    assert check_pages(tmp_path) == (status == 0)
+
+
+def test_a_store_that_cannot_be_marked_as_in_use_is_an_error(tmp_path: Path) -> None:
+    (tmp_path / "data.mdb").write_bytes(b"x")
+    integrity.mark_clean(tmp_path)
+    with failing("os.unlink"), pytest.raises(StoreError, match="cannot be used"):
+        check_pages(tmp_path)
+
+
+@pytest.mark.parametrize("oldest", ["clean", "owner"])
+def test_a_distrusted_store_keeps_the_time_of_its_last_write(tmp_path: Path, oldest: str) -> None:
+    for name, written_s in {oldest: 10, "data.mdb": 20, "lock.mdb": 30}.items():
+        (tmp_path / name).touch()
+        os.utime(tmp_path / name, (written_s, written_s))
+    with integrity.distrusted(tmp_path):
+        assert not (tmp_path / "clean").exists()
+        integrity.mark_clean(tmp_path)
+    assert (tmp_path / "clean").stat().st_mtime == 20

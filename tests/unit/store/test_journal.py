@@ -1,13 +1,24 @@
 import os
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.errors import UnusableStoreError
-from meshlb.store.journal import JOURNAL, JOURNAL_BYTES_MAX, Journal, groups_in
+from meshlb.errors import StoreError, UnusableStoreError
+from meshlb.store.journal import (
+    JOURNAL,
+    JOURNAL_BYTES_MAX,
+    JOURNALS,
+    Journal,
+    JournalTail,
+    check_end,
+    groups_in,
+    new_generation,
+)
 from tests.examples import examples
+from tests.unit.store.faults import failing, open_files
 
 FIRST, SECOND = b"1" * 8, b"2" * 8
 
@@ -104,3 +115,70 @@ def test_a_page_of_zeros_before_later_groups_is_an_error(tmp_path: Path, page: i
     file.write_bytes(content)
     with pytest.raises(UnusableStoreError, match="follows a damaged one"):
         groups(tmp_path)
+
+
+@pytest.mark.parametrize("name", JOURNALS)
+def test_a_tail_reads_each_group_once_wherever_a_page_ends(tmp_path: Path, name: str) -> None:
+    with closing(Journal(tmp_path, name)) as journal, closing(JournalTail(tmp_path)) as tail:
+        assert list(tail.read()) == []
+        for size_bytes in (0, *range(4_050, 4_100), 70_000, 0):
+            generation = new_generation(name)
+            journal.begin(generation)
+            tail.begin(generation)
+            for batch in ([], [bytes(size_bytes), b"next", b""], [], [b"last"]):
+                for group in batch:
+                    journal.write(group)
+                assert list(tail.read()) == batch
+    journal.close()
+    assert open_files(tmp_path) == []
+
+
+@pytest.mark.parametrize("rest", [b"", bytes(8_192)], ids=["at the end", "before zeros"])
+def test_a_tail_waits_for_a_group_that_is_being_written(tmp_path: Path, rest: bytes) -> None:
+    path = written(tmp_path, b"one")
+    content = path.read_bytes()
+    with closing(JournalTail(tmp_path)) as tail, path.open("wb", buffering=0) as file:
+        file.write(rest)
+        file.seek(0)
+        tail.begin(FIRST)
+        for byte in content:
+            assert list(tail.read()) == []
+            file.write(bytes([byte]))
+        assert list(tail.read()) == [b"one"]
+
+
+def test_the_next_generation_has_room_after_a_failed_write(tmp_path: Path) -> None:
+    with closing(Journal(tmp_path)) as journal:
+        assert not journal.has_failed
+        journal.begin(FIRST)
+        with failing("os.pwrite"):
+            assert journal.write(b"one")
+        journal.begin(SECOND)
+        assert journal.has_room(1)
+
+
+def test_a_journal_keeps_its_mark_when_it_shrinks_and_fills(tmp_path: Path) -> None:
+    written(tmp_path, bytes(500))
+    with closing(Journal(tmp_path)) as journal:
+        assert journal.resize(100)
+        journal.begin(SECOND)
+        journal.write(bytes(max(filter(journal.has_room, range(200)))))
+        assert journal.filled == 1
+        check_end(tmp_path, contents="pins")
+        journal.clear()
+    assert (tmp_path / JOURNAL).read_bytes() == b""
+
+
+def test_a_resize_fails_if_the_disk_fails_or_the_file_was_removed(tmp_path: Path) -> None:
+    with closing(Journal(tmp_path)) as journal:
+        for function in ("os.ftruncate", "os.pwrite", "os.fdatasync"):
+            with failing(function):
+                assert journal.resize(100) is False
+        (tmp_path / JOURNAL).unlink()
+        assert not journal.resize(100)
+
+
+def test_an_unreadable_journal_is_not_taken_for_a_damaged_one(tmp_path: Path) -> None:
+    (tmp_path / JOURNAL).mkdir()
+    with pytest.raises(StoreError, match="Is a directory"):
+        check_end(tmp_path, contents="pins")

@@ -12,6 +12,7 @@ from meshlb.errors import StoreError
 from meshlb.store import LmdbPins, lock_file
 from meshlb.store.pins.reading import PinReader
 from tests.fakes.pins import a_key, a_pin
+from tests.unit.store.faults import failing, open_files
 
 pytestmark = pytest.mark.skipif(
     not os.access(lock_file.SHARED_MEMORY, os.W_OK),
@@ -124,3 +125,48 @@ def test_a_node_with_a_fast_clock_leaves_the_table_of_a_starting_one(tmp_path, m
     monkeypatch.setattr("time.time", lambda: 1e10)
     lock_file.prepare(tmp_path)
     assert starting.exists()
+
+
+@pytest.fixture
+def memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A private folder in place of the shared memory."""
+    folder = tmp_path / "memory"
+    folder.mkdir()
+    monkeypatch.setattr(lock_file, "SHARED_MEMORY", folder)
+    return folder
+
+
+def test_a_killed_node_gets_an_empty_table_even_on_a_full_disk(
+    tmp_path: Path, memory: Path
+) -> None:
+    (tmp_path / "lock.mdb.new").touch()
+    lock_file.prepare(tmp_path)
+    table(tmp_path).write_bytes(b"dead readers")
+    with failing("os.symlink"):
+        lock_file.prepare(tmp_path)
+    assert list(memory.iterdir()) == [table(tmp_path)]
+    assert not any(table(tmp_path).read_bytes())
+    assert open_files(tmp_path) == []
+
+
+@pytest.mark.parametrize("function", ["os.posix_fallocate", "os.symlink"])
+def test_a_table_that_cannot_be_completed_leaves_nothing_in_memory(
+    tmp_path: Path, memory: Path, function: str
+) -> None:
+    assert lock_file.number(tmp_path) == 0
+    with failing(function):
+        lock_file.prepare(tmp_path)
+    assert list(memory.iterdir()) == []
+    assert (tmp_path / "lock.mdb").is_file()
+
+
+def test_a_process_sweeps_abandoned_tables_but_not_its_own(
+    tmp_path: Path, memory: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr(lock_file, "SETTLED_S", float("-inf"))
+    (memory / "meshlb-readers-abandoned").touch()
+    stores = [tmp_path / "pins", tmp_path / "values"]
+    for store in stores:
+        store.mkdir()
+        lock_file.prepare(store)
+    assert set(memory.iterdir()) == set(map(table, stores))

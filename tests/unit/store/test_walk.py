@@ -61,3 +61,17 @@ def test_a_damaged_store_is_noticed_however_it_ends_the_walk(tmp_path: Path, how
         content[2 * PAGE_BYTES :] = damage[2 * PAGE_BYTES :]
     path.write_bytes(content)
     assert walked(tmp_path) != 0
+
+
+def test_a_page_that_is_neither_used_nor_free_is_damage(tmp_path: Path) -> None:
+    """Every record can still be read, but the next commit would rely on a wrong count."""
+    path = filled(tmp_path)
+    content = bytearray(path.read_bytes())
+    for meta_page in (0, PAGE_BYTES):
+        content[meta_page + 136] += 1  # `mm_last_pg` of LMDB's `MDB_meta`
+    path.write_bytes(content)
+    (tmp_path / "lock.mdb").unlink()
+    with pytest.raises(lmdb.IncompatibleError):
+        walk.walk(tmp_path)
+    assert path.stat().st_size == len(content) + PAGE_BYTES
+    assert list(tmp_path.iterdir()) == [path]
