@@ -3,9 +3,10 @@ from pathlib import Path
 import pytest
 
 from meshlb.core.consensus.value import Value
-from meshlb.errors import SealError
-from meshlb.store.values.encrypted_values import KeptValues, open_sealed, seal
+from meshlb.errors import SealError, StoreError
+from meshlb.store.values.encrypted_values import KeptValues, open_sealed, seal, wall_ms
 from meshlb.wire.seal import Keyring
+from tests.unit.store.faults import failing
 
 OLD, NEW = b"o" * 32, b"n" * 32
 
@@ -42,6 +43,9 @@ async def test_expired_and_removed_values_are_gone(tmp_path: Path) -> None:
     assert (kept.get(b"a"), kept.get(b"b")) == (Value(b"1", 5), None)
     now_ms = 5
     assert kept.get(b"a") is None
+    await put(kept, b"c", Value(b"3"))
+    saved = KeptValues(tmp_path / "kept", Keyring((OLD,)), clock_ms=lambda: 1)
+    assert saved.items() == [(b"c", Value(b"3"))]
 
 
 async def test_a_damaged_file_is_replaced(tmp_path: Path) -> None:
@@ -65,3 +69,24 @@ def test_each_changed_byte_is_noticed() -> None:
 def test_another_secret_is_not_taken_for_damage() -> None:
     with pytest.raises(SealError, match="another secret"):
         open_sealed(seal(b"plain", Keyring((OLD,))), Keyring((b"?" * 32,)))
+
+
+async def test_on_a_full_disk_only_a_real_change_fails_and_it_has_no_effect(tmp_path: Path) -> None:
+    kept = KeptValues(tmp_path / "kept", Keyring((OLD,)))
+    await put(kept, b"a", Value(b"1"))
+    with failing("os.fsync"):
+        with pytest.raises(StoreError):
+            await put(kept, b"a", Value(b"2"))
+        assert await kept.change(b"a", lambda present: (Value(b"1"), present)) == Value(b"1")
+
+
+def test_the_clock_counts_milliseconds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("time.time_ns", lambda: 1_800_000_000_123_456_789)
+    assert wall_ms() == 1_800_000_000_123
+
+
+def test_damage_is_not_taken_for_another_secret() -> None:
+    sealed = seal(b"plain", Keyring((OLD,)))
+    for content in (bytes(len(sealed)), *(sealed[:end] for end in range(len(sealed)))):
+        with pytest.raises(SealError, match="damaged"):
+            open_sealed(content, Keyring((OLD,)))

@@ -8,6 +8,7 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
+import lmdb
 import msgpack
 import pytest
 from hypothesis import given
@@ -15,16 +16,19 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
 from meshlb.core.consensus.value import Ballot, Record, Value
-from meshlb.errors import StoreError, UnusableStoreError
+from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
 from meshlb.store import environment as environment_module
-from meshlb.store.integrity import Owner
+from meshlb.store.integrity import Owner, mark_clean
+from meshlb.store.journal import JOURNAL_BYTES_MAX
 from meshlb.store.values.lmdb_values import (
     ABSENT_KEYS_MAX,
+    DEFLATED_FROM_BYTES,
     GIVEN_UP,
     GIVEN_UP_KEPT_S,
     JOURNALED_KEYS_MAX,
     RECENT_BYTES_MAX,
     SCANNED_BYTES_MAX,
+    SUSPECT,
     LmdbValues,
     open_values,
 )
@@ -32,6 +36,7 @@ from meshlb.wire.seal import Keyring
 from tests.examples import examples
 from tests.fakes.records import KEYRING, a_record
 from tests.peers.harness.history import RELEASED_PUSHES, extract
+from tests.unit.store.faults import failing, open_files
 
 
 def with_journal(directory: Path) -> LmdbValues:
@@ -190,6 +195,7 @@ def test_expired_and_deleted_values_are_no_live_keys(tmp_path: Path) -> None:
     assert found == [b"new b", b"new d", b"old b", b"old d"]
     assert store.live_keys(b"new b", 2, now_ms=1_000) == [b"new d", b"old b"]
     assert store.live_keys(b"new b", 2, b"old a", now_ms=1_000) == [b"new d"]
+    assert store.live_keys(b"old b", 9, b"old d", now_ms=1_000) == [b"old d"]
     store.close()
 
 
@@ -524,3 +530,193 @@ def test_packed_ballots_of_every_width_are_the_same_in_memory_and_on_disk(tmp_pa
         assert [*store.scan_packed(None, 99).items()] == sorted(expected.items())
         store.commit()
     store.close()
+
+
+def commit_keys(store: LmdbValues, *keys: bytes) -> None:
+    """Commit each key separately; the first commit of a store goes to its tables."""
+    for key in keys:
+        store.put(key, a_record())
+        store.commit()
+
+
+def killed_copy(store: LmdbValues, target: Path) -> Path:
+    """Copy the files as a kill leaves them, but spare the next start its check of all pages."""
+    shutil.copytree(store.environment.directory, target)
+    mark_clean(target)
+    return target
+
+
+def replace_in(file: Path, old: bytes, new: bytes) -> None:
+    """Change a file as a bad block does, which no check of the pages follows."""
+    file.write_bytes(file.read_bytes().replace(old, new))
+    mark_clean(file.parent)
+
+
+def test_the_latest_state_survives_a_kill_and_commits_without_a_state(tmp_path: Path) -> None:
+    with closing(with_journal(tmp_path / "running")) as store:
+        for state in (b"in the tables", b"in the journal", b"latest"):
+            store.save_state(state)
+            store.commit()
+            assert store.is_state_written
+        commit_keys(store, b"alice")
+        assert store.load_state() == b"latest"
+        copy = killed_copy(store, tmp_path / "values")
+    with closing(open_values(tmp_path, Owner("shop", "a"), KEYRING, on_unusable="stop")) as store:
+        assert store.load_state() == b"latest"
+        assert not store.needs_sync
+        store.sync()
+    (copy / "journal").unlink()  # A closed store has everything in its tables.
+    with closing(LmdbValues(copy, KEYRING)) as store:
+        assert store.load_state() == b"latest"
+        assert store.get(b"alice") == a_record()
+    assert open_files(tmp_path) == []
+
+
+@pytest.mark.parametrize("is_flushed_late", [False, True])
+def test_a_gap_in_the_journal_is_damage_unless_it_was_flushed_late(
+    tmp_path: Path, is_flushed_late: bool
+) -> None:
+    with closing(LmdbValues(tmp_path / "running", KEYRING, is_durable=True)) as store:
+        store.open_journal(is_flushed_late=is_flushed_late)
+        commit_keys(store, b"alice", b"bob", b"carol", b"dave")
+        copy = killed_copy(store, tmp_path / "killed")
+    replace_in(copy / "journal", b"carol", bytes(5))
+    if is_flushed_late:
+        with closing(LmdbValues(copy, KEYRING)) as store:
+            assert store.live_keys(None, 9, now_ms=0) == [b"alice", b"bob"]
+    else:
+        with pytest.raises(DamagedStoreError, match="follows a damaged one"):
+            LmdbValues(copy, KEYRING)
+
+
+def test_a_removed_journal_is_damage_until_the_tables_have_its_commits(tmp_path: Path) -> None:
+    with closing(with_journal(tmp_path / "running")) as store:
+        commit_keys(store, b"alice", b"bob")
+        (tmp_path / "running/journal").unlink()
+        with pytest.raises(DamagedStoreError, match="lost its end"):
+            LmdbValues(killed_copy(store, tmp_path / "early"), KEYRING)
+        with pytest.raises(StoreError, match="removed"):
+            store.sync()
+        assert store.needs_sync
+        commit_keys(store, b"carol", b"dave")
+        store.sync()
+        assert not store.needs_sync
+        copy = killed_copy(store, tmp_path / "late")
+    with closing(LmdbValues(copy, KEYRING)) as store:
+        assert store.live_keys(None, 9, now_ms=0) == [b"alice", b"bob", b"carol", b"dave"]
+
+
+def test_a_full_disk_neither_confirms_a_commit_nor_leaves_one_unflushed(tmp_path: Path) -> None:
+    with closing(LmdbValues(tmp_path, KEYRING, is_durable=True)) as store:
+        with failing("os.pwrite"):
+            store.open_journal(is_flushed_late=True)
+        commit_keys(store, b"alice", b"bob")
+        assert not store.needs_sync
+        with failing("os.fdatasync"), pytest.raises(StoreError, match="cannot write"):
+            commit_keys(store, b"carol")
+        assert not store.is_written(b"carol")
+        assert store.unflushed_bytes == len(b"carol" + b"basket")
+        store.commit()
+        assert store.unflushed_bytes == 0
+
+
+def test_a_commit_that_outgrows_the_journal_replaces_its_older_contents(tmp_path: Path) -> None:
+    with closing(with_journal(tmp_path)) as store:
+        commit_keys(store, b"alice", b"bob")
+        store.remove(b"bob")
+        store.save_state(bytes(JOURNAL_BYTES_MAX))
+        store.commit()
+        store.sync()  # This fails if the journal's end was overwritten.
+    with closing(LmdbValues(tmp_path, KEYRING)) as store:
+        assert store.live_keys(None, 9, now_ms=0) == [b"alice"]
+
+
+def test_a_key_that_is_removed_twice_is_gone_and_deducted_once(tmp_path: Path) -> None:
+    with closing(LmdbValues(tmp_path, KEYRING)) as store:
+        commit_keys(store, b"alice")
+        store.remove(b"alice")
+        store.remove(b"alice")
+        store.commit()
+        assert store.get(b"alice") is None
+    with closing(LmdbValues(tmp_path, KEYRING)) as store:
+        assert (store.keys, store.size_bytes) == (0, 0)
+
+
+def test_a_commit_that_meets_a_full_map_is_not_confirmed(tmp_path: Path) -> None:
+    with closing(LmdbValues(tmp_path, KEYRING)) as store:
+        store.put(b"alice", a_record())
+        store.begin_commit()()
+        assert not store.end_commit(lmdb.MapFullError())
+        assert not store.is_written(b"alice")
+
+
+@pytest.mark.parametrize("size_bytes", [1, DEFLATED_FROM_BYTES])
+def test_verify_checks_large_records_and_all_once_damage_was_met(
+    tmp_path: Path, size_bytes: int
+) -> None:
+    with closing(LmdbValues(tmp_path, KEYRING)) as store:
+        store.put(b"alice", a_record(LARGE[:size_bytes]))
+    replace_in(tmp_path / "data.mdb", b"alice", b"alize")
+    if size_bytes < DEFLATED_FROM_BYTES:
+        with closing(LmdbValues(tmp_path, KEYRING)) as store, pytest.raises(DamagedStoreError):
+            list(store.live_values(None, now_ms=0))
+    with pytest.raises(DamagedStoreError):
+        LmdbValues(tmp_path, KEYRING).verify()
+    replace_in(tmp_path / "data.mdb", b"alize", b"alice")
+    LmdbValues(tmp_path, KEYRING).verify()
+    assert not (tmp_path / SUSPECT).exists()
+
+
+def test_a_scan_of_damaged_ballots_is_an_error(tmp_path: Path) -> None:
+    with closing(LmdbValues(tmp_path, KEYRING)) as store:
+        commit_keys(store, b"alice")
+    ballot = msgpack.packb(a_record().accepted)
+    replace_in(tmp_path / "data.mdb", ballot, bytes(len(ballot)))
+    with closing(LmdbValues(tmp_path, KEYRING)) as store, pytest.raises(DamagedStoreError):
+        store.scan_ballots(None, 9)
+
+
+def test_a_store_of_a_later_format_is_refused(tmp_path: Path) -> None:
+    LmdbValues(tmp_path, KEYRING).close()
+    replace_in(tmp_path / "data.mdb", b"format1", b"format3")
+    with pytest.raises(UnusableStoreError, match="have format 3"):
+        LmdbValues(tmp_path, KEYRING)
+
+
+def test_values_are_set_aside_with_the_latest_secret_once_the_disk_allows(tmp_path: Path) -> None:
+    new = Keyring((b"2" * 32,))
+    with closing(LmdbValues(tmp_path / "values", KEYRING)) as store:
+        store.set_keyring(new)
+        with failing("os.mkdir"):
+            assert not store.set_aside(b"k", a_record())
+        assert store.set_aside(b"k", a_record())
+    (folder,) = (tmp_path / GIVEN_UP).iterdir()
+    with closing(LmdbValues(folder / "values", new)) as kept:
+        assert kept.get(b"k").value == a_record().value
+
+
+def test_an_emptied_folder_of_set_aside_values_is_ignored(tmp_path: Path) -> None:
+    folder = tmp_path / GIVEN_UP / "emptied/values"
+    folder.mkdir(parents=True)
+    with capture_logs() as lines:
+        LmdbValues(tmp_path / "values", KEYRING).close()
+    assert [line for line in lines if line["log_level"] == "warning"] == []
+    assert list(folder.iterdir()) == []
+
+
+def test_a_store_has_the_second_format_only_while_its_journal_is_in_use(tmp_path: Path) -> None:
+    """Releases up to 0.2.0.dev0 read the first format, and would ignore the journal."""
+
+    def format_of(store: LmdbValues) -> bytes:
+        with store.environment.lmdb.begin() as transaction:
+            meta = store.environment.lmdb.open_db(b"meta", txn=transaction, create=False)
+            return transaction.get(b"format", db=meta)
+
+    with closing(with_journal(tmp_path)) as store:
+        commit_keys(store, b"alice")
+        assert format_of(store) == b"2"
+    with closing(LmdbValues(tmp_path, KEYRING)) as store:
+        assert format_of(store) == b"1"
+        store.open_journal()  # Only a durable store gets one.
+        commit_keys(store, b"bob")
+        assert format_of(store) == b"1"

@@ -1,9 +1,10 @@
+import os
 from copy import copy
 from pathlib import Path
 
 import pytest
 
-from meshlb.errors import SealError, StoreError, UnusableStoreError
+from meshlb.errors import DamagedStoreError, SealError, StoreError, UnusableStoreError
 from meshlb.store.values.value_key import OPENINGS_MAX, ValueKey
 from meshlb.wire.seal import Keyring
 
@@ -52,7 +53,7 @@ def test_the_file_is_written_only_for_other_secrets(tmp_path: Path) -> None:
 @pytest.mark.parametrize("content", [b"", b"meshlb values key 1\n", b"meshlb values key 1\nx"])
 def test_a_damaged_file_is_an_error_that_says_what_to_do(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "key").write_bytes(content)
-    with pytest.raises(UnusableStoreError, match="come back from the other nodes"):
+    with pytest.raises(DamagedStoreError, match="come back from the other nodes"):
         ValueKey(tmp_path, Keyring((FIRST,)))
 
 
@@ -73,3 +74,33 @@ def test_a_process_that_is_restored_from_a_snapshot_repeats_no_nonce(tmp_path: P
     key = ValueKey(tmp_path, Keyring((FIRST,)))
     restored = copy(key)
     assert key.encrypt(b"basket", b"alice") != restored.encrypt(b"basket", b"alice")
+
+
+def test_an_earlier_secret_decrypts_the_key_only_while_it_is_kept(tmp_path: Path) -> None:
+    key = ValueKey(tmp_path, Keyring((FIRST,)))
+    sealed = key.encrypt(b"basket", b"alice")
+    key.set_keyring(Keyring((SECOND,)), keeps_others=True)
+    assert ValueKey(tmp_path, Keyring((FIRST,))).decrypt(sealed, b"alice") == b"basket"
+    with pytest.raises(UnusableStoreError):
+        ValueKey(tmp_path, Keyring((SECOND,)))
+
+
+def test_a_changed_key_is_damage_only_for_a_node_that_has_its_secret(tmp_path: Path) -> None:
+    ValueKey(tmp_path, Keyring((FIRST,)))
+    file = tmp_path / "key"
+    content = file.read_bytes()
+    for changed in (content.partition(b"\n")[2], content[:-16] + bytes(16)):
+        file.write_bytes(changed)
+        with pytest.raises(DamagedStoreError):
+            ValueKey(tmp_path, Keyring((FIRST,)))
+    with pytest.raises(UnusableStoreError, match="configure that one too"):
+        ValueKey(tmp_path, Keyring((SECOND,)))
+
+
+def test_a_new_key_is_derived_only_when_the_nonces_run_out(tmp_path: Path, monkeypatch) -> None:
+    key = ValueKey(tmp_path, Keyring((FIRST,)))
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "urandom", lambda _: (2**62).to_bytes(8))  # A quarter of all nonces.
+        sealed = [key.encrypt(b"basket", b"alice") for _ in range(5)]
+    assert [each[:8] == sealed[0][:8] for each in sealed] == [True, True, True, False, False]
+    assert {key.decrypt(each, b"alice") for each in sealed} == {b"basket"}
