@@ -80,3 +80,40 @@ def test_while_pins_use_all_names_others_are_saved_and_expiry_makes_room(
         store.put(a_key(3), a_pin("s2"))
     with closing(LmdbPins(tmp_path)) as store:
         assert store.scan(None, 10) == [(a_key(3), a_pin("s2"))]
+
+
+def test_a_new_name_gets_the_lowest_free_number() -> None:
+    known = names.NameNumbers(["(free)", "b", "c", "d"])
+    assert [known.numbers[name] for name in "ae"] == [0, 4]
+    assert known.unsaved() == {b"\0\0": b"a", b"\0\4": b"e"}
+    assert not known.has_freed
+    known.begin_collection()
+    known.mark([2, 5])
+    assert (known.numbers["d"], known.find("a"), known.candidates) == (3, 0, 3)
+    known.end_collection()
+    assert (known.find("a"), known.candidates, known.has_freed) == (None, 0, True)
+    assert known.since(1, 9) == ["(free)", "c", "d"]
+    assert [known.numbers[name] for name in "xyz"] == [0, 1, 4]
+    assert known.since(1, 2) == ["y", "c"]
+    known.saved()
+    assert (known.unsaved(), known.has_freed) == ({}, False)
+
+
+def test_a_store_whose_pins_have_all_ended_keeps_no_name(tmp_path: Path) -> None:
+    with closing(LmdbPins(tmp_path)) as store:
+        for backend in ("first", "second"):
+            store.put(a_key(), a_pin(backend))
+            store.sweep(NOW)
+        store.sweep(LATER)
+        store.sweep(LATER)
+    assert rows(tmp_path, b"names") == rows(tmp_path, b"counts") == []
+
+
+def test_other_processes_can_tell_each_time_that_numbers_were_freed(store: LmdbPins) -> None:
+    meta = store.environment.lmdb.open_db(b"meta")
+    generations = set()
+    for backend in ("first", "second", "second", "third"):
+        store.put(a_key(), a_pin(backend))
+        store.sweep(NOW)
+        generations.add(store.environment.read().get(names.GENERATION_KEY, db=meta))
+    assert len(generations) == 3

@@ -8,7 +8,17 @@ from meshlb.core.pins.pin import EPOCH_MAX, NEVER, STAMP_MS_MAX, Pin, is_accepta
 from meshlb.errors import StoreError
 from meshlb.model import BackendName, KeySource, NodeName, PoolName
 from meshlb.store.pins.names import NAMES_MAX, NameNumbers
-from meshlb.store.pins.packing import is_retired, pack, retired, unpack
+from meshlb.store.pins.packing import (
+    adds_nothing,
+    is_of,
+    is_retired,
+    numbers_in,
+    pack,
+    packed_number,
+    postponed,
+    retired,
+    unpack,
+)
 from meshlb.wire.messages import PinRecord, Rank
 from tests.fakes.pins import NOW, a_key, a_pin
 
@@ -100,3 +110,44 @@ def test_every_acceptable_record_can_be_stored(record: PinRecord) -> None:
             record.stamp_ms,
             record.backend,
         )
+
+
+@pytest.mark.parametrize(("by_ms", "times"), [(1_500, (11.5, 21.5)), (-15_000, (0, 5))])
+def test_postponing_a_pin_moves_only_its_times(by_ms: int, times: tuple[float, float]) -> None:
+    names = NameNumbers()
+    value = postponed(pack(a_pin(epoch=7, expires_at=10, ends_at=20), names), by_ms)
+    assert unpack(value, names) == a_pin(epoch=7, expires_at=times[0], ends_at=times[1])
+
+
+def test_a_postponed_time_stops_at_the_latest_that_fits() -> None:
+    names = NameNumbers()
+    value = postponed(pack(a_pin(), names), 2**48)
+    assert unpack(value, names) == a_pin(expires_at=(2**48 - 1) / 1_000)
+
+
+def test_a_record_adds_something_if_it_differs_in_more_than_an_earlier_expiry() -> None:
+    value = bytes(29)
+    for at in range(len(value)):
+        greater = value[:at] + b"\1" + value[at + 1 :]
+        assert not adds_nothing(greater, value), f"byte {at}"
+        assert adds_nothing(value, greater) == (10 <= at < 16), f"byte {at}"
+    assert adds_nothing(value, value)
+    assert adds_nothing(retired(value), value)
+    assert adds_nothing(postponed(value[:23], 255), postponed(value[:23], 256))
+    assert not adds_nothing(value, None)
+
+
+def test_tombstones_and_damaged_values_refer_to_no_backend() -> None:
+    names = NameNumbers(["unused", "n1", "app", "s1"])
+    assert numbers_in([pack(a_pin(), names)]) == {1, 2, 3}
+    assert numbers_in([pack(a_pin(""), names), bytes(22)]) == {1, 2}
+
+
+def test_a_record_is_found_by_its_pool_and_by_its_backend() -> None:
+    names = NameNumbers()
+    value = pack(a_pin(), names)
+    app, s1, unknown = (packed_number(names, name) for name in ("app", "s1", "unknown"))
+    assert is_of(value, app, s1)
+    assert not is_of(value, s1, None)
+    assert not is_of(value, None, app)
+    assert not is_of(value, app, unknown)

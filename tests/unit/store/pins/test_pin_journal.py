@@ -17,10 +17,11 @@ from meshlb.model import SessionKey
 from meshlb.store import LmdbPins
 from meshlb.store.journal import BRIDGE, JOURNAL, file_of
 from meshlb.store.pins.lmdb_pins import IDLE_CONTACT_S, UNUSED_NAMES_MAX
-from meshlb.store.pins.pin_journal import BATCH_PINS_MIN, ROOM_BYTES_PER_PIN
+from meshlb.store.pins.pin_journal import BATCH_PINS_MIN, ROOM_BYTES_PER_PIN, PinBatch, batch_pins
 from tests.fakes.pin_journal import begin_journal, killed
 from tests.fakes.pins import NOW, a_key, a_pin
 from tests.peers.harness.history import RELEASES, extract
+from tests.unit.store.pins.checks import open_files
 
 
 @pytest.fixture
@@ -224,3 +225,47 @@ def test_a_release_without_the_bridge_refuses_it_but_reads_the_journal(store, tm
     commit_each(store, range(11, 20))
     folder = killed(store, tmp_path / "journal")
     assert subprocess.check_output([*command, folder], cwd=source) == b"20 20\n"
+
+
+@pytest.mark.parametrize(
+    ("live_pins", "records_max", "expected"),
+    [
+        (0, 10**9, 8_192),
+        (10_000, 10**9, 20_000),
+        (100_000, 10**9, 65_536),
+        (200_000, 10**9, 100_000),
+        (10**7, 10**9, 262_144),
+        (10**7, 8_000, 1_000),
+    ],
+)
+def test_a_batch_grows_with_the_table_as_memory_and_disk_allow(live_pins, records_max, expected):
+    assert batch_pins(live_pins, records_max) == expected
+
+
+def test_rows_that_change_while_a_slice_is_written_stay_in_the_batch() -> None:
+    batch = PinBatch()
+    batch.pins |= {b"d": b"1", b"b": b"1", b"c": None, b"e": b"1"}
+    written = batch.between(None, None, 3)
+    batch.pins |= {b"b": b"2", b"a": b"2"}
+    batch.forget(written)
+    assert batch.written_upto == b"d"
+    assert batch.between(None, None, 9) == {b"a": b"2", b"b": b"2", b"e": b"1"}
+    assert batch.between(b"a", b"b", 9) == {b"b": b"2"}
+
+
+def test_a_start_refuses_a_journal_that_was_emptied(store: LmdbPins, tmp_path: Path) -> None:
+    folder = killed(store, tmp_path / "killed")
+    os.truncate(folder / JOURNAL, 0)
+    with pytest.raises(UnusableStoreError, match="lost its end"):
+        LmdbPins(folder)
+    assert open_files(folder) == []
+
+
+def test_a_power_cut_may_lose_the_first_group_after_a_flush(store, tmp_path) -> None:
+    commit_each(store, range(1))
+    store.sync()
+    commit_each(store, range(1, 3), "lost")
+    folder = killed(store, tmp_path / "killed")
+    journal = folder / JOURNAL
+    journal.write_bytes(journal.read_bytes().replace(b"lost", bytes(4)))
+    assert pins_in(folder) == 1

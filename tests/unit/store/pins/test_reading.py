@@ -1,13 +1,17 @@
+import shutil
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from meshlb.errors import StoreError
-from meshlb.store import LmdbPins
+from meshlb.store import LmdbPins, lock_file
+from meshlb.store.pins.packing import pack
 from meshlb.store.pins.reading import PinReader
-from tests.fakes.pin_journal import begin_journal
+from tests.fakes.pin_journal import begin_journal, killed
 from tests.fakes.pins import NOW, a_key, a_pin
+from tests.unit.store.pins.checks import commit, open_files
 from tests.unit.store.pins.other_process import OtherProcess
 
 
@@ -66,15 +70,15 @@ def test_names_that_are_new_since_are_known(store: LmdbPins, other_process: Othe
 def test_a_number_that_has_another_name_now_is_read_again(
     store: LmdbPins, other_process: OtherProcess
 ) -> None:
-    store.put(a_key(), a_pin("old"))
-    store.commit()
+    keys = [a_key(1), a_key(2)]
+    commit(store, dict.fromkeys(keys, a_pin("old")))
     number = store.names.find("old")
-    assert other_process.get(a_key()) == "old 0"
+    assert [other_process.get(key) for key in keys] == ["old 0", "old 0"]
     for backend in ("between", "new"):
-        store.put(a_key(), a_pin(backend))
+        commit(store, dict.fromkeys(keys, a_pin(backend)))
         store.sweep(NOW)
     assert store.names.find("new") == number
-    assert other_process.get(a_key()) == "new 0"
+    assert [other_process.get(key) for key in keys] == ["new 0", "new 0"]
 
 
 def test_the_table_that_takes_the_place_of_another_is_followed(
@@ -143,3 +147,72 @@ def test_nothing_is_read_again_while_nothing_has_changed(tmp_path: Path) -> None
     finally:
         other_process.end()
         store.close()
+
+
+# A process can open an environment only once, so these readers get a copy of the files.
+
+
+@pytest.mark.parametrize("is_counted", [False, True])
+def test_the_journal_takes_precedence_over_the_tables(store, tmp_path, is_counted) -> None:
+    keys = [a_key(number) for number in range(4)]
+    commit(store, {keys[0]: a_pin(), keys[1]: a_pin(), keys[2]: a_pin(expires_at=0)})
+    store.fit_to_disk(NOW, 0)
+    begin_journal(store)
+    folder = killed(store, tmp_path / "copy")
+    commits: list[bool] = []
+    store.environment.on_write = commits.append
+    with closing(PinReader(folder, changes=commits.__len__ if is_counted else None)) as reader:
+        for backend in ("s2", "", "s3", "s1"):
+            assert [reader.get(key) for key in keys * 2] == [store.get(key) for key in keys * 2]
+            store.put(keys[1], a_pin(backend))
+            store.sweep(NOW)
+            shutil.copy(tmp_path / "journal", folder)
+            if not backend:
+                reader.catch_up()
+    assert open_files(folder) == []
+    with pytest.raises(StoreError, match="cannot be read"):
+        reader.get(keys[3])
+
+
+def test_a_reader_that_has_caught_up_needs_the_journal_no_longer(store, tmp_path) -> None:
+    store.fit_to_disk(NOW, 0)
+    begin_journal(store)
+    folder = killed(store, tmp_path / "copy")
+    with closing(PinReader(folder, changes=lambda: 1)) as reader:
+        commit(store, {a_key(): a_pin()})
+        shutil.copy(tmp_path / "journal", folder)
+        reader.catch_up()
+        (folder / "journal").write_bytes(b"")
+        assert reader.get(a_key()) == a_pin()
+
+
+def test_a_reader_treats_damaged_pins_as_missing(store: LmdbPins, tmp_path: Path) -> None:
+    commit(store, {a_key(9): a_pin()})
+    value = pack(a_pin(), store.names)
+    damaged = {a_key(1): value[:-1] + b"\x0f", a_key(2): b"\7" + value[1:], a_key(3): b"nonsense"}
+    table = store.environment.lmdb.open_db(b"pins")
+    store.environment.write(lambda it: it.cursor(table).putmulti(damaged.items()))
+    with closing(PinReader(killed(store, tmp_path / "copy"))) as reader:
+        assert [reader.get(key) for key in [*damaged, *damaged]] == [None] * 6
+        assert reader.get(a_key(9)) == a_pin()
+
+
+def test_a_reader_needs_the_table_of_readers_that_the_writer_uses(store, tmp_path) -> None:
+    folder = killed(store, tmp_path / "copy")
+    PinReader(folder).close()
+    readers = lock_file.number(folder)
+    with pytest.raises(StoreError) as refusal:
+        PinReader(folder, readers=readers + 1)
+    assert open_files(folder) == []
+    assert "table of readers was removed" in str(refusal.value)
+    PinReader(folder, readers=readers).close()
+
+
+def test_a_reader_refuses_a_store_whose_journal_is_missing(store, tmp_path) -> None:
+    begin_journal(store)
+    folder = killed(store, tmp_path / "copy")
+    (folder / "journal").unlink()
+    with pytest.raises(StoreError) as refusal:
+        PinReader(folder)
+    assert open_files(folder) == []
+    assert "the journal in" in str(refusal.value)

@@ -3,7 +3,10 @@ from pathlib import Path
 import lmdb
 
 from meshlb.store import LmdbPins
-from tests.fakes.pins import a_key, a_pin
+from meshlb.store.pins import tables
+from meshlb.store.pins.names import NameNumbers
+from tests.fakes.pins import NOW, a_key, a_pin
+from tests.unit.store.pins.checks import assert_saved, commit, run_of, some_pins
 
 
 def tables_on_disk(folder: Path) -> set[bytes]:
@@ -55,3 +58,51 @@ def test_expired_pins_of_a_copy_stay_until_the_replaced_table_is_merged(tmp_path
     store.sweep(later)
     assert store.get(a_key()) is None
     store.close()
+
+
+def test_a_new_copy_has_nothing_of_an_unfinished_one(store: LmdbPins) -> None:
+    store.incoming().add(run_of(some_pins([1])), NOW)
+    copy = store.incoming()
+    copy.add(run_of(some_pins([2])), NOW)
+    copy.activate()
+    assert_saved(store, some_pins([2]))
+
+
+def test_counts_are_saved_under_both_bytes_of_each_number() -> None:
+    names, counts = NameNumbers(map(str, range(600))), tables.PinCounts()
+    counts.change(a_pin("259", pool="513"), 12)
+    assert counts.unsaved(names) == {b"\2\1\1\3": b"12"}
+    loaded = tables.PinCounts.load(counts.unsaved(names).items(), names)
+    assert loaded.all() == {("513", "259"): 12}
+    loaded.reset()
+    assert loaded.unsaved(names) == {b"\2\1\1\3": b"0"}
+
+
+def test_a_store_tells_other_releases_its_format_and_its_journal(store: LmdbPins) -> None:
+    meta = store.environment.lmdb.open_db(b"meta")
+    with store.environment.lmdb.begin(write=True, db=meta) as transaction:
+        assert transaction.get(b"format") == b"2"
+        for generation, start in [(b"j1234567", b"0 -"), (b"brdg1234", b"!0 "), (b"", b"0")]:
+            tables.name_journal(transaction, meta, generation)
+            assert transaction.get(b"set")[:3] == start
+
+
+def test_sums_with_a_truncated_base_are_computed_again(store: LmdbPins) -> None:
+    records = commit(store, some_pins([1]))
+    sums = store.environment.lmdb.open_db(b"sums")
+    store.environment.write(lambda transaction: transaction.put(bytes(4), bytes(8), db=sums))
+    assert_saved(store, records)
+
+
+def test_the_first_base_of_the_sums_leaves_out_pins_in_memory(store: LmdbPins) -> None:
+    store.room.records_max = 1
+    commit(store, some_pins([1, 2]))
+    assert_saved(store, some_pins([1]))
+
+
+def test_the_sums_of_a_journal_reach_the_tables(store: LmdbPins) -> None:
+    records = commit(store, some_pins([1]))
+    store.allow_journal()
+    records |= commit(store, some_pins([2]))
+    store.close()
+    assert_saved(store, records)
