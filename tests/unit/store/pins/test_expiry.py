@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.core.pins.pin import GRACE_S_MAX, TOMBSTONE_FADES_S
-from meshlb.store.pins.expiry import REST_S_MAX, SweepResult, find_expired
+from meshlb.store.pins.expiry import REST_S_MAX, SWEEP_DEAD_MAX, SweepResult, find_expired
 from meshlb.store.pins.names import NameNumbers
 from meshlb.store.pins.packing import pack, retired
 from meshlb.wire.messages import Rank
@@ -40,3 +40,9 @@ def test_a_record_is_retired_and_removed_on_time(case: str) -> None:
     value, expected = CASES[case]
     stored = [(a_key(0), expiring(1_000)), (KEY, value), (a_key(2), expiring(1_000))]
     assert find_expired(stored, prolongs=lambda key: False, now=NOW) == expected
+
+
+def test_a_step_that_ends_early_says_where_to_go_on() -> None:
+    stored = [(a_key(number), ENDED) for number in range(SWEEP_DEAD_MAX + 1)]
+    swept = find_expired(stored, prolongs=lambda key: False, now=NOW)
+    assert swept.stopped_after == a_key(SWEEP_DEAD_MAX - 1)

@@ -540,6 +540,7 @@ def test_a_walk_merges_the_tables_the_journal_and_memory(store: LmdbPins) -> Non
     commit(store, some_pins([3, 8, 9, 10], expires_at=0))
     records |= commit(store, some_pins([4, 6, 11, 16], "s2"))
     store.sweep(NOW)
+    assert store.scan(None, 3) == sorted(records.items())[:3]
     for key, pin in some_pins([17, 7, 14], "s3").items():
         store.put(key, pin)
         store.put(key, pin)
@@ -560,6 +561,7 @@ def test_unwritten_pins_stay_in_order_through_each_change() -> None:
         assert keys() == b"".join(sorted(pins))
     assert keys(b"a", b"c") == b"bc"
     assert pins.forget_oldest(-1) == []
+    assert keys() == b"abcd"
     assert pins.forget_oldest(1) == [(b"c", a_pin())]
     assert keys() == b"abd"
     pins.remove(b"b")
@@ -732,6 +734,15 @@ def test_pins_beyond_the_bound_are_in_the_table_but_not_on_disk(either: LmdbPins
     assert_saved(either, in_memory | on_disk)
 
 
+def test_the_room_of_forgotten_pins_is_given_back(store, monkeypatch) -> None:
+    monkeypatch.setattr(pins_module, "UNWRITTEN_PINS_MAX", 1)
+    commit(store, some_pins([1, 2]))
+    with full_disk():
+        commit(store, some_pins([3, 4]))
+    store.fit_to_disk(NOW, 0)
+    assert store.room.records == 3
+
+
 def test_pins_in_memory_give_way_to_newer_ones_and_end_in_time(store, monkeypatch) -> None:
     monkeypatch.setattr("meshlb.core.pins.room.TRIAL_PINS_MAX", 1)
     monkeypatch.setattr("meshlb.core.pins.room.WAITING_PINS_MAX", 1)
@@ -844,6 +855,15 @@ def test_a_batch_goes_to_the_tables_even_if_the_bridge_was_removed(journaled, tm
     journaled.sweep(NOW)
     assert not journaled.needs_sweep(NOW)
     assert_holds(journaled, records)
+
+
+def test_only_the_last_slice_of_a_batch_is_announced(journaled, monkeypatch) -> None:
+    monkeypatch.setattr(pins_module, "SLICE_PINS", 1)
+    commit(journaled, some_pins(range(20)))
+    reports: list[bool] = []
+    journaled.environment.on_write = reports.append
+    journaled.close()
+    assert reports == [True]
 
 
 def test_a_store_that_cannot_open_its_journal_says_so_and_works(tmp_path: Path) -> None:

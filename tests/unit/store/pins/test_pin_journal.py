@@ -249,6 +249,7 @@ def test_rows_that_change_while_a_slice_is_written_stay_in_the_batch() -> None:
     batch.pins |= {b"b": b"2", b"a": b"2"}
     batch.forget(written)
     assert batch.written_upto == b"d"
+    assert batch.pins.keys() == {b"a", b"b", b"e"}
     assert batch.between(None, None, 9) == {b"a": b"2", b"b": b"2", b"e": b"1"}
     assert batch.between(b"a", b"b", 9) == {b"b": b"2"}
 

@@ -1,3 +1,4 @@
+from contextlib import closing
 from pathlib import Path
 
 import lmdb
@@ -106,3 +107,17 @@ def test_the_sums_of_a_journal_reach_the_tables(store: LmdbPins) -> None:
     records |= commit(store, some_pins([2]))
     store.close()
     assert_saved(store, records)
+
+
+def test_a_copy_keeps_the_mark_of_an_open_journal(store: LmdbPins) -> None:
+    meta = store.environment.lmdb.open_db(b"meta")
+    store.allow_journal()
+    store.incoming().activate()
+    assert store.environment.read().get(b"set", db=meta).startswith(b"1 -")
+
+
+def test_changes_of_the_sums_after_a_restart_follow_the_earlier_ones(tmp_path: Path) -> None:
+    for number in range(3):
+        with closing(LmdbPins(tmp_path)) as store:
+            commit(store, some_pins([number]))
+    assert_saved(store, some_pins(range(3)))
