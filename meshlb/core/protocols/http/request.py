@@ -94,6 +94,18 @@ is_host: Final = re.compile(
 although a reg-name may contain one, because it would look like a list of two hosts."""
 
 
+_IDENTITY_FIELDS: Final = frozenset(
+    {
+        b"x-forwarded-access-token",
+        b"x-forwarded-client-cert",
+        b"x-forwarded-preferred-username",
+        b"x-forwarded-tls-client-cert",
+        b"x-forwarded-tls-client-cert-info",
+    }
+)
+"""Fields that a proxy in front removes for anonymous clients, but perhaps only in this spelling.
+Other names with an underscore may be a site's own, so they stay."""
+
 LINE_START_BYTES: Final = 256
 """How much of a body shows whether it begins like a request line."""
 
@@ -286,12 +298,18 @@ def read_controls(found: Found) -> RequestControls:
                 (name, b", ".join(values))
                 for name, values in found.items()
                 if name.startswith((b"x-forwarded-", b"forwarded"))
-                and (name == hyphenated(name) or hyphenated(name) not in found)
+                and not _is_disguised(name, found)
             ]
         ),
         max_forwards=_read_max_forwards(found),
         lines=_rewritten_lines(found, body),
     )
+
+
+def _is_disguised(name: bytes, found: Found) -> bool:
+    """Return whether an application may mistake a forwarding field for one that a proxy sets."""
+    usual = hyphenated(name)
+    return name != usual and (usual in found or usual in _IDENTITY_FIELDS)
 
 
 def _rewritten_lines(found: Found, body: Body) -> bytes:

@@ -69,6 +69,23 @@ def test_lookalike_spellings_of_forwarding_headers_are_dropped():
 
 
 @pytest.mark.parametrize(
+    "name",
+    [
+        "X-Forwarded-Client_Cert",
+        "X-Forwarded-Client.Cert",
+        "X-Forwarded-Tls_Client-Cert",
+        "X-Forwarded-Tls-Client-Cert_Info",
+        "X-Forwarded-Preferred_Username",
+        "X-Forwarded-Access_Token",
+        "X-Forwarded_User",
+    ],
+)
+def test_a_disguised_identity_is_dropped_also_if_a_trusted_proxy_states_none(name):
+    forged = request(f"{name}: of-ann")
+    assert b"of-ann" not in forged.forward + trusting().facts(PROXY, forged).lines
+
+
+@pytest.mark.parametrize(
     ("proxy", "said", "lines"),
     [
         (PROXY, [], [b"X-Forwarded-For: 10.0.0.9"]),  # Then it is the client.

@@ -564,10 +564,10 @@ def test_max_forwards_has_a_limited_number_of_digits():
 
 
 def test_a_forwarding_field_with_an_underscore_yields_to_its_usual_spelling():
-    odd = "X-Forwarded-Client_Cert: 1"
-    assert parse(odd).forwarded == ((b"x-forwarded-client_cert", b"1"),)
-    both = parse(odd, "X-Forwarded-Client-Cert: 2")
-    assert both.forwarded == ((b"x-forwarded-client-cert", b"2"),)
+    odd = "X-Forwarded-Tenant_Id: 1"
+    assert parse(odd).forwarded == ((b"x-forwarded-tenant_id", b"1"),)
+    both = parse(odd, "X-Forwarded-Tenant-Id: 2")
+    assert both.forwarded == ((b"x-forwarded-tenant-id", b"2"),)
 
 
 def test_a_blank_body_may_hide_a_request_only_if_its_end_is_out_of_sight():
