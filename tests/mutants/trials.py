@@ -130,11 +130,16 @@ def pytest_configure() -> None:
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> Generator[None, object, object]:
+def pytest_runtest_makereport(
+    call: pytest.CallInfo[None],
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """End the fork at the first failure; its report would take longer than most tests."""
     if call.excinfo and not call.excinfo.errisinstance(pytest.skip.Exception):
         os._exit(1)
-    return (yield)
+    report = yield
+    if report.failed:  # A test of `unittest`, such as a state machine, fails only here.
+        os._exit(1)
+    return report
 
 
 @pytest.hookimpl(tryfirst=True)
