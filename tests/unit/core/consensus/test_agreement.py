@@ -1115,3 +1115,11 @@ def test_an_idle_member_wakes_only_at_ticks_until_something_happens(member, even
     member.tell(event)
     member.run(STEP_S)
     assert (member.agreement.next_deadline() == tick) == is_routine
+
+
+def test_a_member_that_abstains_lists_no_keys_without_a_majority() -> None:
+    member = ScriptedMember()
+    member.isolate()
+    member.abstain()
+    member.tell(RangeAsked(1, None, 10))
+    assert member.take(ChangeDone) == []
