@@ -211,7 +211,7 @@ class ServiceLogin:
                 is_reserved or _is_body_field(name) or (settings.host and folded == b"host")
             )
 
-        fields = filter_fields(request.forward, is_dropped) + login.lines
+        fields = filter_fields(request.forward, is_dropped) + _with_last_host(login.lines)
         fields = with_client_address(without_fields(fields, _RESERVED_FIELDS), login.client)
         if self._edits is not None:
             fields = self._edits.edit(fields, login.variables)
@@ -239,10 +239,22 @@ class ServiceLogin:
         return login_url((self._settings.sign_in or "").encode(), back)
 
 
+def _with_last_host(lines: bytes) -> bytes:
+    """Return forwarding lines whose `X-Forwarded-Host` has only the last item of a list.
+
+    A proxy such as Apache appends to that field, so the earlier items may be the client's.
+    """
+    hosts = field_value(b"\n" + lines, b"x-forwarded-host") or b""
+    if b"," not in hosts:
+        return lines
+    last = hosts.rpartition(b",")[2].strip()
+    return without_fields(lines, [b"x-forwarded-host"]) + b"X-Forwarded-Host: %b\r\n" % last
+
+
 def _site(login: LoginRequest) -> bytes:
     """Return the scheme and host that the client has requested, perhaps at a proxy in front."""
-    block = b"\n" + login.lines
-    stated = (field_value(block, b"x-forwarded-host") or b"").partition(b",")[0].strip()
+    block = b"\n" + _with_last_host(login.lines)
+    stated = field_value(block, b"x-forwarded-host") or b""
     host = stated if is_host(stated) else login.request.host
     scheme = b"https" if login.secure else b"http"
     return b"%b://%b" % (scheme, host)

@@ -574,9 +574,19 @@ async def test_the_cookies_of_the_service_can_be_kept_from_errors(tmp_path, opti
         assert ("set-cookie" in await client.message()) == is_set
 
 
-async def test_a_service_with_its_own_host_learns_the_clients_url_but_no_forged_user(tmp_path):
+@pytest.mark.parametrize(
+    "hosts",
+    [
+        [b"X-Forwarded-Host: outer.test"],
+        [b"X-Forwarded-Host: forged.test, outer.test"],
+        [b"X-Forwarded-Host: forged.test,forged.test,outer.test"],
+        [b"X-Forwarded-Host: forged.test", b"x-forwarded-host: outer.test"],
+        [b'X-Forwarded-Host: forged.test";a=", outer.test'],
+    ],
+)
+async def test_a_service_learns_the_clients_url_but_no_forged_host_or_user(tmp_path, hosts):
     asks = 'trusted_proxies = ["127.0.0.1"]\n' + ASKS
-    stated = b"X-Forwarded-Host: outer.test, inner.test", b"X-Forwarded-Proto: https"
+    stated = *hosts, b"X-Forwarded-Proto: https", b"Forwarded: proto=https"
     forged = b"Remote-User: forged", b"X_Original_URL: forged", b"X-Forwarded-Uri: forged"
     async with asking(tmp_path, ', host = "login.test"', asks=asks) as rig:
         _, _, question = await asked(rig, get(b"/app", b"Cookie: a=1", *stated, *forged))
@@ -618,6 +628,7 @@ async def test_a_service_that_breaks_off_has_failed_and_is_not_asked_again(rig, 
     await service.close()
     assert (await client.message()).status == 503
     assert rig.backend("l1", "login").failures == 1
+    await rig.origins["l1"].nobody()
 
 
 async def test_an_approval_that_does_not_end_in_time_is_a_failure(rig: Rig, unhurried):
