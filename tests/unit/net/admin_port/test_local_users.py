@@ -112,11 +112,12 @@ def test_an_unmapped_user_in_a_user_namespace_is_not_the_owner() -> None:
     assert told.stdout == "False\n", told.stderr
 
 
-def test_only_root_is_an_owner_of_another_users_node(listening, monkeypatch) -> None:
-    user = os.geteuid()
-    monkeypatch.setattr(os, "geteuid", lambda: user + 1)
+@pytest.mark.parametrize(("user", "is_owner"), [(0, True), (1000, True), (1001, False)])
+def test_only_root_and_the_nodes_user_are_owners(listening, monkeypatch, user, is_owner) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(local_users, "user_of", lambda *_: user)  # A test cannot be three users.
     with socket.create_connection(listening.getsockname()), listening.accept()[0] as served:
-        assert is_owners(served) == (user == 0)
+        assert is_owners(served) == is_owner
 
 
 def test_a_connection_that_is_lost_during_the_look_up_has_no_owner(listening) -> None:

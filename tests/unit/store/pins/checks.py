@@ -83,8 +83,3 @@ def full_disk() -> Iterator[list]:
             yield logs
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-
-
-def open_files(folder: Path) -> list[Path]:
-    targets = [link.resolve() for link in list(Path("/proc/self/fd").iterdir())]
-    return [target for target in targets if target.is_relative_to(folder.resolve())]

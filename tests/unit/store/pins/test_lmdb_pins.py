@@ -28,13 +28,13 @@ from meshlb.store.pins.expiry import SWEEP_PINS_MAX
 from meshlb.store.pins.lmdb_pins import HOT_PINS_MAX, RETRY_S, RUN_PINS_MAX
 from meshlb.wire.messages import Rank
 from tests.fakes.pins import NOW, TTL_S, a_key, a_pin
+from tests.unit.store.faults import open_files
 from tests.unit.store.pins.checks import (
     after_a_kill,
     assert_holds,
     assert_saved,
     commit,
     full_disk,
-    open_files,
     run_of,
     some_pins,
 )
@@ -594,7 +594,8 @@ def test_a_start_on_a_full_disk_reports_it_and_keeps_the_pins(either: LmdbPins) 
     with full_disk() as logs:
         either.start_at(NOW + 100)
     assert [line["why"] for line in logs] == [either.degraded]
-    assert_holds(either, records)
+    kept = {key: pin.backend for key, pin in either.scan(None, 9)}
+    assert kept == {key: pin.backend for key, pin in records.items()}
 
 
 def test_a_full_disk_is_reported_once_and_tried_again_after_a_pause(either, clock) -> None:
@@ -873,6 +874,7 @@ def test_a_store_that_cannot_open_its_journal_says_so_and_works(tmp_path: Path) 
         assert [line["log_level"] for line in logs] == ["warning"]
         assert not store.wants_journal
         assert_holds(store, commit(store, some_pins([1])))
+        assert (store.unwritten, store.degraded) == (0, None)
 
 
 def test_a_slice_whose_groups_a_power_cut_has_lost_is_counted_again(journaled, tmp_path) -> None:

@@ -21,7 +21,7 @@ from meshlb.store.pins.pin_journal import BATCH_PINS_MIN, ROOM_BYTES_PER_PIN, Pi
 from tests.fakes.pin_journal import begin_journal, killed
 from tests.fakes.pins import NOW, a_key, a_pin
 from tests.peers.harness.history import RELEASES, extract
-from tests.unit.store.pins.checks import open_files
+from tests.unit.store.faults import open_files
 
 
 @pytest.fixture

@@ -11,7 +11,8 @@ from meshlb.store.pins.packing import pack
 from meshlb.store.pins.reading import PinReader
 from tests.fakes.pin_journal import begin_journal, killed
 from tests.fakes.pins import NOW, a_key, a_pin
-from tests.unit.store.pins.checks import commit, open_files
+from tests.unit.store.faults import open_files
+from tests.unit.store.pins.checks import commit
 from tests.unit.store.pins.other_process import OtherProcess
 
 
