@@ -282,8 +282,8 @@ class ListenerSettings(DeclaredTable):
     """The proxies whose `X-Forwarded-*` and `Forwarded` headers are trusted, both for the client's
     address and for the scheme (`X-Forwarded-Proto: https`). These headers are dropped if they come
     from any other address. List the proxies in front of this node, never a whole network of
-    clients. Each must set, remove or append to a client's `X-Forwarded-Host`, because a login
-    service judges the last host in that header.
+    clients. A login service judges the last host in `X-Forwarded-Host`, so the outermost proxy must
+    set or append to that header, and later ones must not append another host.
 
     A proxy that writes only one of `X-Forwarded-For` and `Forwarded` may pass on the other one
     unchecked. If the two name different clients, meshlb uses the header that it has seen this proxy

@@ -9,6 +9,7 @@ from typing import Self
 
 from meshlb.config.schema import RouteSettings
 from meshlb.core.protocols.http.fields import filter_fields
+from meshlb.core.protocols.http.forwarded import with_last_host
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import UpstreamError
 from meshlb.outcomes import Reason
@@ -98,6 +99,8 @@ class Login(Filter):
         return filter_fields(lines, self.login.withholds)
 
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
+        if self.login.judges_paths:  # The backend must serve the host that the service has judged.
+            lines = with_last_host(lines)
         return lines + state.known_variables.request_lines
 
     def withholds(self, name: bytes) -> bool:

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 
 from meshlb.bounded import BriefCache, cache
 from meshlb.core.access.networks import Networks
-from meshlb.core.protocols.http.fields import TOKEN_CHAR, field_value, hyphenated
+from meshlb.core.protocols.http.fields import TOKEN_CHAR, field_value, hyphenated, without_fields
 from meshlb.core.protocols.http.request import RequestHead, is_host
 from meshlb.core.protocols.tls.client_identity import TlsClient
 from meshlb.records import dataclass
@@ -290,6 +290,12 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
                 field_value(b"\n" + lines, b"x-forwarded-" + each) or b""
                 for each in (b"host", b"proto")
             )
+            # A trusted proxy may have passed these on from a client; they must add no parameter.
+            if is_host(host) is None or b"=" in host:
+                host = b""
+            proto = proto.partition(b",")[0].strip()
+            if not proto.isalpha():
+                proto = b"http"
             element = b'for=%b;host="%b";proto=%b' % (_forwarded_node(client), host, proto)
             added.append(b"Forwarded: %b\r\n" % element)
         elif not names_client_address(name):
@@ -297,6 +303,18 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
         elif folded != b"x-real-ip":
             added.append(b"%b: %b\r\n" % (name, client))
     return b"".join(added)
+
+
+def with_last_host(lines: bytes) -> bytes:
+    """Return field lines whose `X-Forwarded-Host` has only the last item of a list.
+
+    A proxy such as Apache appends to that field, so the earlier items may be the client's.
+    """
+    hosts = field_value(b"\n" + lines, b"x-forwarded-host") or b""
+    if b"," not in hosts:
+        return lines
+    last = hosts.rpartition(b",")[2].strip()
+    return without_fields(lines, [b"x-forwarded-host"]) + b"X-Forwarded-Host: %b\r\n" % last
 
 
 def _own(client: bytes, host: bytes, secure: bool) -> bytes:

@@ -589,10 +589,13 @@ async def test_a_service_learns_the_clients_url_but_no_forged_host_or_user(tmp_p
     stated = *hosts, b"X-Forwarded-Proto: https", b"Forwarded: proto=https"
     forged = b"Remote-User: forged", b"X_Original_URL: forged", b"X-Forwarded-Uri: forged"
     async with asking(tmp_path, ', host = "login.test"', asks=asks) as rig:
-        _, _, question = await asked(rig, get(b"/app", b"Cookie: a=1", *stated, *forged))
+        _, service, question = await asked(rig, get(b"/app", b"Cookie: a=1", *stated, *forged))
         assert (question["host"], question["cookie"]) == (b"login.test", b"a=1")
         assert question["x-original-url"] == b"https://outer.test/app"
         assert b"forged" not in question.raw
+        await service.say(LETS_IN)
+        backend = await rig.origins["s1"].accept()
+        assert (await backend.message())["x-forwarded-host"] == b"outer.test"
 
 
 @pytest.mark.parametrize(("said", "status"), [(300, 300), (401, 302), (403, 403), (200, 503)])

@@ -393,3 +393,17 @@ def test_the_list_decides_if_both_fields_differ_only_in_trusted_hops(listed, ele
 def test_forwarded_is_also_rewritten_for_a_request_without_a_host():
     told = with_client_address(b"Forwarded: for=a\r\nX-Forwarded-Proto: http\r\n", STRANGER)
     assert b'Forwarded: for=203.0.113.7;host="";proto=http\r\n' in told
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        b"X-Forwarded-Proto: https;host=forged.test",
+        b"X-Forwarded-Proto: https, for=forged",
+        b'X-Forwarded-Host: a";for=forged;b="',
+        b"X-Forwarded-Host: a,for=forged",
+    ],
+)
+def test_no_other_field_adds_a_parameter_to_the_element_for_a_login_service(line):
+    told = with_client_address(b"Forwarded: for=a\r\n%b\r\n" % line, STRANGER)
+    assert b"forged" not in told.replace(line, b"")
