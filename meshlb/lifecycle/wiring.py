@@ -622,7 +622,7 @@ class Node:
             if successor is None:
                 await self._leave()
             else:
-                nursery.start_soon(self.addresses.hurry_after, self._leaving)
+                nursery.start_soon(run_once, "draining", self.addresses.hurry_after, self._leaving)
                 await self._pause(successor)
             nursery.cancel_scope.cancel()
         if successor is not None and self._leaving.is_set():
