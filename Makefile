@@ -109,7 +109,7 @@ check_and_pytest = { $(CHECK); } & checks=$$!; $(pytest); tests=$$?; wait $$chec
 quick: $(STAMP) ## run the checks and the fast unit tests: under a minute on two cores
 	@$(call check_and_pytest,quick,1)
 
-test: $(STAMP) ## run the checks, most unit tests, and a sample of the others: under five minutes
+test: $(STAMP) ## run the checks, most unit tests, and a sample of the others: 5 to 11 minutes on two cores
 	@$(call check_and_pytest,quick standard,2)
 
 test-all: $(STAMP) ## run or continue all that a release needs: ONLY='turn 2'; SINCE=commit keeps earlier results; STATUS=1 runs nothing
