@@ -16,6 +16,7 @@ from typing import Final
 
 from meshlb.core.clock.expiries import moved
 from meshlb.core.consensus.ballots import ZERO, is_at_rest, is_outbid, list_of, next_of
+from meshlb.core.consensus.changes import later_of
 from meshlb.core.consensus.leases import GrantedLeases
 from meshlb.core.consensus.state import NOTHING, LocalMember, StrayState
 from meshlb.core.consensus.value import KEY_BYTES_MAX, Ballot, Record, RecordStore
@@ -174,6 +175,9 @@ class Acceptor:
         that member, and a greater promise makes them do so.
         """
         record = self.known(told.key)
+        if told.accepted.stamp or record.accepted.stamp:
+            later = later_of(record, Record(ZERO, told.accepted, told.value, told.earlier))
+            told = KeyRecord(told.key, later.accepted, later.value, later.earlier)
         if told.accepted <= record.accepted or told.key in REGISTERS:
             return False
         promised, writer = max(record.promised, told.accepted), told.accepted.proposer

@@ -8,7 +8,11 @@ So each record names the ballots of the attempts that it came from (`Record.earl
 was proposed before is computed again only if none of its attempts is among these. If the record can
 no longer show that (see `EARLIER_MAX`), the client is told that the outcome is unknown.
 
-Spec: protocol/spec/values.md, "Proposers".
+A member that is cut off meanwhile cannot ask whether its 6 has arrived. It makes the change on its
+own record instead, and perhaps goes on to 7. That record keeps the ballot of the 5, and would lose
+to the 6 after the cut. So it also names the unanswered attempt, which it *supersedes*; see `rank`.
+
+Spec: protocol/spec/values.md, "Proposers" and "Minorities".
 """
 
 from collections.abc import Iterable
@@ -121,6 +125,27 @@ def began_in_minority(record: Record) -> bool:
 def came_from(record: Record) -> tuple[Ballot, ...]:
     """Return the attempts whose changes are part of `record`, the latest one first."""
     return (base_of(record.accepted), *record.earlier)
+
+
+def rank(record: Record, rival: Ballot) -> Ballot:
+    """Return the ballot with which `record` competes against a record that has the ballot `rival`.
+
+    A minority's record that supersedes the rival's attempt ranks as if it was made on top of that.
+    It does so only against this rival, or it would beat the later changes of other minorities.
+    """
+    own = record.accepted
+    if own.stamp and own < base_of(rival) and base_of(rival) in record.earlier:
+        return rival._replace(stamp=own.stamp)
+    return own
+
+
+def later_of(first: Record, second: Record) -> Record:
+    """Return the later of two records of a key, under the ballot with which it wins."""
+    lower, higher = (first, second) if first.accepted < second.accepted else (second, first)
+    ballot = rank(lower, higher.accepted)
+    if ballot > higher.accepted:
+        return higher._replace(accepted=ballot, value=lower.value)
+    return higher
 
 
 def has_expired(present: Value | None, wall_ms: float) -> bool:

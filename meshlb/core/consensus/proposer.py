@@ -54,8 +54,8 @@ from typing import Any, Final, NamedTuple
 
 from meshlb.core.clock.timers import KeyTimers
 from meshlb.core.consensus.acceptor import FOUNDING_KEY, REGISTERS, Acceptor
-from meshlb.core.consensus.ballots import ZERO, Ballots, is_at_rest, list_of, next_of
-from meshlb.core.consensus.changes import apply, came_from, has_expired
+from meshlb.core.consensus.ballots import ZERO, Ballots, base_of, is_at_rest, list_of, next_of
+from meshlb.core.consensus.changes import EARLIER_MAX, apply, came_from, has_expired, later_of, rank
 from meshlb.core.consensus.events import ChangeAsked, ChangeDone, ChangeFailed, Expired, OwnVote
 from meshlb.core.consensus.guesses import Guesses
 from meshlb.core.consensus.leases import ReadLeases
@@ -212,6 +212,8 @@ class _Attempt:
     changes: int = 0
     """How many of the queued changes modified the value, each on top of the one before."""
     proposed: Record = NOTHING
+    made_from: Ballot = ZERO
+    """The ballot of the record from which `proposed` was computed."""
     covered: int = 0
     """How many of the queued changes the present phase covers, from the first one."""
     looks: int = 0
@@ -285,6 +287,11 @@ class Proposer:
         self.timers = KeyTimers[ValueKey]()
         self._owned: OrderedDict[ValueKey, Ballot] = OrderedDict()
         """The keys that this node has written, with the ballot; the next write may skip PREPARE."""
+        self._unanswered: dict[ValueKey, tuple[Ballot, Ballot]] = {}
+        """The ballot and `made_from` of each key's last Accept, until a majority has answered.
+
+        An entry outlasts a change that fails. Beyond `ATTEMPTS_MAX`, the oldest one is dropped.
+        """
         self.founders = NO_QUORUM
         """The members that decide on the next list of voters when the voters cannot."""
         self.near: list[NodeName] = []
@@ -454,6 +461,9 @@ class Proposer:
         attempt.covered = len(attempt.waiting)
         for change in attempt.waiting:
             change.tried[ballot] = change.answer
+        self._unanswered[attempt.key] = ballot, attempt.made_from
+        if len(self._unanswered) > ATTEMPTS_MAX:
+            del self._unanswered[next(iter(self._unanswered))]
         if attempt.is_end:
             attempt.ends.add(ballot)
         _, _, value, earlier = attempt.proposed
@@ -667,6 +677,10 @@ class Proposer:
             self._finish(attempt, record.accepted, now)
             return
         if record.accepted > attempt.known.accepted:
+            if rank(attempt.known, record.accepted) > record.accepted:
+                self._prepare(attempt, now)
+                return
+            self._unanswered.pop(attempt.key, None)
             self._acceptor.repair(attempt.key, record)
         if self._compute(attempt, record, now, attempt.covered):
             self._prepare(attempt, now)
@@ -698,7 +712,9 @@ class Proposer:
         writer = attempt.quorum.by_store.get(newest.accepted.proposer)
         consent = None if writer is None else attempt.answers.get(writer)
         if now >= leased_until or (consent is not None and consent.vote is DONE):
-            is_changed = self._compute(attempt, _record(newest, attempt.known), now)
+            if attempt.known.accepted.stamp:
+                _rank_offers(attempt, newest.accepted)
+            is_changed = self._compute(attempt, _latest(attempt, newest, done), now)
             if is_changed or newest.accepted != ZERO or attempt.key in REGISTERS:
                 self._accept(attempt, attempt.message.ballot, now)
             else:  # Leave an unknown key alone: a member may be about to bring its value.
@@ -728,6 +744,7 @@ class Proposer:
         return names.difference(promised, self._member.abstainers)
 
     def _accepted(self, attempt: _Attempt, now: float) -> None:
+        self._unanswered.pop(attempt.key, None)
         self._owned[attempt.key] = attempt.proposed.accepted
         if len(self._owned) > OWNED_MAX:
             self._owned.popitem(last=False)
@@ -891,6 +908,7 @@ class Proposer:
     ) -> bool:
         """Apply the queued changes to `record`; return whether that changes the value."""
         attempt.computed = 0
+        attempt.made_from = record.accepted
         if attempt.ends and not attempt.ends.isdisjoint(came_from(record)):
             attempt.has_ended = True
         waiting, wall_ms = attempt.waiting[:count], self._clock.wall_ms(now)
@@ -944,10 +962,15 @@ class Proposer:
         accepted = known.accepted
         if self._compute(attempt, known, now):
             stamp = max(self._clock.stamp(now, self._rng), known.accepted.stamp + 1)
+            # An expiry supersedes nothing: the Accept may have renewed the value.
+            superseded = self._take_superseded(attempt.key, known) if attempt.changes else ()
+            if superseded and _only_repeats(attempt):  # Others may have written on top since.
+                stamp = known.accepted.stamp + 1 + self._rng.getrandbits(STAMP_RANDOM_BITS)
             accepted = known.accepted._replace(stamp=stamp)
-            told = KeyRecord(attempt.key, accepted, attempt.proposed.value, known.earlier)
+            earlier = superseded + known.earlier
+            told = KeyRecord(attempt.key, accepted, attempt.proposed.value, earlier)
             self._guesses.changed(told.key, known, accepted, told.value, self._clock.wall_ms(now))
-            if known is NOTHING:
+            if known is NOTHING and not superseded:
                 self._member.notes.created(told.key)
             self._acceptor.learn(told)
             if not self._guesses.is_apart:
@@ -958,6 +981,17 @@ class Proposer:
             attempt.has_ended = attempt.has_ended or attempt.is_end
         attempt.covered = len(attempt.waiting)
         self._finish(attempt, accepted, now)
+
+    def _take_superseded(self, key: ValueKey, known: Record) -> tuple[Ballot, ...]:
+        """Return and forget the unanswered Accept that a change of `known` supersedes, if any.
+
+        An Accept that was made from a newer record may carry changes of others, and must win.
+        """
+        if key not in self._unanswered:
+            return ()
+        ballot, made_from = self._unanswered.pop(key)
+        has_source = base_of(known.accepted) <= made_from <= known.accepted
+        return (ballot,) if has_source and len(known.earlier) < EARLIER_MAX - 1 else ()
 
     def _continue(self, attempt: _Attempt, now: float) -> None:
         self._forget_request(attempt)
@@ -1118,6 +1152,7 @@ class Proposer:
     def give_up_all(self, now: float) -> None:
         """Fail all changes: a restored memory snapshot brings back some that were made long ago."""
         self._owned.clear()
+        self._unanswered.clear()
         for attempt in list(self._attempts.values()):
             self._give_up(attempt, list(attempt.waiting), now)
 
@@ -1130,6 +1165,27 @@ class Proposer:
 
 def _done(attempt: _Attempt) -> list[RecordAnswer]:
     return [answer for answer in attempt.answers.values() if answer.vote is DONE]
+
+
+def _only_repeats(attempt: _Attempt) -> bool:
+    """Return whether all queued changes that modify the value have been proposed before."""
+    return any(each.tried and each.changes == attempt.changes for each in attempt.waiting)
+
+
+def _latest(attempt: _Attempt, newest: RecordAnswer, done: list[RecordAnswer]) -> Record:
+    """Return the record of `newest`, or that of a minority which supersedes it."""
+    latest = _record(newest, attempt.known)
+    for answer in done:
+        if answer.accepted.stamp:
+            latest = later_of(latest, _record(answer, attempt.known))
+    return latest
+
+
+def _rank_offers(attempt: _Attempt, rival: Ballot) -> None:
+    """Let an offer of this member's stray record also replace the attempt that it supersedes."""
+    for change in attempt.waiting:
+        if change.base == attempt.known.accepted:
+            change.base = rank(attempt.known, rival)
 
 
 def _chosen(attempt: _Attempt, done: list[RecordAnswer]) -> RecordAnswer | None:

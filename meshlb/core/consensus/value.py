@@ -68,6 +68,7 @@ class Record(NamedTuple):
 
     They show a member whether a change took effect although its answers were lost. So the store has
     to keep them with the rest. A zero ballot among them marks a key that a minority has created.
+    A ballot above `accepted` is an attempt that this record supersedes; see `changes.rank`.
     """
 
 

@@ -5,8 +5,9 @@ from unittest.mock import patch
 import pytest
 
 from meshlb.core.consensus import electorate, proposer
-from meshlb.wire.values import Look, Prepare, RecordAnswer, Records
-from tests.sim.values.scene import Cluster
+from meshlb.core.consensus.value import Value
+from meshlb.wire.values import Accept, Agreed, Look, Prepare, RecordAnswer, Records
+from tests.sim.values.scene import Cluster, restart
 
 
 def test_a_minority_goes_on_with_what_it_has_and_both_sides_agree_after_the_cut() -> None:
@@ -187,3 +188,108 @@ def test_a_minority_keeps_its_change_although_the_others_flush_sooner() -> None:
     cluster.world.loses = delay
     cluster.heal()
     assert cluster.get(1, b"k") is None
+
+
+# A write that is under way when the cut begins ---------------------------------------------
+
+
+def adding(data: bytes):
+    return lambda old: (Value((old.data if old else b"") + data), True)
+
+
+def interrupt(cluster: Cluster, *, reaches: str, cut=(0,), after_s: float = 0.1) -> None:
+    """Cut n0 off while it appends "1". Its Accept `reaches` some members, but gets no answer."""
+    cluster.world.loses = lambda source, target, it: (
+        target not in reaches if isinstance(it, Accept) else isinstance(it, Agreed)
+    )
+    cluster.hosts[0].ask(1_000, b"k", adding(b"1"))
+    cluster.run(after_s)
+    cluster.cut([*cut], 9.0)
+    cluster.world.loses = lambda source, target, message: False
+
+
+def read_by_all(cluster: Cluster) -> set[bytes | None]:
+    cluster.heal()
+    return {cluster.get(index, b"k") for index in range(len(cluster.hosts))}
+
+
+@pytest.mark.parametrize("writer", [0, 1, None], ids=["own key", "other's key", "new key"])
+@pytest.mark.parametrize(
+    ("size", "cut", "reaches"),
+    [(2, [0], "n1"), (3, [0], ""), (3, [0], "n1"), (3, [0], "n1 n2"), (5, [0, 1], "n1")],
+)
+def test_an_interrupted_write_does_not_undo_the_later_ones_of_its_minority(
+    size, cut, reaches, writer
+):
+    cluster = Cluster(size)
+    if writer is not None:
+        cluster.put(writer, b"k", b"")
+        cluster.run(1.0)
+    interrupt(cluster, reaches=reaches, cut=cut)
+    assert cluster.change(0, b"k", adding(b"2")) is True
+    cluster.run(0.1)
+    assert cluster.change(cut[-1], b"k", adding(b"3")) is True
+    assert read_by_all(cluster) == {b"123"}
+
+
+@pytest.mark.parametrize("later", [b"later", None])
+@pytest.mark.parametrize("fate", ["timed out", "restarted", "replaced", "compared late"])
+def test_the_later_write_also_wins_if_more_happens(fate, later):
+    cluster = Cluster(3, later=fate == "replaced")
+    cluster.put(0, b"k", b"old")
+    interrupt(cluster, reaches="n1 n2", after_s=5.5 if fate == "timed out" else 0.1)
+    assert cluster.put(0, b"k", later) is True
+    if fate == "restarted":
+        restart(cluster, 0)
+    elif fate == "replaced":
+        cluster.boot(3)
+        cluster.run(5.0)
+        assert cluster.voters(1) == ["n1", "n2", "n3"]
+    elif fate == "compared late":
+        cluster.world.loses = lambda source, target, it: isinstance(it, Records)
+    assert read_by_all(cluster) == {later}
+
+
+@pytest.mark.parametrize("reaches", ["", "n1"])
+@pytest.mark.parametrize(("size", "last"), [(2, 0), (2, 1), (3, 0), (3, 1)])
+def test_an_interrupted_write_does_not_change_which_side_wins(size, last, reaches):
+    cluster = Cluster(size)
+    cluster.put(0, b"k", b"old")
+    interrupt(cluster, reaches=reaches)
+    for index in (1 - last, last):
+        cluster.run(0.1)
+        assert cluster.put(index, b"k", b"%d" % index) is True
+    assert read_by_all(cluster) == {b"%d" % (last if size == 2 else 1)}
+
+
+def test_an_interrupted_write_wins_if_it_carries_a_change_that_the_minority_has_missed():
+    cluster = Cluster(3)
+    cluster.put(1, b"k", b"old")
+    cluster.run(1.0)
+    cluster.world.loses = lambda source, target, it: target == "n0" and isinstance(it, Accept)
+    assert cluster.put(1, b"k", b"confirmed") is True
+    interrupt(cluster, reaches="n1 n2")
+    assert cluster.get(0, b"k") == b"old1"
+    assert read_by_all(cluster) == {b"confirmed1"}
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_repeating_an_interrupted_write_does_not_undo_one_on_top_of_it(seed):
+    cluster = Cluster(2, seed=seed)
+    cluster.put(0, b"k", b"old")
+    cluster.world.loses = lambda source, target, it: isinstance(it, Agreed)
+    cluster.hosts[0].ask(1_000, b"k", adding(b"1"))
+    cluster.run(0.1)
+    cluster.world.cut_off(cluster.hosts[:1], 6.0)
+    cluster.world.loses = lambda source, target, message: False
+    assert cluster.change(1, b"k", adding(b"2")) is True
+    assert read_by_all(cluster) == {b"old12"}
+
+
+def test_a_value_that_an_interrupted_write_has_renewed_does_not_expire_in_the_minority():
+    cluster = Cluster(3)
+    cluster.put(0, b"k", b"old", lasts_s=8.0)
+    interrupt(cluster, reaches="n1 n2", after_s=5.5)
+    cluster.run(2.0)
+    assert cluster.get(0, b"k") is None
+    assert read_by_all(cluster) == {b"old1"}
