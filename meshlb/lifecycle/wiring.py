@@ -618,11 +618,10 @@ class Node:
             self.reloader.begin()
             nursery.start_soon(self._open_when_ready, nursery)
             await self._ends.wait()
-            successor = None if self._leaving.is_set() else parts.upgrader.successor
+            successor = await self._prepare_upgrade()
             if successor is None:
                 await self._leave()
             else:
-                nursery.start_soon(run_once, "draining", self.addresses.hurry_after, self._leaving)
                 await self._pause(successor)
             nursery.cancel_scope.cancel()
         if successor is not None and self._leaving.is_set():
@@ -828,9 +827,34 @@ class Node:
         await trio.sleep(ANSWER_S)
         self._ends.set()
 
+    async def _prepare_upgrade(self) -> Successor | None:
+        """Wait until no address is moving, and return the new process; None if this node stops.
+
+        A stop calls off the upgrade, because the rest of a drain and the stop of the new process
+        could each take a whole `shutdown_timeout`.
+        """
+        successor = self.parts.upgrader.successor
+        if self._leaving.is_set() or successor is None:
+            return None
+        is_prepared = False
+        async with trio.open_nursery() as waiting:
+
+            async def cancel_at_stop() -> None:
+                await self._leaving.wait()
+                waiting.cancel_scope.cancel()
+
+            waiting.start_soon(run_once, "upgrades", cancel_at_stop)
+            await self.addresses.prepare_rest()
+            is_prepared = True
+            waiting.cancel_scope.cancel()
+        if is_prepared:
+            return successor
+        await successor.give_up()
+        self.parts.upgrader.failed("the node was told to stop")
+        return None
+
     async def _pause(self, successor: Successor) -> None:
         """Start nothing new, and share everything that this node knows with the cluster."""
-        await self.addresses.prepare_rest()
         self.mesh.fitness.freeze_for_upgrade()
         self.names.rest()
         parts, abilities = self.parts, successor.redis_abilities

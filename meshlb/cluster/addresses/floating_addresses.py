@@ -258,7 +258,7 @@ class FloatingAddresses:
         self._moving = trio.Lock()
         self._due: tuple[str, ...] = ()
         """The addresses that another member should have, as of the last step."""
-        self._long_wait, self._drain_wait = trio.CancelScope(), trio.CancelScope()
+        self._long_wait = trio.CancelScope()
         """The scope in which a move waits for long requests."""
         self._is_free = trio.Event()
         """Set when a step is due early, for instance as another member has released an address."""
@@ -615,14 +615,6 @@ class FloatingAddresses:
         self._long_wait.cancel()
         await self._moving.acquire()  # It is never released, so no further move begins.
 
-    async def hurry_after(self, stopping: trio.Event) -> None:
-        """End a drain's wait for long requests if the node is stopped during `prepare_rest`.
-
-        The next process gets the stop, and may then need a whole `shutdown_timeout` of its own.
-        """
-        await stopping.wait()
-        self._drain_wait.cancel()
-
     def rest(self) -> None:
         """Stop renewing the addresses, but leave them on the interfaces for the next process."""
         self._is_resting = True
@@ -686,9 +678,7 @@ class FloatingAddresses:
 
         here = still_due(addresses)
         if here and for_good:  # An upgrade must not shorten this wait, as the cut would follow.
-            if not self._drain_wait.cancel_called:
-                with trio.CancelScope() as self._drain_wait:
-                    await self._clients.wait_for_long_requests(here)
+            await self._clients.wait_for_long_requests(here)
         elif here and not self._is_hasty:
             with trio.CancelScope() as self._long_wait:
                 await self._clients.wait_for_long_requests(here)

@@ -97,6 +97,8 @@ class Shop(Quiet, BaseHTTPRequestHandler):
         self.wfile.flush()
         if self.path == "/shop/long":
             time.sleep(LONG_S)
+        if self.path == "/shop/export":
+            self.server.export_ends.wait(60.0)
         self.wfile.write(b"k")
         if self.path == "/held":
             with contextlib.suppress(OSError):
@@ -121,6 +123,8 @@ class FloatingTier:
         self.doubles: list[str] = []
         self.held_has_ended = threading.Event()
         """Set when the backend loses a connection that has asked for /held."""
+        self.export_ends = threading.Event()
+        """Lets the backend finish its response to /shop/export."""
         self._ends = threading.Event()
         self._watcher = threading.Thread(target=self._watch)
 
@@ -128,6 +132,7 @@ class FloatingTier:
         with self.client.entered():
             self._shop = ThreadingHTTPServer((self.client.address, 80), Shop)
         self._shop.held_has_ended = self.held_has_ended
+        self._shop.export_ends = self.export_ends
         threading.Thread(target=self._shop.serve_forever).start()
         for machine in self.machines:
             machine.start(**self.facts)

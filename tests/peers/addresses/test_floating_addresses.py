@@ -1,5 +1,6 @@
 """Floating addresses at real nodes, each on a machine of its own on one network."""
 
+import re
 import signal
 import threading
 import time
@@ -10,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.peers.addresses.floating_tier import ADDRESSES, FloatingTier, NodeHost
+from tests.peers.addresses.floating_tier import ADDRESSES, LONG_S, FloatingTier, NodeHost
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.network import Host, Network
-from tests.peers.harness.upgrades import next_pid
+from tests.peers.harness.upgrades import is_there, next_pid
 
 
 class Shoppers:
@@ -133,4 +134,31 @@ def test_an_upgraded_node_keeps_its_address_and_answers_all_the_time(tier: Float
     assert set(answers) == {True}
     tier.wait_all_answer("each address answers")
     assert tier.places()[ADDRESSES[0]] == upgraded.folder.name
+    assert not tier.doubles
+
+
+def test_a_stop_calls_off_an_upgrade_that_waits_for_a_drain(tier: FloatingTier) -> None:
+    moving = holder(tier)
+    with closing(HTTPConnection(ADDRESSES[0], 80, timeout=60.0)) as export:
+        with tier.client.entered():
+            export.request("GET", "/shop/export")
+        response = export.getresponse()
+        drain = threading.Thread(target=moving.command, args=("drain", "--node"))
+        drain.start()
+        time.sleep(LONG_S)
+        moving.node.signal(signal.SIGUSR2)
+        waiting = re.compile(r'the new program is there", "pid": (\d+)')
+        wait_until(lambda: waiting.search(moving.node.output()), "the new process waits")
+        time.sleep(1.0)
+        moving.node.signal(signal.SIGTERM)
+        time.sleep(LONG_S)
+        tier.export_ends.set()
+        assert response.read() == b"ok"
+    assert moving.node.wait() == 0
+    drain.join()
+    assert next_pid(moving.node) is None
+    assert "the node was told to stop" in moving.node.output()
+    (pid,) = waiting.findall(moving.node.output())
+    wait_until(lambda: not is_there(int(pid)), "the new process ends")
+    tier.wait_all_answer("each address answers")
     assert not tier.doubles

@@ -372,19 +372,6 @@ async def test_an_upgrade_postpones_a_move_that_waits_for_long_requests(autojump
     assert "drain clients" not in member.kinds()
 
 
-async def test_a_stop_ends_the_wait_of_an_upgrade_for_a_drain(autojump_clock, member, nursery):
-    member.clients.long_s = float("inf")
-    stopping = trio.Event()
-    nursery.start_soon(member.floating.stay_away)
-    nursery.start_soon(member.floating.hurry_after, stopping)
-    await trio.sleep(0.1)
-    assert "drain clients" not in member.kinds()
-    stopping.set()
-    with trio.fail_after(60):
-        await member.floating.prepare_rest()
-    assert member.floating.is_away
-
-
 @pytest.mark.parametrize("is_moving", [False, True])
 async def test_an_upgrade_waits_for_the_drain_of_an_operator(
     autojump_clock, member, nursery, is_moving
