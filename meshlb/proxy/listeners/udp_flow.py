@@ -704,6 +704,7 @@ class UdpFlow:
             if self._is_held:
                 self._listener.closed_ports.get(backend, {}).pop(self, None)
         self._is_held, self._latest = False, None
+        self._served_at = -math.inf  # These replies say nothing about the next backend.
         self._envelope = None
         self._unread = 0
 
@@ -861,6 +862,8 @@ class UdpFlow:
             "counts": (self._received, self._received_bytes, self._sent, self._sent_bytes),
             "waiting": self._waiting.take_all(),
             "is_held": self._is_held,
+            "has_answered": self._served_at > -math.inf
+            or (backend is not None and not backend.udp_port.is_one_way),
             "is_diverted": self._is_diverted,
             "closed_hosts": [
                 each.address.host
@@ -921,7 +924,8 @@ class UdpFlow:
                     self._unread = dropped_by_kernel(sock)
                     if is_diverted(self._decision, whole) and not state.get("is_diverted"):
                         self._decision.pin = None  # The pin has moved, which ends no flow.
-                    if self._sent:  # Its latest reply came after the flow began.
+                    # Its latest reply came after the flow began, but perhaps from another backend.
+                    if self._sent and state.get("has_answered", True):
                         port = backend.udp_port
                         port.answered_at = max(port.answered_at, self._began_at)
                     if state.get("is_held"):

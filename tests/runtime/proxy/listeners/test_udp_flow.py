@@ -304,6 +304,18 @@ async def test_a_port_that_has_answered_is_not_one_way_after_an_upgrade():
         assert rig.backend("s2").udp_port.is_one_way
 
 
+async def test_the_replies_of_an_earlier_backend_do_not_count_for_a_silent_port(unhurried):
+    async with running("s1", "s2", is_probed=False) as rig:
+        client = rig.client()
+        await rig.exchange(client, "s1")
+        await send_while_stopped(rig, client, b"line")
+        await pass_a_check(unhurried)
+        assert await rig.backends["s2"].hear() == b"line"
+        await upgrade(rig)
+        assert rig.backend("s2").connections == 1
+        assert rig.backend("s2").udp_port.is_one_way
+
+
 class NoPods(PodSource):
     def pods(self, source):
         return ()
