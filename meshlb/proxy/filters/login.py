@@ -9,7 +9,7 @@ from typing import Self
 
 from meshlb.config.schema import RouteSettings
 from meshlb.core.protocols.http.fields import filter_fields
-from meshlb.core.protocols.http.forwarded import with_last_host
+from meshlb.core.protocols.http.forwarded import with_same_host, with_trusted_host
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import UpstreamError
 from meshlb.outcomes import Reason
@@ -99,8 +99,11 @@ class Login(Filter):
         return filter_fields(lines, self.login.withholds)
 
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
-        if self.login.judges_paths:  # The backend must serve the host that the service has judged.
-            lines = with_last_host(lines)
+        if self.login.judges_paths and request.forwarded:
+            # The backend must serve the host that the service has judged.
+            client = state.client_of(request)
+            lines = with_trusted_host(lines, client.address, request.host, unedited=client.lines)
+            lines = with_same_host(lines)
         return lines + state.known_variables.request_lines
 
     def withholds(self, name: bytes) -> bool:

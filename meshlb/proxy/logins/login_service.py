@@ -31,7 +31,7 @@ from meshlb.core.affinity.dispatch import (
 )
 from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.fields import field_value, filter_fields, hyphenated, without_fields
-from meshlb.core.protocols.http.forwarded import with_client_address, with_last_host
+from meshlb.core.protocols.http.forwarded import with_client_address, with_trusted_host
 from meshlb.core.protocols.http.paths import readings
 from meshlb.core.protocols.http.placeholders import ReturnAddress, login_url
 from meshlb.core.protocols.http.request import RequestHead, is_host
@@ -211,7 +211,8 @@ class ServiceLogin:
                 is_reserved or _is_body_field(name) or (settings.host and folded == b"host")
             )
 
-        fields = filter_fields(request.forward, is_dropped) + with_last_host(login.lines)
+        fields = filter_fields(request.forward, is_dropped)
+        fields += with_trusted_host(login.lines, login.client, login.request.host)
         fields = with_client_address(without_fields(fields, _RESERVED_FIELDS), login.client)
         if self._edits is not None:
             fields = self._edits.edit(fields, login.variables)
@@ -241,7 +242,7 @@ class ServiceLogin:
 
 def _site(login: LoginRequest) -> bytes:
     """Return the scheme and host that the client has requested, perhaps at a proxy in front."""
-    block = b"\n" + with_last_host(login.lines)
+    block = b"\n" + with_trusted_host(login.lines, login.client, login.request.host)
     stated = field_value(block, b"x-forwarded-host") or b""
     host = stated if is_host(stated) else login.request.host
     scheme = b"https" if login.secure else b"http"

@@ -9,7 +9,11 @@ from pathlib import Path
 from meshlb.config.schema import HeaderSettings, ListenerSettings, RouteSettings
 from meshlb.config.schema.sites import NO_SITES, Sites
 from meshlb.core.protocols.http.fields import hyphenated
-from meshlb.core.protocols.http.forwarded import names_client_address, with_client_address
+from meshlb.core.protocols.http.forwarded import (
+    names_client_address,
+    with_client_address,
+    with_trusted_host,
+)
 from meshlb.core.protocols.http.placeholders import USER, RequestVariables
 from meshlb.errors import ConfigError
 from meshlb.model import PoolName
@@ -71,6 +75,7 @@ class EditsForService(HeaderEdits):
 
     def edit(self, lines: bytes, variables: RequestVariables) -> bytes:
         """Return the edited field `lines` of a request; see `HeaderEdits`."""
+        lines = with_trusted_host(lines, variables.client, variables.host)
         lines = with_client_address(lines, variables.client)
         return lines if self._others is None else self._others.edit(lines, variables)
 

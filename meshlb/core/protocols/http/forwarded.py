@@ -70,6 +70,11 @@ _with_port = re.compile(rb"([0-9.]+)%b|\[([0-9A-Fa-f:.]+)\](?:%b)?" % (_PORT, _P
 """Matches an address followed by the client's port, as IIS and Azure write it. The port may be an
 identifier (RFC 7239 section 6)."""
 
+_port = re.compile(rb":[0-9]*\Z")
+
+_host_parameter = re.compile(rb'host[ \t]*+=[ \t]*+"?([^;,]*?)"?(?=[;,]|\Z)', re.IGNORECASE)
+"""Matches whatever a lenient backend may take for the host in `Forwarded`."""
+
 
 @dataclass(slots=True)
 class StatedClient:
@@ -232,8 +237,7 @@ class Forwarding:
 
     def _ends_at(self, node: bytes, account: StatedClient) -> bool:
         """Add `node`, the next hop away from here; return whether no hop beyond it can be known."""
-        match = _with_port(node)
-        address = parse_address(node if match is None else match[1] or match[2])
+        address = _address_of(node)
         if address is not None:
             hop = str(address).encode()
             account.hops.insert(0, hop)
@@ -291,8 +295,7 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
                 for each in (b"host", b"proto")
             )
             # A trusted proxy may have passed these on from a client; they must add no parameter.
-            if is_host(host) is None or b"=" in host:
-                host = b""
+            host = _as_parameter(host)
             proto = proto.partition(b",")[0].strip()
             if not proto.isalpha():
                 proto = b"http"
@@ -305,16 +308,63 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
     return b"".join(added)
 
 
-def with_last_host(lines: bytes) -> bytes:
-    """Return field lines whose `X-Forwarded-Host` has only the last item of a list.
+def with_trusted_host(lines: bytes, client: bytes, routed: bytes, unedited: bytes = b"") -> bytes:
+    """Return field lines whose `X-Forwarded-Host` has only one item, written by a trusted proxy.
 
-    A proxy such as Apache appends to that field, so the earlier items may be the client's.
+    A proxy such as Apache appends to that field, so the first items may be the client's. The last
+    one is right if it is the `routed` host. Otherwise the proxies use internal names, and each is
+    taken to have added an item. They are counted in `X-Forwarded-For`; pass the `unedited` lines
+    too if a header rule may have changed that.
     """
-    hosts = field_value(b"\n" + lines, b"x-forwarded-host") or b""
-    if b"," not in hosts:
+    hosts = (field_value(b"\n" + lines, b"x-forwarded-host") or b"").split(b",")
+    if len(hosts) == 1:
         return lines
-    last = hosts.rpartition(b",")[2].strip()
-    return without_fields(lines, [b"x-forwarded-host"]) + b"X-Forwarded-Host: %b\r\n" % last
+    host = hosts[-1]
+    if _host_name(host) != _host_name(routed):
+        proxies = _hops_after(client, field_value(b"\n" + (unedited or lines), _LISTS) or b"")
+        host = hosts[-max(proxies, 1) :][0]
+    return without_fields(lines, [b"x-forwarded-host"]) + b"%b%b\r\n" % (_HOST_LINE, host.strip())
+
+
+def _host_name(host: bytes) -> bytes:
+    return _port.sub(b"", host.strip()).rstrip(b".").lower()
+
+
+def _hops_after(client: bytes, listed: bytes) -> int:
+    """Return how many items follow `client` in `X-Forwarded-For`; 0 if it is not among them."""
+    wanted = parse_address(client)
+    items = filter(None, [item.strip(b" \t") for item in reversed(listed.split(b","))])
+    for count, item in enumerate(items):
+        address = _address_of(item)
+        if address is None:
+            break
+        if address == wanted:
+            return count
+    return 0
+
+
+def with_same_host(lines: bytes) -> bytes:
+    """Return field lines whose `Forwarded` names no other host than `X-Forwarded-Host` does.
+
+    A proxy that writes only the latter passes on a client's `Forwarded`, which Spring prefers.
+    """
+    block = b"\n" + lines
+    elements, host = field_value(block, _ELEMENTS), field_value(block, b"x-forwarded-host")
+    if elements is None or host is None:
+        return lines
+    safe = _as_parameter(host)
+
+    def replace(found: re.Match[bytes]) -> bytes:
+        is_same = safe.lower() in (found[1].lower(), _host_name(found[1]))
+        return found[0] if is_same and found[0].count(b'"') != 1 else b'host="%b"' % safe
+
+    elements = _host_parameter.sub(replace, elements)
+    return without_fields(lines, [_ELEMENTS]) + b"Forwarded: %b\r\n" % elements
+
+
+def _as_parameter(host: bytes) -> bytes:
+    """Return `host`, or nothing if it could add a parameter to an element of `Forwarded`."""
+    return b"" if is_host(host) is None or b"=" in host else host
 
 
 def _own(client: bytes, host: bytes, secure: bool) -> bytes:
@@ -364,6 +414,12 @@ def parse_address(text: bytes) -> Ip | None:
         return unmapped(ip_address(text.decode("ascii")))
     except ValueError:
         return None
+
+
+def _address_of(node: bytes) -> Ip | None:
+    """Return the address in an item of a forwarding header, which may also have a port."""
+    match = _with_port(node)
+    return parse_address(node if match is None else match[1] or match[2])
 
 
 def unmapped(address: Ip) -> Ip:

@@ -574,6 +574,9 @@ async def test_the_cookies_of_the_service_can_be_kept_from_errors(tmp_path, opti
         assert ("set-cookie" in await client.message()) == is_set
 
 
+TWO_PROXIES = b"X-Forwarded-For: 192.0.2.1:4711, 10.0.0.5"
+
+
 @pytest.mark.parametrize(
     "hosts",
     [
@@ -582,10 +585,21 @@ async def test_the_cookies_of_the_service_can_be_kept_from_errors(tmp_path, opti
         [b"X-Forwarded-Host: forged.test,forged.test,outer.test"],
         [b"X-Forwarded-Host: forged.test", b"x-forwarded-host: outer.test"],
         [b'X-Forwarded-Host: forged.test";a=", outer.test'],
+        [b"X-Forwarded-Host: outer.test, inner.test", TWO_PROXIES],
+        [b"X-Forwarded-Host: forged.test, outer.test, inner.test", TWO_PROXIES],
+        [b"X-Forwarded-Host: forged.test, outer.test", b"X-Forwarded-For: 10.0.0.5, 192.0.2.1"],
+        [b"X-Forwarded-Host: forged.test, outer.test", b"X-Forwarded-For: 192.0.2.1, 192.0.2.1"],
+        [b"X-Forwarded-Host: forged.test, outer.test", b"X-Forwarded-For: 127.0.0.1, unknown"],
+        [b"X-Forwarded-Host: outer.test", b"Forwarded: host=forged.test"],
+        [b"X-Forwarded-Host: outer.test", b'Forwarded: HOST="forged.test", xhost=forged.test'],
+        [b"X-Forwarded-Host: outer.test", b'Forwarded: host="outer.test" host=forged.test'],
     ],
 )
 async def test_a_service_learns_the_clients_url_but_no_forged_host_or_user(tmp_path, hosts):
-    asks = 'trusted_proxies = ["127.0.0.1"]\n' + ASKS
+    asks = 'trusted_proxies = ["127.0.0.1", "10.0.0.5"]\n' + ASKS
+    rule = 'set_request.X-Forwarded-For = "{{client}}"'
+    asks = asks.replace('set_response = {{ "Cache-Control" = "max-age=60" }}', rule)
+    assert rule in asks
     stated = *hosts, b"X-Forwarded-Proto: https", b"Forwarded: proto=https"
     forged = b"Remote-User: forged", b"X_Original_URL: forged", b"X-Forwarded-Uri: forged"
     async with asking(tmp_path, ', host = "login.test"', asks=asks) as rig:
@@ -595,7 +609,18 @@ async def test_a_service_learns_the_clients_url_but_no_forged_host_or_user(tmp_p
         assert b"forged" not in question.raw
         await service.say(LETS_IN)
         backend = await rig.origins["s1"].accept()
-        assert (await backend.message())["x-forwarded-host"] == b"outer.test"
+        request = await backend.message()
+        assert request["x-forwarded-host"] == b"outer.test"
+        assert b"forged" not in request["forwarded"]
+
+
+async def test_a_backend_gets_no_forged_host_through_a_proxy_that_states_none(tmp_path):
+    stated = b"X-Forwarded-For: 192.0.2.1", b"Forwarded: host=forged.test"
+    async with asking(tmp_path, asks='trusted_proxies = ["127.0.0.1"]\n' + ASKS) as rig:
+        _, service, _ = await asked(rig, get(b"/app", *stated))
+        await service.say(LETS_IN)
+        backend = await rig.origins["s1"].accept()
+        assert b"forged" not in (await backend.message()).raw
 
 
 @pytest.mark.parametrize(("said", "status"), [(300, 300), (401, 302), (403, 403), (200, 503)])
