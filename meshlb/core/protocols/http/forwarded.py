@@ -36,6 +36,9 @@ Ip = IPv4Address | IPv6Address
 CLIENTS_MAX: Final = 8_192
 """The most clients whose facts are cached; beyond that, the cache is emptied."""
 
+HOSTS_BYTES_MAX: Final = 4_096
+"""The most bytes that `with_same_host` may write into `Forwarded`; beyond that, it is dropped."""
+
 _LISTS: Final = b"x-forwarded-for"
 
 _ELEMENTS: Final = b"forwarded"
@@ -358,8 +361,10 @@ def with_same_host(lines: bytes) -> bytes:
         is_same = safe.lower() in (found[1].lower(), _host_name(found[1]))
         return found[0] if is_same and found[0].count(b'"') != 1 else b'host="%b"' % safe
 
-    elements = _host_parameter.sub(replace, elements)
-    return without_fields(lines, [_ELEMENTS]) + b"Forwarded: %b\r\n" % elements
+    others = without_fields(lines, [_ELEMENTS])
+    if len(_host_parameter.findall(elements)) * len(safe) > HOSTS_BYTES_MAX:
+        return others
+    return others + b"Forwarded: %b\r\n" % _host_parameter.sub(replace, elements)
 
 
 def _as_parameter(host: bytes) -> bytes:

@@ -428,3 +428,9 @@ def test_the_routed_host_is_judged_although_only_one_of_two_proxies_appends(last
     hops = b"X-Forwarded-For: %b, 10.0.0.5, 10.0.0.6\r\n" % STRANGER
     told = with_trusted_host(hops + b"X-Forwarded-Host: forged, %b\r\n" % last, STRANGER, b"a.test")
     assert told == hops + b"X-Forwarded-Host: %b\r\n" % last
+
+
+@pytest.mark.parametrize(("count", "is_kept"), [(16, True), (17, False)])
+def test_forwarded_is_dropped_if_replacing_its_hosts_would_inflate_the_request(count, is_kept):
+    lines = b"X-Forwarded-Host: %b\r\nForwarded: %b\r\n" % (b"a" * 256, b"host=;" * count)
+    assert (b"\nForwarded:" in with_same_host(lines)) == is_kept
