@@ -287,8 +287,8 @@ class Proposer:
         self.timers = KeyTimers[ValueKey]()
         self._owned: OrderedDict[ValueKey, Ballot] = OrderedDict()
         """The keys that this node has written, with the ballot; the next write may skip PREPARE."""
-        self._unanswered: dict[ValueKey, tuple[Ballot, Ballot]] = {}
-        """The ballot and `made_from` of each key's last Accept, until a majority has answered.
+        self._unanswered: dict[ValueKey, tuple[Ballot, Ballot, float]] = {}
+        """The ballot, `made_from` and time of each key's last Accept, until a majority answers.
 
         An entry outlasts a change that fails. Beyond `ATTEMPTS_MAX`, the oldest one is dropped.
         """
@@ -461,7 +461,7 @@ class Proposer:
         attempt.covered = len(attempt.waiting)
         for change in attempt.waiting:
             change.tried[ballot] = change.answer
-        self._unanswered[attempt.key] = ballot, attempt.made_from
+        self._unanswered[attempt.key] = ballot, attempt.made_from, now
         if len(self._unanswered) > ATTEMPTS_MAX:
             del self._unanswered[next(iter(self._unanswered))]
         if attempt.is_end:
@@ -961,11 +961,7 @@ class Proposer:
         known = self._acceptor.known(attempt.key)
         accepted = known.accepted
         if self._compute(attempt, known, now):
-            stamp = max(self._clock.stamp(now, self._rng), known.accepted.stamp + 1)
-            # An expiry supersedes nothing: the Accept may have renewed the value.
-            superseded = self._take_superseded(attempt.key, known) if attempt.changes else ()
-            if superseded and _only_repeats(attempt):  # Others may have written on top since.
-                stamp = known.accepted.stamp + 1 + self._rng.getrandbits(STAMP_RANDOM_BITS)
+            stamp, superseded = self._stamp_alone(attempt, known, now)
             accepted = known.accepted._replace(stamp=stamp)
             earlier = superseded + known.earlier
             told = KeyRecord(attempt.key, accepted, attempt.proposed.value, earlier)
@@ -982,16 +978,24 @@ class Proposer:
         attempt.covered = len(attempt.waiting)
         self._finish(attempt, accepted, now)
 
-    def _take_superseded(self, key: ValueKey, known: Record) -> tuple[Ballot, ...]:
-        """Return and forget the unanswered Accept that a change of `known` supersedes, if any.
-
-        An Accept that was made from a newer record may carry changes of others, and must win.
-        """
-        if key not in self._unanswered:
-            return ()
-        ballot, made_from = self._unanswered.pop(key)
-        has_source = base_of(known.accepted) <= made_from <= known.accepted
-        return (ballot,) if has_source and len(known.earlier) < EARLIER_MAX - 1 else ()
+    def _stamp_alone(
+        self, attempt: _Attempt, known: Record, now: float
+    ) -> tuple[int, tuple[Ballot, ...]]:
+        """Return the stamp for a change of `known`, and the Accept that it supersedes, if any."""
+        least = known.accepted.stamp + 1
+        if not attempt.changes:  # An expiry must lose to a renewal that this member has missed.
+            return least + self._rng.getrandbits(STAMP_RANDOM_BITS), ()
+        superseded: tuple[Ballot, ...] = ()
+        changed_at = now
+        if attempt.key in self._unanswered:
+            ballot, made_from, sent_at = self._unanswered.pop(attempt.key)
+            # An Accept that was made from a newer record may carry changes of others, and must win.
+            has_source = base_of(known.accepted) <= made_from <= known.accepted
+            if has_source and len(known.earlier) < EARLIER_MAX - 1:
+                superseded = (ballot,)
+                if _only_repeats(attempt):  # Others may have written on top of it since.
+                    changed_at = sent_at
+        return max(self._clock.stamp(changed_at, self._rng), least), superseded
 
     def _continue(self, attempt: _Attempt, now: float) -> None:
         self._forget_request(attempt)

@@ -293,3 +293,29 @@ def test_a_value_that_an_interrupted_write_has_renewed_does_not_expire_in_the_mi
     cluster.run(2.0)
     assert cluster.get(0, b"k") is None
     assert read_by_all(cluster) == {b"old1"}
+
+
+def test_a_repeated_write_wins_over_one_that_was_confirmed_before_it_began():
+    cluster = Cluster(2)
+    cluster.put(0, b"k", b"old")
+    late_events = []
+    with patch.object(cluster.hosts[0], "take", late_events.append):
+        cluster.cut([0], 9.0)
+        assert cluster.put(1, b"k", b"first") is True
+        cluster.run(0.3)
+        cluster.hosts[0].ask(1_000, b"k", lambda old: (Value(b"second"), True))
+        cluster.run(0.1)
+        assert 1_000 not in cluster.answers
+    for event in late_events:
+        cluster.hosts[0].take(event)
+    assert read_by_all(cluster) == {b"second"}
+
+
+def test_a_value_that_one_of_a_pair_has_renewed_outlasts_its_expiry_at_the_other():
+    cluster = Cluster(2)
+    cluster.put(0, b"k", b"old", lasts_s=4.0)
+    cluster.cut([0], 9.0)
+    assert cluster.put(1, b"k", b"renewed", lasts_s=60.0) is True
+    cluster.run(4.0)
+    assert cluster.get(0, b"k") is None
+    assert read_by_all(cluster) == {b"renewed"}
