@@ -1,15 +1,18 @@
 """Turns the Ingress objects of one host into the settings of routes and pools, for a node.
 
-`translation` says what the objects mean. This module owns what differs when nobody reviews the
-result, and when people who write an Ingress are not the operators of the nodes:
+The package `translation` converts Ingress objects, both for `meshlb import` and for nodes. A node
+applies the result without review, and cannot trust an Ingress's author, so this module adds rules:
 
-- The schema reads every value, and an object is **rejected** if it refuses one.
+- The schema validates every value, and an object with an invalid one is **rejected**.
 - An object can name nothing of the node's own: no file, neither its admin API nor its loopback.
 - A pool is named after its Service, so that no other object can move its sessions.
 
 `parts_of` splits an Ingress into one `HostIngress` for each host. `HostTranslator.translate` takes
 all parts of one host and calls `translate_host`, which gets pools and the files of Secrets from
 `_NodeSurroundings`. This module must not know other hosts, nor where objects come from.
+
+Several objects may share a pool. The settings that each asks for are its *wishes*: `add_pool`
+merges them, and `unmet_wishes` describes those that an older object has overridden.
 """
 
 import base64
@@ -155,7 +158,7 @@ class HostTranslator:
         while True:
             node, count = _NodeSurroundings(self), len(faulty)
             draft = translate_host(host, objects, node, self.config, faulty)
-            sides = _routes_of(draft, faulty)
+            sides = _routes_of(draft, faulty)  # (HTTP routes, HTTPS routes)
             if len(faulty) == count:
                 break
         made = HostRoutes(
@@ -200,10 +203,12 @@ class HostTranslator:
 
 
 class _NodeSurroundings:
-    """The Services and Secrets of a node, for one host; implements `Surroundings`.
+    """The callbacks by which `translate_host` gets pools for Services, and files for Secrets.
+
+    It implements `Surroundings` for one translation of one host, and records the pools.
 
     Attributes:
-        pools: those that were asked for, each with its object and its name.
+        pools: (Ingress, pool name, settings) for each pool that was asked for.
         cookies: for each Service and port number, the names of the cookies of its pools.
     """
 
@@ -243,7 +248,15 @@ class _NodeSurroundings:
     def pool_for(
         self, place: Name, known: Object, port: str, options: Options
     ) -> tuple[PoolName, PoolSettings]:
-        """See `HostTranslator.service_pool`."""
+        """Return the pool for the Service named `place`; see `HostTranslator.service_pool`.
+
+        Its backends depend on the Service:
+
+        - ExternalName with an IP address: that address.
+        - ExternalName with a host name: discovered by DNS.
+        - With `service-upstream`, on a node inside Kubernetes: the cluster IP.
+        - Otherwise: the pods, discovered through the API server.
+        """
         source, service, pool = f"k8s:{place}:{port}", place.name, dict(options)
         wants_address = pool.pop(SERVICE_UPSTREAM, False) and self.is_in_cluster
         number = next((str(n) for name, n in known.get("ports", ()) if name == port), port)
@@ -263,6 +276,7 @@ class _NodeSurroundings:
             address = f"[{ip}]:{number}" if ":" in ip else f"{ip}:{number}"
             settings = _pool_of({**pool, "backend": [{"name": service, "address": address}]})
         if settings.sticky and isinstance(settings.discover, ServicePort):
+            # Sessions survive if an Ingress switches between the port's name and its number.
             related = other_names(place, spellings_of(known, port), settings)
             return name, with_related(settings, related)
         return name, settings
@@ -328,6 +342,8 @@ def _routes_of(
     draft: HostDraft, faulty: dict[Name, Finding]
 ) -> tuple[list[IngressEntry], list[IngressEntry]]:
     """Return the (HTTP, HTTPS) routes; add objects whose values the schema refuses to `faulty`."""
+    # HTTP routes often share their `options` object with an HTTPS route, so validate it only once.
+    # A dict is not hashable; its `id` is a safe key because `draft` keeps it alive.
     secure = {id(each.options): _route_of(each.options) for each in draft.secure}
     lists: tuple[list[IngressEntry], list[IngressEntry]] = [], []
     for routes, drafts in zip(lists, (draft.plain, draft.secure), strict=True):

@@ -61,8 +61,10 @@ def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> I
 
     folder = folder.absolute()
     home = folder if is_for_node else node_folder_of(folder)
+    # The umask can only be read by setting it, so set a strict one and restore the old at once.
     os.umask(umask := os.umask(0o077))
     try:
+        # `allowed` masks the modes of new files: a node's folder ignores the umask.
         owner, allowed = (_owner_in(home.stat()), 0o777) if home else (None, 0o777 & ~umask)
         new = {
             folder / name: NewFile.in_place_of(folder / name, content)
@@ -99,8 +101,11 @@ def node_folder_of(folder: Path) -> Path | None:
 def local_folder() -> Path | None:
     """Return `HOME` if the running command talks to the node that has its files there."""
     context = click.get_current_context()
+    # The command talks to the local node unless `--admin` or the user's environment names one.
+    # In the latter case `NAMED_IN` is None; see `find_own_node`.
     is_typed = context.get_parameter_source("admin") is ParameterSource.COMMANDLINE
     is_local = context.meta.get(NAMED_IN) and not is_typed
+    # `own.toml` has the settings that differ from node to node.
     has_files = any(os.path.exists(HOME / name) for name in (CONFIG, "own.toml"))
     return HOME if is_local and has_files else None
 
@@ -166,15 +171,23 @@ def share_named_files(folder: Path, config: Path, *, is_for_push: bool = True) -
 def _lacking(
     about: os.stat_result, folder: os.stat_result, wanted: int, *, is_config: bool = False
 ) -> int:
-    """Return the group bits (like 0o040) that the node needs; 0 if it lacks none in `wanted`."""
+    """Return the group bits (like 0o040) that the node needs; 0 if it lacks none in `wanted`.
+
+    `about` describes a file or subfolder in the node's `folder`. All permissions are compared in
+    the group's position: `>> 3` moves the owner's bits there, and `<< 3` those of others.
+    """
     is_folder = stat.S_ISDIR(about.st_mode)
     if not (is_folder or (stat.S_ISREG(about.st_mode) and about.st_nlink == 1)):
         return 0
     if about.st_uid != os.geteuid() or about.st_gid not in (folder.st_gid, os.getegid()):
         return 0  # Somebody has chosen its owner.
+    # Grant no more than the node has on its folder. If root or the caller owns that, the node has
+    # the group's rights; any other owner is taken to be the node's user.
     granted = folder.st_mode if folder.st_uid in (0, about.st_uid) else folder.st_mode >> 3
     is_pushed = is_config and about.st_mode & stat.S_IWUSR
+    # It needs rwx on a folder, rw on a configuration that a push may overwrite, and otherwise r.
     needed = granted & (0o070 if is_folder else 0o060 if is_pushed else 0o040)
+    # It now has the group's rights if the file is in the folder's group, else those of others.
     present = about.st_mode if about.st_gid == folder.st_gid else about.st_mode << 3
     if is_config:  # Making it read-only is the way to refuse pushes.
         wanted &= ~0o020

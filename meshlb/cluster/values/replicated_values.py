@@ -18,6 +18,9 @@ A command goes from `change_soon` into the queue of events. In each *round*, the
 `_lane` is this object's handle in that loop. Clients give expiry times as *dates*, and the store
 has them by the cluster's clock; `frame` has the offset (see `core.clock.cluster_clock`).
 
+A member is *behind* if its disk may lack acknowledged writes. It is *ahead* if it may have writes
+that were made in a minority, and that no majority has adopted yet.
+
 Spec: protocol/spec/values.md.
 """
 
@@ -100,10 +103,11 @@ hundreds."""
 GATHER_FROM: Final = 8
 GATHER_S: Final = 0.000_25
 GATHER_S_MAX: Final = 0.005
-"""While the disk writes and at least `GATHER_FROM` commands wait, the next round collects events
-for `GATHER_S` per command, at most `GATHER_S_MAX`: each round sends a frame to every member, and
-wakes it up. As a write takes two or three rounds, a node could still do more than 1,000 a second,
-which is more than its CPU allows."""
+"""Batching under load, which saves CPU: each round sends a frame to every member and wakes it up.
+
+While a flush runs and at least `GATHER_FROM` commands wait, the next round is delayed by `GATHER_S`
+per command, at most `GATHER_S_MAX`. A write takes two or three rounds, so the delays cost at most
+0.75 ms per write. That permits over 1,000 writes a second; a node's CPU is the tighter limit."""
 
 CHANGES_WAITING_MAX: Final = 20_000
 """The number of commands that may wait for the agreement; further ones are refused."""
@@ -134,13 +138,14 @@ LAG_S_MIN: Final = 0.02
 """A round that is less late is the normal jitter of an event loop."""
 
 SIGNS_S: Final = 0.25
-"""How long the next round waits after a suspension, so that clients can show that they are still
-connected (see `meshlb.redis.clients.liveness`): commands of clients that are gone are no longer
-carried out."""
+"""How long the next round waits for signs of life from clients after this process was suspended.
+
+A client that has left meanwhile may have retried elsewhere, so its queued writes are refused; see
+`meshlb.redis.clients.liveness`."""
 
 LASTING_AFTER_S: Final = 2.0
-"""How long after the majority returns an answer that was given without it may still be in effect.
-"""
+"""How long after the majority returns `is_lasting` stays false: until then, an answer may still
+rest on provisional data from the time without a majority."""
 
 UNSENT_MAX: Final = 65_536
 UNWRITTEN_BYTES_MAX: Final = 128 * 1024 * 1024
@@ -220,15 +225,15 @@ class ReplicatedValues(Machine[Effect]):
         on_voters: called with the voters whenever they change.
         on_clusters: called when this member or a peer may have joined another cluster, before any
             peer is told.
-        on_behind: called with what the next start has to know; see `DiskBehind`.
-        on_ahead: called when `Agreement.is_ahead` has changed.
+        on_behind: called with whether this member is behind, to be saved for the next start.
+        on_ahead: called with whether this member is ahead, whenever that changes.
         memory_restored: set once this process turns out to run from a snapshot with memory.
     """
 
     on_ahead: Callable[[bool], None] = staticmethod(lambda is_ahead: None)
     _was_ahead: bool | None = None
 
-    withdraws_deadlines = True
+    withdraws_deadlines = True  # Each `next_deadline` cancels the loop's previous timer.
 
     _listed: tuple[trio.lowlevel.Task, ListedKeys] | None = None
     """The keys that a task has just got from the others, because this member abstains."""
@@ -274,7 +279,8 @@ class ReplicatedValues(Machine[Effect]):
         self.memory_restored = trio.Event()
         self._events: list[Event] = []
         self._untaken: dict[bytes, int] = {}
-        """The last queued command's token for each key it may change: later reads must see that."""
+        """The keys of commands that no round has taken from `_events` yet, each with its latest
+        command's token. `known` refuses local reads of them, which could overtake a write."""
         self._unsent = 0
         """The number of effects that wait for the next commit, and of the changed keys in them."""
         self._flushing_since: float | None = None
@@ -457,11 +463,13 @@ class ReplicatedValues(Machine[Effect]):
     @property
     def count(self) -> int:
         """The number of values, as this member knows them."""
+        # Undo notes are internal records in the same store; see `core.consensus.guesses`.
         return self._store.keys - self.machine.undo_notes
 
     @property
     def size_bytes(self) -> int:
         """The size of all values with their keys, as this member knows them."""
+        # While this member abstains, the voter that writes for it (its delegate) reports the size.
         there = self.machine.delegate_bytes
         return self._store.size_bytes if there is None else there
 
@@ -813,7 +821,7 @@ class ReplicatedValues(Machine[Effect]):
 
 
 def _ends_with_vote(effect: Effect) -> bool:
-    """Return whether an effect that waits for the disk is void once this member abstains."""
+    """Return whether to drop an effect that waits for the disk when this member stops voting."""
     if isinstance(effect, Send):
         return not isinstance(effect.message, LeaseEnd)
     return isinstance(effect, (ChangeDone, VotersProven))
@@ -865,6 +873,7 @@ class _Command(ChangeAsked):
         self._stalled_s = values.stalled_s
         """The total delay of this process when the command began; later delays extend its limit."""
         self._is_waited_for = ASKER.get()
+        """A function that tells whether the client still waits; None: write in any case."""
         self._is_write = False
         self._seen: Value | object | None = _NOTHING_SEEN
         self._made: tuple[Value | None, Any] = None, None

@@ -16,7 +16,11 @@ from meshlb.foreign_config.notes import KNOWN_BY, Notes
 from meshlb.foreign_config.old_proxy import NOT_KEPT, follow_cookie, list_servers
 
 Servers = Sequence[tuple[Mapping[str, str], Options]]
-"""The parameters of each server, with its name under `""`, and the options of its backend."""
+"""A pair (`given`, `options`) for each server: HAProxy's parameters, and meshlb's backend options.
+
+The server's name has no keyword, so it is `given[""]`: `server web1 10.0.0.1:80 cookie a` has
+`given[""] == "web1"` and `given["cookie"] == "a"`.
+"""
 
 _JVM_ROUTE: Final = re.compile(
     r"(?:req\.)?cook(?:_(?:end|sub)\((?P<short>[^()]+)\)|\((?P<long>[^()]+)\)(?: -i)?"
@@ -31,6 +35,9 @@ def follow_haproxy(
     values = _read_cookie(pool, lines, servers, rules, notes)
     values = _read_routes(pool, lines, rules, notes) or values
     balance = last_line(lines, "balance")
+    # HAProxy's hashing was imported as `rendezvous`, which picks other servers. meshlb can repeat
+    # the old choice only for `balance source` with a plain map-based hash over listed servers.
+    # Otherwise warn that the clients of a sticky pool will move, unless a cookie keeps them.
     if balance is not None and pool.options.get("balance") == "rendezvous":
         kind = last_line(lines, "hash-type")
         is_plain = kind is None or {"consistent", "avalanche"}.isdisjoint(kind.words)
@@ -80,14 +87,19 @@ def _read_routes(
         condition = " ".join(line.words[3:]) if line.words[2:3] == ("if",) else ""
         condition = acls.get(condition, condition).strip("{ }")
         match = _JVM_ROUTE.fullmatch(condition)
+        # For example `use-server web1 if { req.cook_end(JSESSIONID) .node1 }`. `old_proxy` holds
+        # one cookie, so HAProxy's own `cookie` wins if `_read_cookie` has recorded it.
         if match and (routes or "old_proxy" not in pool.options):
             name = name or match["short"] or match["long"]
             rule = {"by": "app-cookie", "name": name, "ttl": HASHED_TTL_S}
+            # Every line must test the same cookie as the first, and name another server.
             is_next = name in (match["short"], match["long"]) and line.value not in routes
             if is_next and follow_cookie(pool, rule, [match["route"]], part="suffix"):
                 routes[line.value] = match["route"]
                 rules.insert(0, rule)
                 continue
+        # This line is not converted. If it seems to route by session (a cookie, URL parameter or
+        # variable) and the pool is not sticky, advise a sticky rule; otherwise advise a route.
         if re.search(r"cook|urlp|url_param|var\(", line.text + condition) and not rules:
             notes.about(line, f"{KNOWN_BY}: give the pool a `sticky` rule")
         else:

@@ -1,4 +1,14 @@
-"""Runs all sensors of a member that serves clients, and watches its descriptors."""
+"""Runs the self-checks of a member that serves clients, and watches its file descriptors.
+
+A *sensor* checks one thing that this node needs: its pools, its *parents* (the upstream proxies of
+a forward proxy), its gateways, or the network to clients or backends. Its results are *readings*,
+which `mesh.fitness` collects about once a second and shares with the other members. A reading that
+keeps failing can make this node hand work, such as its floating addresses, to a healthy member;
+`core.fitness.checks` has the rules.
+
+A failover cuts connections, so some faults cause one only if they affect enough clients. `Demand`
+measures that share, and `Demand.weighed` adds it to the reading.
+"""
 
 from collections.abc import Collection, Iterable, Iterator
 from ipaddress import ip_address
@@ -59,6 +69,7 @@ class ServingSensors:
         )
         self._demand = Demand(mesh.fitness, serving, self._gateways, self._arrivals)
         self._unopened: list[Reading] = []
+        """Warnings about listener ports that a firewall seems to block; they cause no failover."""
 
     async def run(self) -> None:
         """Measure until cancelled."""
@@ -97,6 +108,7 @@ class ServingSensors:
     def _tick(self) -> float:
         self._pools.scan()
         if self._sends_pings:
+            # Other members reach these backend machines badly; ping them in bursts, to compare.
             doubted = self._backends.doubted()
             routers = self._gateways.update(self._client_hosts())
             wanted = {*self._clients.update(), *self._backends.update(), *routers, *doubted}
@@ -117,11 +129,17 @@ class ServingSensors:
 
     @property
     def _sends_pings(self) -> bool:
-        """Whether floating addresses or DNS steer clients; only such nodes are awake anyway."""
+        """Whether to run the network sensors: only if floating addresses or DNS steer clients.
+
+        Such a node wakes up regularly anyway; pings would keep other nodes from staying idle.
+        """
         return bool(self._floating.addresses or self._serving.plane.settings.dns)
 
     def _has_no_descriptors(self) -> bool:
-        """Return whether even the reserved descriptors are used up; mere load is no sickness."""
+        """Return whether a process has run out of file descriptors, including its reserve.
+
+        A listener that only stops accepting to protect the reserve is busy, which is not a fault.
+        """
         serving = self._serving
         if descriptors.next_free() is None:
             return True

@@ -1,6 +1,11 @@
 """Redirects the clients of a route: the options `redirect` and `redirect_status`.
 
-To avoid loops, a request that would be redirected to its own URL goes to the next route.
+The `Location` may contain parts of the request, so the code guards against three dangers:
+
+- An open redirect (*leads away*): `/{1}` becomes `//other.example`. Leading slashes are merged.
+- Path traversal (*leads up*): a capture contains `..`. The dots of such segments are removed.
+- A redirect loop (*leads back*): the `Location` is the request's own URL. `hindrance` reports
+  this, and the request goes to the next route.
 """
 
 import re
@@ -41,7 +46,7 @@ class Redirect(Action):
 
     __slots__ = ("_parts", "_place", "status", "url")
 
-    takes_all = False
+    takes_all = False  # A request that would loop skips this route.
 
     def __init__(self, url: bytes, status: int, place: RoutePlace = ANYWHERE) -> None:
         """In `url`, `{1}`, `{2}`, … stand for what the path pattern `place` has captured."""
@@ -61,12 +66,13 @@ class Redirect(Action):
 
     def location(self, request: RequestHead) -> bytes:
         """Return the URL to which `request` is redirected."""
-        site = self.url
+        site = self.url  # The URL so far: scheme and authority, a path, or both.
         if parts := self._parts:
             url = self._place.parts_of(request.target, request.host)
             site = b"".join(
                 [each if isinstance(each, bytes) else each.value(url) for each in parts]
             )
+            # `starred` holds the captures of the route's path pattern.
             if url.starred and any(b".." in each for each in url.starred) and self._may_lead_up:
                 path, *rest = _split_at_query(site, 1)
                 site = b"".join((without_double_dots(path), *rest))
@@ -85,9 +91,11 @@ class Redirect(Action):
         return any(isinstance(each, UrlSlot) and each.name[1].isdigit() for each in self._parts)
 
     def hindrance(self, request: RequestHead, *, secure: bool) -> str:
+        """Return why `request` has to skip this route: "redirect" for a loop, else empty."""
         return "redirect" if self.leads_back(request, secure=secure) else ""
 
     def hindrance_facts(self) -> list[Piece]:
+        """Return the parts of a request that `hindrance` reads, as a cache key for its result."""
         facts = [Piece(Fact.SCHEME), Piece(Fact.FIELD, b"host")]
         return facts if self._names_site else [*facts, Piece(Fact.TARGET)]
 
@@ -120,6 +128,11 @@ class Redirect(Action):
         return self.url.startswith((b"/{", b"/\\"))
 
     def plan(self, draft: PlanDraft) -> None:
+        """Add the steps by which the C fast path sends this redirect.
+
+        A `LEAVE` step hands the request to Python instead. That is needed for ACME challenges,
+        for a possible path traversal or open redirect, and for URLs that C cannot build.
+        """
         unusual = CHALLENGES_PATH, *(DOUBLE_DOTS if self._may_lead_up else ())
         draft.admit.append(Step(Do.LEAVE_IF_LINE_HAS, unusual, Count.OWN_ANSWER))
         if self._may_lead_away or (location := self._template()) is None:

@@ -25,6 +25,9 @@ The *fast path* is the C code that serves ordinary requests alone; `resume` take
 midway. A *split* divides a route's sessions among pools. A *room* is all clients of one shared
 session key. To *learn* is to pin a session id that a backend issues in a response. A client *logs
 in* on a backend connection by NTLM or Negotiate, which reserves that connection for it.
+
+A request's *turn* is its place in the queue of a full backend. A backend with several IP addresses
+has an endpoint for each; `backend.whole` is always the configured backend, which pins refer to.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -167,7 +170,7 @@ class Exchange(ResponseReceiver):
         context.recorder.served += 1
         self.method = request.method
         self.takes_chunks = request.minor == 1
-        if request.is_final_recipient:
+        if request.is_final_recipient:  # `Max-Forwards: 0`, so this proxy has to answer.
             state.route = context.routes.nowhere
             self.refuse(200)
             return
@@ -192,7 +195,11 @@ class Exchange(ResponseReceiver):
     # 5. Awaiting the pin
 
     def await_pin(self, request: RequestHead, *, has_inquired: bool = False) -> None:
-        """Let the backend chooser choose a backend, and claim a pin if the session is new."""
+        """Let the backend chooser choose a backend, and claim a pin if the session is new.
+
+        Args:
+            has_inquired: the cluster has already been asked for the pin of an unknown session id.
+        """
         context, state = self.context, self.state
         route = state.route
         if not route.pools:
@@ -230,6 +237,8 @@ class Exchange(ResponseReceiver):
             return None
         if self.state.dispatch is not None and self.state.dispatch.failed_pools:
             return None
+        # A request with a session id that a backend has issued bypasses the cache. The first two
+        # tests are shortcuts: a remembered result for this head, and a quick search.
         if not (request.is_without_id or rule_out_id(request)) and _has_issued_id(route, request):
             return None
         if session := decisions.recall(key, self.context.reactor.now):
@@ -295,13 +304,14 @@ class Exchange(ResponseReceiver):
         # A reload may have moved a repeated request to a route that edits it.
         if request is not self._sent_request or state.route.filters.edits_requests:
             self._write_head(request)
-            if request.is_noteworthy:
+            if request.is_noteworthy:  # It logs in, or asks for an upgrade that is dropped.
                 self._note_unusual(request, upstream)
         if request.expect_continue:
             self._expectation = ExpectContinue(self, request, upstream)
         decision = state.decision
         self.learns = state.connector.learns or bool(state.route.filters.wants_retry)
         state.forwarded_at = context.reactor.now
+        # A short time-out or `ttl` may be due before the listener's next regular check.
         if context.has_hurried_pools or state.route.time_limit:
             timeouts.plan_check(self, state.forwarded_at)
         # A reload replaces the cache; a decision made under the old settings must not enter it.
@@ -313,7 +323,7 @@ class Exchange(ResponseReceiver):
         if state.route.filters.change_body:
             self._change_body(request, upstream)
         if not (upstream.send_request(self, self._sent_head) or upstream.backlog):
-            if upstream.connect_s:  # This time-out is 0 once the connection is established.
+            if upstream.connect_s:  # Still connecting: this time-out becomes 0 once connected.
                 self.unconnected(upstream, 0.0)
                 return
             if upstream.reused:
@@ -323,7 +333,7 @@ class Exchange(ResponseReceiver):
                 state.count_retry(upstream.backend)
                 ConnectionSearch(self).connect_in_task(fresh=True)
                 return
-        if upstream.connect_s:
+        if upstream.connect_s:  # Still connecting.
             state.wait_for(Wait.CONNECTION)  # Until `resume_upload`.
         if state.buffered is not None:
             state.buffered.send_to(upstream)
@@ -470,7 +480,7 @@ class Exchange(ResponseReceiver):
 
     def resume_upload(self) -> None:
         """Continue with the body, because the backend accepts more of it."""
-        if self.upstream is not None and self.upstream.connect_s:
+        if self.upstream is not None and self.upstream.connect_s:  # It has just connected.
             self.state.wait_for(None)
         if (buffered := self.state.buffered) is not None and buffered.is_sending:
             buffered.send_on()
@@ -505,7 +515,11 @@ class Exchange(ResponseReceiver):
             self._expectation.note_interim(response)
 
     def learn(self, response: ResponseHead, upstream: Upstream) -> bool:
-        """Return whether `response` is discarded, or held until its new session is pinned."""
+        """Inspect a response's head before it is forwarded; return True to withhold it.
+
+        `upstream` calls this if `learns` is set. The response is discarded if a filter has the
+        request retried, or held until the session that it begins is pinned.
+        """
         state = self.state
         if state.route.filters.wants_retry and self._retry(response, upstream):
             return True
@@ -534,7 +548,8 @@ class Exchange(ResponseReceiver):
         state = self.state
         assert state.request is not None
         assert state.decision is not None
-        # A login by NTLM or Negotiate would end with its connection.
+        # A login by NTLM or Negotiate would end with its connection. A noteworthy response is
+        # part of such a login, or begins a tunnel.
         if not state.request.is_repeatable or upstream.logs_in or response.is_noteworthy:
             return False
         tried = () if state.retries is None else state.retries.discarded
@@ -571,7 +586,7 @@ class Exchange(ResponseReceiver):
         state, upstream, original = self.state, self.upstream, response
         if state.request is not None and state.request.websocket and response.status < 500:
             state.ending = Reason.UPGRADE_REFUSED
-        elif upstream is not None and upstream.talks_at_once:  # HTTP/2, so it may be gRPC.
+        elif upstream is not None and upstream.talks_at_once:  # Full duplex (HTTP/2): maybe gRPC.
             state.judge_head(response)
         if self._changed_body is not None:
             response, body = self._changed_body.begin(response, body)
@@ -642,7 +657,7 @@ class Exchange(ResponseReceiver):
         self.upstream = self._expectation = None
         if self.is_in_room:
             leave_room(self)
-        if upstream.talks_at_once and upstream.trailers:
+        if upstream.talks_at_once and upstream.trailers:  # They may carry a gRPC status.
             self.state.judge_trailers(upstream.trailers)
         if self.download is not None and self._await_download(
             partial(_end_response, connection, b"" if self.takes_chunks else upstream.trailers)
@@ -717,6 +732,8 @@ class Exchange(ResponseReceiver):
     ) -> None:
         """Retry, answer or break off, because the backend broke off, sent nonsense or timed out."""
         state, answering, reused = self.state, upstream.answering, upstream.reused
+        # `states_end`: the response has a length or is chunked, so an HTTP/1.1 client notices the
+        # truncation without a reset.
         break_off = partial(
             _break_off, self.connection, error, upstream.states_end and self.takes_chunks
         )
@@ -807,9 +824,11 @@ class Exchange(ResponseReceiver):
     # In any phase: the request ends early
 
     def refuse(self, status: int, *, failed: Backend | None = None, location: bytes = b"") -> None:
-        """Send an error or a redirect, and end the connection. `failed`: the backend at fault.
+        """Answer in place of a backend, usually with an error, and end the connection.
 
-        `location`: the URL to which the client is redirected.
+        Args:
+            failed: the backend at fault.
+            location: the URL to which the client is redirected.
         """
         after_s = RETRY_AFTER_S if status == 503 else None
         own = OwnAnswer(status, location, retry_after_s=after_s, goes_on=False)

@@ -1,3 +1,11 @@
+/* Tracks the exchanges of the fast path, and hands them over to Python; see `in_flight.h`.
+ *
+ * `self->exchanges` is indexed by descriptor, and holds the heads of two kinds of list, newest
+ * first. A client's list is doubly linked by `next` and `previous`; a backend connection's list is
+ * singly linked by `sibling`. An exchange is in its client's list, and once it has an `upstream`
+ * also in that one's. Released exchanges go to the free list `self->unused`, linked by `next`.
+ */
+
 #include "in_flight.h"
 
 int
@@ -31,6 +39,8 @@ free_buffers(FastPath *self)
     free_scratch(&self->scratch);
 }
 
+/* Grows `self->exchanges` to include `fd`. Returns 0 on success, or -1 if memory runs out; it sets
+ * no exception. */
 static int
 make_room(FastPath *self, int fd)
 {
@@ -46,7 +56,8 @@ make_room(FastPath *self, int fd)
     return 0;
 }
 
-/* Gives the next exchange room for a head; 0: there is no memory. */
+/* Makes sure that the free list begins with an exchange that can hold `head_bytes`. Unlike
+ * `make_room`, it returns a boolean: 1 on success, or 0 if memory runs out (no exception). */
 static inline int
 reserve_head(FastPath *self, size_t head_bytes)
 {
@@ -266,7 +277,8 @@ describe_exchange(const Exchange *exchange, Span unsent)
                      or_none(exchange->compressor));
 }
 
-/* Lets the place of `exchange` take its stream back, if it has one; -1 with an exception. */
+/* Hands the state of the backend's HTTP/2 stream, if there is one, back to the `Http2Upstream` of
+ * `exchange`; -1 with an exception. */
 static int
 return_backend_stream(const Exchange *exchange)
 {
@@ -291,6 +303,9 @@ make_upstream(FastPath *self, Exchange *exchange)
         return 0;
     if (sync_reactor(self) < 0)
         return -1;
+    /* A bare connection is a socket that C has opened for a WebSocket, without a Python object.
+     * `Connector.adopt` wraps it in an `Upstream`, which owns it from then on. The time says when
+     * the current wait began: for the response if the request is sent, else for the connection. */
     Py_CLEAR(exchange->bare.plan);
     PyObject *upstream =
         call_method(PyTuple_GET_ITEM(exchange->session, CONNECTOR), "adopt", "OidO",
@@ -300,6 +315,8 @@ make_upstream(FastPath *self, Exchange *exchange)
         release_exchange(self, exchange);
         return -1;
     }
+    /* `attach_upstream` notes the current epoll batch as the one in which the request was sent.
+     * Keep the real one, or a response in this batch would seem to predate its request. */
     unsigned long sent_in = exchange->batch;
     attach_upstream(self, exchange, upstream, exchange->bare.fd);
     exchange->batch = sent_in;
