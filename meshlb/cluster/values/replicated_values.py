@@ -279,8 +279,7 @@ class ReplicatedValues(Machine[Effect]):
         self.memory_restored = trio.Event()
         self._events: list[Event] = []
         self._untaken: dict[bytes, int] = {}
-        """The keys of commands that no round has taken from `_events` yet, each with its latest
-        command's token. `known` refuses local reads of them, which could overtake a write."""
+        """The token of each key's last queued command; a local read must not overtake it."""
         self._unsent = 0
         """The number of effects that wait for the next commit, and of the changed keys in them."""
         self._flushing_since: float | None = None

@@ -289,9 +289,7 @@ class Proposer:
         """The keys that this node has written, with the ballot; the next write may skip PREPARE."""
         self._unanswered: dict[ValueKey, tuple[Ballot, Ballot, float]] = {}
         """The ballot, `made_from` and time of each key's last Accept, until a majority answers.
-
-        An entry outlasts a change that fails. Beyond `ATTEMPTS_MAX`, the oldest one is dropped.
-        """
+        An entry outlasts a change that fails. Beyond `ATTEMPTS_MAX`, the oldest is dropped."""
         self.founders = NO_QUORUM
         """The members that decide on the next list of voters when the voters cannot."""
         self.near: list[NodeName] = []
