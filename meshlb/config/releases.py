@@ -56,6 +56,7 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.6.1": _SINCE_0_6_1,
     "0.7.0": _SINCE_0_7_1,
     "0.7.1": _SINCE_0_7_1,
+    "0.8.0": (),
 }
 
 
