@@ -34,6 +34,7 @@ RELEASES = {
     "0.6.1": "3ed66ea4",
     "0.7.0": "d840cd79",
     "0.7.1": "5a16c957",
+    "0.8.0": "0efa04cf",
 }
 """The commit of each release that has a number."""
 
