@@ -53,6 +53,12 @@ class AuthSettings(Table):
     `-For`, `X-Original-URL`, `-URI` and `-Method`, and `X-Real-IP`. They contain the path as the
     backend will get it and the client's real address, whatever the client sent in them.
 
+    **Behind `trusted_proxies`, let the outermost proxy replace `X-Forwarded-Host`**; by default,
+    HAProxy and nginx pass on a client's. The service judges the host in that header, or `Host` if
+    different routes of the listener name the two. So a client can still have another host judged
+    if one of the two has no route of its own, or if one wildcard route takes both. See [logins
+    behind a proxy](security.md#logins-behind-a-proxy).
+
     The login page needs a route of its own, without `auth`. See [an
     example](common-jobs.md#a-login-in-front).
     """

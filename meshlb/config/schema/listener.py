@@ -282,9 +282,8 @@ class ListenerSettings(DeclaredTable):
     """The proxies whose `X-Forwarded-*` and `Forwarded` headers are trusted, both for the client's
     address and for the scheme (`X-Forwarded-Proto: https`). These headers are dropped if they come
     from any other address. List the proxies in front of this node, never a whole network of
-    clients. A login service judges the host in `X-Forwarded-Host`. So either the outermost proxy
-    must replace that header, or each proxy must append to it; otherwise clients choose the host.
-    Of a list, the last item is judged if it equals `Host`, or else that of the outermost proxy.
+    clients. With a login service, the outermost proxy must [replace
+    `X-Forwarded-Host`](security.md#logins-behind-a-proxy).
 
     A proxy that writes only one of `X-Forwarded-For` and `Forwarded` may pass on the other one
     unchecked. If the two name different clients, meshlb uses the header that it has seen this proxy

@@ -296,6 +296,10 @@ class RequestState:
             self._described = request
         return self._facts
 
+    def host_patterns_of(self, authority: bytes) -> set[bytes]:
+        """Return the hosts of the listener's routes that match a `Host` field."""
+        return self._context.routes.host_patterns_of(authority)
+
     def find_route(self, request: RequestHead) -> Route:
         """Return the route of `request`, which need not be the current request yet."""
         routes = self._context.routes

@@ -9,7 +9,7 @@ from typing import Self
 
 from meshlb.config.schema import RouteSettings
 from meshlb.core.protocols.http.fields import filter_fields
-from meshlb.core.protocols.http.forwarded import with_same_host, with_trusted_host
+from meshlb.core.protocols.http.public_host import judged_host, with_forwarded_host, with_same_host
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import UpstreamError
 from meshlb.outcomes import Reason
@@ -55,11 +55,13 @@ class Login(Filter):
         self, state: FilteredRequest, request: RequestHead, waiting: WaitingClient
     ) -> OwnAnswer | bool:
         client = state.client_of(request)
+        host = judged_host(client, request.host, state.host_patterns_of)
         decision = await self.login.decide(
             LoginRequest(
                 request=request,
                 client=client.address,
-                lines=client.lines,
+                host=host,
+                lines=with_forwarded_host(client.lines, client, host),
                 secure=client.secure,
                 variables=state.variables(),
                 fd=waiting.fd,
@@ -102,8 +104,8 @@ class Login(Filter):
         if self.login.judges_paths and request.forwarded:
             # The backend must serve the host that the service has judged.
             client = state.client_of(request)
-            lines = with_trusted_host(lines, client.address, request.host, unedited=client.lines)
-            lines = with_same_host(lines)
+            host = judged_host(client, request.host, state.host_patterns_of)
+            lines = with_same_host(with_forwarded_host(lines, client, host))
         return lines + state.known_variables.request_lines
 
     def withholds(self, name: bytes) -> bool:

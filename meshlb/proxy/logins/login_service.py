@@ -30,11 +30,12 @@ from meshlb.core.affinity.dispatch import (
     Dispatch,
 )
 from meshlb.core.protocols.http.envelope import Envelope
-from meshlb.core.protocols.http.fields import field_value, filter_fields, hyphenated, without_fields
-from meshlb.core.protocols.http.forwarded import with_client_address, with_trusted_host
+from meshlb.core.protocols.http.fields import filter_fields, hyphenated, without_fields
+from meshlb.core.protocols.http.forwarded import with_client_address
 from meshlb.core.protocols.http.paths import readings
 from meshlb.core.protocols.http.placeholders import ReturnAddress, login_url
-from meshlb.core.protocols.http.request import RequestHead, is_host
+from meshlb.core.protocols.http.public_host import with_plain_scheme
+from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.errors import UpstreamError
 from meshlb.net import own_time
@@ -212,7 +213,7 @@ class ServiceLogin:
             )
 
         fields = filter_fields(request.forward, is_dropped)
-        fields += with_trusted_host(login.lines, login.client, login.request.host)
+        fields += with_plain_scheme(login.lines, secure=login.secure)
         fields = with_client_address(without_fields(fields, _RESERVED_FIELDS), login.client)
         if self._edits is not None:
             fields = self._edits.edit(fields, login.variables)
@@ -242,11 +243,8 @@ class ServiceLogin:
 
 def _site(login: LoginRequest) -> bytes:
     """Return the scheme and host that the client has requested, perhaps at a proxy in front."""
-    block = b"\n" + with_trusted_host(login.lines, login.client, login.request.host)
-    stated = field_value(block, b"x-forwarded-host") or b""
-    host = stated if is_host(stated) else login.request.host
     scheme = b"https" if login.secure else b"http"
-    return b"%b://%b" % (scheme, host)
+    return b"%b://%b" % (scheme, login.host)
 
 
 async def _ask(

@@ -12,7 +12,6 @@ from meshlb.core.protocols.http.fields import hyphenated
 from meshlb.core.protocols.http.forwarded import (
     names_client_address,
     with_client_address,
-    with_trusted_host,
 )
 from meshlb.core.protocols.http.placeholders import USER, RequestVariables
 from meshlb.errors import ConfigError
@@ -75,7 +74,6 @@ class EditsForService(HeaderEdits):
 
     def edit(self, lines: bytes, variables: RequestVariables) -> bytes:
         """Return the edited field `lines` of a request; see `HeaderEdits`."""
-        lines = with_trusted_host(lines, variables.client, variables.host)
         lines = with_client_address(lines, variables.client)
         return lines if self._others is None else self._others.edit(lines, variables)
 

@@ -51,6 +51,7 @@ class LoginRequest:
 
     Attributes:
         client: the client's own address.
+        host: the host that the client has requested, perhaps at a proxy in front.
         lines: describe the client to a backend, each with its CRLF.
         variables: the values that header fields may refer to.
         fd, ends: describe the client's connection; see `ClientConnection`.
@@ -63,6 +64,7 @@ class LoginRequest:
 
     request: RequestHead
     client: bytes
+    host: bytes
     lines: bytes
     secure: bool
     variables: RequestVariables

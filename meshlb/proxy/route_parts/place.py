@@ -10,7 +10,7 @@ from typing import Final
 
 from meshlb.config.schema import RouteSettings
 from meshlb.config.schema.route import UnlessSettings
-from meshlb.core.expressions import Expression, path_expression_of
+from meshlb.core.expressions import Expression, host_expression_of, path_expression_of
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.paths import (
     compared_path,
@@ -19,6 +19,7 @@ from meshlb.core.protocols.http.paths import (
     plain_pattern,
 )
 from meshlb.core.protocols.http.placeholders import UrlParts
+from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME_BYTES_MAX
 from meshlb.proxy.plans.facts import Fact, Piece
 from meshlb.records import dataclass
 
@@ -27,6 +28,8 @@ WHOLE_SITE: Final = b"*"
 
 EXPRESSION_MARK: Final = b"~"
 """Precedes a regular expression in the `host` or the `path` of a route."""
+
+_has_whole_labels = re.compile(rb"(?:\*\*?\.)?[^*~]*").fullmatch
 
 _leads_up = re.compile(rb"(?<=/)(?:\.|%2[Ee]){2}(?=\Z|[/;\\]|%2F|%5C)")
 """Matches the dots by which `/files../key` would leave the folder of `/public/{1}`."""
@@ -121,3 +124,22 @@ def host_of(authority: bytes) -> bytes:
     if authority.startswith(b"["):
         return authority.partition(b"]")[0].lower() + b"]"
     return authority.partition(b":")[0].lower().rstrip(b".")
+
+
+def is_host_pattern(host: bytes) -> bool:
+    """Return whether `host` is a regex, or has a `*` other than a leading `*.` or `**.`."""
+    return _has_whole_labels(host) is None
+
+
+def is_for(host: bytes, asked: bytes) -> bool:
+    """Return whether the `host` of a route matches the host that a client has `asked` for."""
+    if host.startswith(EXPRESSION_MARK):
+        expression = host_expression_of(host[1:].decode())
+        return len(asked) <= DNS_NAME_BYTES_MAX and expression.matches(asked)
+    if is_host_pattern(host):
+        return path_patterns.matches(path_patterns.pieces_of(host), asked)
+    if host.startswith(b"**."):
+        return asked.endswith(host[2:])
+    if host.startswith(b"*."):
+        return asked.partition(b".")[2] == host[2:]
+    return host in (b"", asked)

@@ -25,7 +25,6 @@ again, and checks conditions. A route *closes* if it keeps clients out, by a ref
 required certificate. A *reading* is one way in which a server may interpret a path.
 """
 
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from enum import IntEnum
@@ -47,7 +46,6 @@ from meshlb.core.protocols.http.paths import (
 )
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import server_name_of
-from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME_BYTES_MAX
 from meshlb.model import PoolName
 from meshlb.native import c_struct
 from meshlb.proxy.actions.acme_challenge import token_of
@@ -59,7 +57,14 @@ from meshlb.proxy.filters.order import in_order
 from meshlb.proxy.filters.tracing import Tracing
 from meshlb.proxy.logins.password_check import PasswordCheck
 from meshlb.proxy.logins.route_login import Proof
-from meshlb.proxy.route_parts.place import EXPRESSION_MARK, WHOLE_SITE, host_of
+from meshlb.proxy.route_parts.place import (
+    EXPRESSION_MARK,
+    WHOLE_SITE,
+    host_of,
+    is_for,
+    is_host_pattern,
+)
+from meshlb.proxy.routing.named_hosts import NamedHosts
 from meshlb.proxy.routing.regex_budget import RegexBudget, TooCostlyError, sizes_of
 from meshlb.proxy.routing.route import NOWHERE, Route
 from meshlb.upstream.pool import Pool
@@ -83,8 +88,6 @@ OF_CLIENTS: Final = (
     "also",
 )
 """The reasons of `RouteConditions.failing` that depend on the client and on what it sends."""
-
-_has_whole_labels = re.compile(rb"(?:\*\*?\.)?[^*~]*").fullmatch
 
 
 class _Hosts(HostMemo["tuple[Paths, ...]"]):
@@ -122,8 +125,10 @@ class RouteTable:
         "_found",
         "_further",
         "_in_order",
+        "_named_hosts",
         "_numbers",
         "_patterns",
+        "_routes",
         "_suffixes",
         "_wildcards",
         "closes",
@@ -154,6 +159,9 @@ class RouteTable:
             further_close: whether some of these refuse requests or require a login.
         """
         self.nowhere, self._further = nowhere, further
+        self._routes = routes
+        self._named_hosts: NamedHosts | None = None
+        """Made at the first use, because only a login service behind a proxy needs it."""
         self.tls_hosts: ChecksByHost | None = None
         self.request_limit: Limit | None = None
         """Counts the requests to a forward proxy."""
@@ -222,6 +230,16 @@ class RouteTable:
         """Return whether the request's host and the TLS server name have different client CAs."""
         checks = self.tls_hosts
         return checks is not None and checks.differ(host_of(request.host), server_name_of(client))
+
+    def host_patterns_of(self, authority: bytes) -> set[bytes]:
+        """Return the hosts of routes that match a `Host` field; see `public_host.HostPatterns`."""
+        if self._named_hosts is None:
+            self._named_hosts = NamedHosts(self._routes)
+        host = host_of(authority)
+        found = self._named_hosts.matching(host)
+        if self._further is not None:
+            found |= NamedHosts(self._further(host)).matching(host)
+        return found
 
     def refusing(self, status: int) -> Route:
         """Return a route that answers with `status`, and with the listener's fields and pages."""
@@ -415,25 +433,6 @@ class RouteTable:
 def _leads_to(route: Route, pool: str) -> bool:
     folders = () if route.files is None else (route.files.folder,)
     return any(each.name == pool for each in (*route.pools, *folders))
-
-
-def is_host_pattern(host: bytes) -> bool:
-    """Return whether `host` is a regex, or has a `*` other than a leading `*.` or `**.`."""
-    return _has_whole_labels(host) is None
-
-
-def is_for(host: bytes, asked: bytes) -> bool:
-    """Return whether the `host` of a route matches the host that a client has `asked` for."""
-    if host.startswith(EXPRESSION_MARK):
-        expression = host_expression_of(host[1:].decode())
-        return len(asked) <= DNS_NAME_BYTES_MAX and expression.matches(asked)
-    if is_host_pattern(host):
-        return path_patterns.matches(path_patterns.pieces_of(host), asked)
-    if host.startswith(b"**."):
-        return asked.endswith(host[2:])
-    if host.startswith(b"*."):
-        return asked.partition(b".")[2] == host[2:]
-    return host in (b"", asked)
 
 
 class PathKind(IntEnum):

@@ -49,11 +49,11 @@ from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.filters.tracing import Tracing
 from meshlb.proxy.logins.password_check import Users
 from meshlb.proxy.rewriting.certificate_fields import IdentityFields
-from meshlb.proxy.route_parts.place import RoutePlace, host_of, name_of, place_in
+from meshlb.proxy.route_parts.place import RoutePlace, host_of, is_for, name_of, place_in
 from meshlb.proxy.route_parts.route_source import MakeOwn, RouteSource
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions, UnlessConditions
 from meshlb.proxy.routing.route import Route
-from meshlb.proxy.routing.route_matching import Paths, PlaceMatcher, RouteTable, is_for
+from meshlb.proxy.routing.route_matching import Paths, PlaceMatcher, RouteTable
 from meshlb.text.host_port import in_brackets
 from meshlb.upstream.pool import Pool
 

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 
 from meshlb.bounded import BriefCache, cache
 from meshlb.core.access.networks import Networks
-from meshlb.core.protocols.http.fields import TOKEN_CHAR, field_value, hyphenated, without_fields
+from meshlb.core.protocols.http.fields import TOKEN_CHAR, field_value, hyphenated
 from meshlb.core.protocols.http.request import RequestHead, is_host
 from meshlb.core.protocols.tls.client_identity import TlsClient
 from meshlb.records import dataclass
@@ -35,9 +35,6 @@ Ip = IPv4Address | IPv6Address
 
 CLIENTS_MAX: Final = 8_192
 """The most clients whose facts are cached; beyond that, the cache is emptied."""
-
-HOSTS_BYTES_MAX: Final = 4_096
-"""The most bytes that `with_same_host` may write into `Forwarded`; beyond that, it is dropped."""
 
 _LISTS: Final = b"x-forwarded-for"
 
@@ -72,11 +69,6 @@ _PORT = rb":(?:[0-9]{1,5}|_[A-Za-z0-9._-]+)"
 _with_port = re.compile(rb"([0-9.]+)%b|\[([0-9A-Fa-f:.]+)\](?:%b)?" % (_PORT, _PORT)).fullmatch
 """Matches an address followed by the client's port, as IIS and Azure write it. The port may be an
 identifier (RFC 7239 section 6)."""
-
-_port = re.compile(rb":[0-9]*\Z")
-
-_host_parameter = re.compile(rb'host[ \t]*+=[ \t]*+"?([^;,]*?)"?(?=[;,]|\Z)', re.IGNORECASE)
-"""Matches whatever a lenient backend may take for the host in `Forwarded`."""
 
 
 @dataclass(slots=True)
@@ -298,7 +290,7 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
                 for each in (b"host", b"proto")
             )
             # A trusted proxy may have passed these on from a client; they must add no parameter.
-            host = _as_parameter(host)
+            host = as_parameter(host)
             proto = proto.partition(b",")[0].strip()
             if not proto.isalpha():
                 proto = b"http"
@@ -311,31 +303,10 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
     return b"".join(added)
 
 
-def with_trusted_host(lines: bytes, client: bytes, routed: bytes, unedited: bytes = b"") -> bytes:
-    """Return field lines whose `X-Forwarded-Host` has only one item, written by a trusted proxy.
-
-    A proxy such as Apache appends to that field, so the first items may be the client's. The last
-    one is right if it is the `routed` host. Otherwise the proxies use internal names, and each is
-    taken to have added an item. They are counted in `X-Forwarded-For`; pass the `unedited` lines
-    too if a header rule may have changed that.
-    """
-    hosts = (field_value(b"\n" + lines, b"x-forwarded-host") or b"").split(b",")
-    if len(hosts) == 1:
-        return lines
-    host = hosts[-1]
-    if _host_name(host) != _host_name(routed):
-        proxies = _hops_after(client, field_value(b"\n" + (unedited or lines), _LISTS) or b"")
-        host = hosts[-max(proxies, 1) :][0]
-    return without_fields(lines, [b"x-forwarded-host"]) + b"%b%b\r\n" % (_HOST_LINE, host.strip())
-
-
-def _host_name(host: bytes) -> bytes:
-    return _port.sub(b"", host.strip()).rstrip(b".").lower()
-
-
-def _hops_after(client: bytes, listed: bytes) -> int:
-    """Return how many items follow `client` in `X-Forwarded-For`; 0 if it is not among them."""
-    wanted = parse_address(client)
+def count_proxies(client: ClientFacts) -> int:
+    """Return how many items follow the client in `X-Forwarded-For`; 0 if it is not among them."""
+    wanted = parse_address(client.address)
+    listed = field_value(b"\n" + client.lines, _LISTS) or b""
     items = filter(None, [item.strip(b" \t") for item in reversed(listed.split(b","))])
     for count, item in enumerate(items):
         address = _address_of(item)
@@ -346,28 +317,7 @@ def _hops_after(client: bytes, listed: bytes) -> int:
     return 0
 
 
-def with_same_host(lines: bytes) -> bytes:
-    """Return field lines whose `Forwarded` names no other host than `X-Forwarded-Host` does.
-
-    A proxy that writes only the latter passes on a client's `Forwarded`, which Spring prefers.
-    """
-    block = b"\n" + lines
-    elements, host = field_value(block, _ELEMENTS), field_value(block, b"x-forwarded-host")
-    if elements is None or host is None:
-        return lines
-    safe = _as_parameter(host)
-
-    def replace(found: re.Match[bytes]) -> bytes:
-        is_same = safe.lower() in (found[1].lower(), _host_name(found[1]))
-        return found[0] if is_same and found[0].count(b'"') != 1 else b'host="%b"' % safe
-
-    others = without_fields(lines, [_ELEMENTS])
-    if len(_host_parameter.findall(elements)) * len(safe) > HOSTS_BYTES_MAX:
-        return others
-    return others + b"Forwarded: %b\r\n" % _host_parameter.sub(replace, elements)
-
-
-def _as_parameter(host: bytes) -> bytes:
+def as_parameter(host: bytes) -> bytes:
     """Return `host`, or nothing if it could add a parameter to an element of `Forwarded`."""
     return b"" if is_host(host) is None or b"=" in host else host
 

@@ -614,6 +614,84 @@ async def test_a_service_learns_the_clients_url_but_no_forged_host_or_user(tmp_p
         assert b"forged" not in request["forwarded"]
 
 
+def with_routes(*places: str) -> str:
+    """Return a listener behind a proxy, with a route that asks the service for each place."""
+    auth = 'pool = "app"\nauth = {{ pool = "login", path = "/verify" }}'
+    routes = [f"[[listener.routes]]\n{place}\n{auth}\n" for place in places]
+    return 'trusted_proxies = ["127.0.0.1"]\n' + "".join(routes)
+
+
+async def hosts_told(rig: Rig, host: bytes, *fields: bytes) -> tuple[Message, Message]:
+    """Return the requests that the service and the backend get."""
+    _, service, question = await asked(rig, head(b"GET / HTTP/1.1", b"Host: " + host, *fields))
+    await service.say(LETS_IN)
+    return question, await (await rig.origins["s1"].accept()).message()
+
+
+ADMIN, WWW, ANY_HOST = 'host = "admin.test"', 'host = "www.test"', ""
+NAMES_WWW = b"X-Forwarded-Host: www.test"
+
+
+@pytest.mark.parametrize(
+    ("places", "forged"),
+    [
+        ((ADMIN, WWW), NAMES_WWW),
+        ((ADMIN, WWW), b"X-Forwarded-Host: WWW.Test.:443"),
+        ((ADMIN, WWW), b"X-Forwarded-Host: other.test, www.test"),
+        ((ADMIN, WWW), b"X-Forwarded-Host: www.test/?"),
+        ((ADMIN, WWW), b"X-Forwarded_Host: www.test"),
+        ((ADMIN, WWW), b"X_Forwarded_Host: www.test"),
+        ((ADMIN, WWW), b"Forwarded: for=192.0.2.1;host=www.test"),
+        ((ADMIN, WWW + '\npath = "/public"'), NAMES_WWW),
+        ((ADMIN, 'host = "*.test"'), NAMES_WWW),
+        (('host = "**.test"', WWW), NAMES_WWW),
+        (('host_regex = "^admin"', 'host_regex = "^www"'), NAMES_WWW),
+        (('also = [{{ host = "admin.test" }}]', WWW), NAMES_WWW),
+    ],
+)
+async def test_a_forwarded_host_does_not_open_the_route_of_another_host(tmp_path, places, forged):
+    async with asking(tmp_path, asks=with_routes(*places)) as rig:
+        for request in await hosts_told(rig, b"admin.test", forged):
+            assert request.all("x-forwarded-host") == [b"admin.test"]
+            assert b"www" not in request.raw.lower()
+
+
+async def test_a_forwarded_scheme_names_no_host_to_the_service(tmp_path):
+    async with asking(tmp_path, asks=with_routes(ADMIN)) as rig:
+        question, _ = await hosts_told(rig, b"admin.test", b"X-Forwarded-Proto: http://www.test/?")
+        assert question.all("x-forwarded-proto") == [b"http"]
+
+
+@pytest.mark.parametrize(
+    "places",
+    [
+        (ANY_HOST,),
+        (WWW, ANY_HOST),
+        (WWW, 'host_regex = ".+"'),
+        ('host = "origin.test"',),
+        ('host = "origin.test"', ADMIN, ANY_HOST),
+        ('host = "*.test"',),
+    ],
+)
+async def test_the_public_host_is_judged_behind_a_proxy_with_an_internal_host(tmp_path, places):
+    async with asking(tmp_path, asks=with_routes(*places)) as rig:
+        question, request = await hosts_told(rig, b"origin.test", NAMES_WWW)
+        assert question["x-original-url"] == b"http://www.test/"
+        assert question["x-forwarded-host"] == request["x-forwarded-host"] == b"www.test"
+
+
+async def test_a_reload_that_names_the_forwarded_host_applies_to_the_next_request(tmp_path):
+    async with asking(tmp_path, asks=with_routes(ADMIN, 'host = "shop.test"')) as rig:
+        request = head(b"GET / HTTP/1.1", b"Host: admin.test", NAMES_WWW)
+        client, service, question = await asked(rig, request)
+        assert question["x-forwarded-host"] == b"www.test"
+        await service.say(head(b"HTTP/1.1 401 X", b"Content-Length: 0", b"Connection: close"))
+        await client.message()
+        await rig.reload(("shop.test", "www.test"))
+        _, _, question = await asked(rig, request)
+        assert question["x-forwarded-host"] == b"admin.test"
+
+
 async def test_a_backend_gets_no_forged_host_through_a_proxy_that_states_none(tmp_path):
     stated = b"X-Forwarded-For: 192.0.2.1", b"Forwarded: host=forged.test"
     async with asking(tmp_path, asks='trusted_proxies = ["127.0.0.1"]\n' + ASKS) as rig:

@@ -19,7 +19,7 @@ from meshlb.proxy.filters.login import Login
 from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.logins.password_check import Users
 from meshlb.proxy.logins.route_login import PasswordLogin
-from meshlb.proxy.route_parts.place import EXPRESSION_MARK, RoutePlace, host_of
+from meshlb.proxy.route_parts.place import EXPRESSION_MARK, RoutePlace, host_of, is_for
 from meshlb.proxy.routing.conditions import CLIENTS_MAX, RouteConditions
 from meshlb.proxy.routing.route import NOWHERE, Route
 from meshlb.proxy.routing.route_matching import (
@@ -27,7 +27,6 @@ from meshlb.proxy.routing.route_matching import (
     PLACE_BYTES_MAX,
     PLACES_MAX,
     RouteTable,
-    is_for,
 )
 from tests.memory import expire_caches
 from tests.unit.proxy.routing.tables import OFFICE_IP, ask

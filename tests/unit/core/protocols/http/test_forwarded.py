@@ -13,8 +13,6 @@ from meshlb.core.protocols.http.forwarded import (
     elements_from_the_last,
     parse_address,
     with_client_address,
-    with_same_host,
-    with_trusted_host,
 )
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.protocols.tls.client_identity import TlsClient
@@ -409,28 +407,3 @@ def test_forwarded_is_also_rewritten_for_a_request_without_a_host():
 def test_no_other_field_adds_a_parameter_to_the_element_for_a_login_service(line):
     told = with_client_address(b"Forwarded: for=a\r\n%b\r\n" % line, STRANGER)
     assert b"forged" not in told.replace(line, b"")
-
-
-@pytest.mark.parametrize("host", [b"a.test", b"A.test", b'"a.test:8443"'])
-def test_forwarded_keeps_its_spelling_and_port_of_the_judged_host(host):
-    lines = b"X-Forwarded-Host: a.test\r\nForwarded: for=a;host=%b;proto=https\r\n" % host
-    assert with_same_host(lines) == lines
-
-
-@pytest.mark.parametrize("host", [b'"a.test:443;@forged"', b'"a.test:443,forged"', b'"a.test:9"'])
-def test_a_host_in_forwarded_that_only_begins_like_the_judged_one_is_replaced(host):
-    told = with_same_host(b"X-Forwarded-Host: a.test:443\r\nForwarded: host=%b\r\n" % host)
-    assert b'Forwarded: host="a.test:443"' in told
-
-
-@pytest.mark.parametrize("last", [b"a.test", b"A.test.", b"a.test:443", b"a.test:"])
-def test_the_routed_host_is_judged_although_only_one_of_two_proxies_appends(last):
-    hops = b"X-Forwarded-For: %b, 10.0.0.5, 10.0.0.6\r\n" % STRANGER
-    told = with_trusted_host(hops + b"X-Forwarded-Host: forged, %b\r\n" % last, STRANGER, b"a.test")
-    assert told == hops + b"X-Forwarded-Host: %b\r\n" % last
-
-
-@pytest.mark.parametrize(("count", "is_kept"), [(16, True), (17, False)])
-def test_forwarded_is_dropped_if_replacing_its_hosts_would_inflate_the_request(count, is_kept):
-    lines = b"X-Forwarded-Host: %b\r\nForwarded: %b\r\n" % (b"a" * 256, b"host=;" * count)
-    assert (b"\nForwarded:" in with_same_host(lines)) == is_kept
