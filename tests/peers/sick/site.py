@@ -37,7 +37,7 @@ password_file = "{password}"
 name = "web"
 bind = "0.0.0.0:{web_port}"
 pool = "app"
-routes = [{{ path = "/streams/", pool = "chat" }}]
+routes = [{{ path = "/streams/", pool = "chat" }}, {routes}]
 
 [pool.chat]
 backend = [{{ name = "chat", address = "{chat}" }}]
@@ -64,6 +64,8 @@ class Setup:
     workers: int = WORKERS
     tables: str = ""
     """More listeners and pools."""
+    routes: str = ""
+    """More routes of the web listener."""
     addresses: tuple[str, ...] = (FLOATING,)
     forgotten_port: int | None = None
     """A port that the second node's firewall closes from the start; only for a `ReleaseSite`."""
@@ -168,6 +170,7 @@ class SickSite(MachineNetwork):
         ports = {"redis_port": REDIS_PORT, "web_port": WEB_PORT}
         return TABLES.format(
             password=password,
+            routes=setup.routes,
             sticky=HEADER,
             backends=pool + TOOL * setup.has_tool,
             chat=f"{Cable.BACKENDS.address(SWITCH)}:{CHAT_PORT}",

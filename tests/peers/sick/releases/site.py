@@ -2,6 +2,7 @@
 
 import subprocess
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 from tests.peers.harness.backends import require, tool
@@ -10,6 +11,7 @@ from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.loaded import Loader
 from tests.peers.harness.mesh import Mesh, Node
+from tests.peers.sick.releases import shop
 from tests.peers.sick.releases.users import Users
 from tests.peers.sick.releases.verdicts import CHECKOUT
 from tests.peers.sick.site import Setup, SickSite
@@ -52,8 +54,10 @@ class ReleaseSite(SickSite):
         self.program = program
         self._forgotten_port = setup.forgotten_port
         self.services: dict[Node, NodeService] = {}
+        self._shop = shop.Shop()
+        setup = replace(setup, tables=setup.tables + shop.TABLES, routes=shop.ROUTE)
         super().__init__(shape, folder, stack, setup, on_sickness="hand-over")
-        self.users = Users(self)
+        self.users = Users(self, self._shop)
 
     def set_firewall(self, node: Node, *rules: str) -> None:
         """Replace the nftables rules for the incoming packets of a node's machine."""
@@ -63,6 +67,7 @@ class ReleaseSite(SickSite):
         return _nft(node, "list", "ruleset")
 
     def _start_nodes(self, mesh: Mesh) -> None:
+        self.stack.callback(self.crowd.start(self._shop.serve()).cancel)
         if self._forgotten_port is not None:
             self.set_firewall(self.nodes[1], f"iif != lo tcp dport {self._forgotten_port} drop")
         for node in self.nodes:

@@ -27,6 +27,8 @@ class EventRow:
     """The long-lived connections at the floating address."""
     pause_s: float = 1
     """The time between two new sessions."""
+    has_orders: bool = True
+    """Whether slow POSTs are in progress. They delay a planned move, which hides other delays."""
 
 
 STRICT = Setup(mode="strict")
@@ -118,6 +120,14 @@ FAULTS = [
     EventRow("crash", "witness", events.crash, watched_s=25),
     EventRow("node-restart", "three", events.restart(lambda site: [site.sick]), watched_s=25),
     EventRow("node-drain", "pair", events.drain_holder, watched_s=20),
+    EventRow(
+        "drain-with-idle-pools",
+        "pair",
+        events.drain_holder,
+        watched_s=20,
+        held=0,  # Like orders, downloads delay the move in some releases.
+        has_orders=False,
+    ),
     EventRow(
         "drain-in-transactions",
         "pair",

@@ -44,10 +44,13 @@ def compare(runs: dict[str, list[Figures | None]]) -> list[RowVerdict]:
         ("split", 0, 1, 2),
         ("unready", 0, 2, 3),
         ("unready", 50, 55, 65),
+        ("waited", 0.1, 1.1, 2.1),
+        ("waited", 4, 6, 7),
+        ("twice", 0, 0, 1),
     ],
 )
 def test_a_figure_is_worse_only_beyond_its_noise(
-    figure: str, old: int, noisy: int, worse: int
+    figure: str, old: float, noisy: float, worse: float
 ) -> None:
     before = Figures(**{figure: old})
     assert not worse_figures(Figures(**{figure: noisy}), before)

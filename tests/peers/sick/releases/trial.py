@@ -30,7 +30,9 @@ def run(row: EventRow, program: Program, folder: Path) -> Figures:
     with ExitStack() as stack:
         site = ReleaseSite(program, row.shape, folder, stack, row.setup)
         users = site.users
-        site.crowd.start(users.begin(held=row.held, pause_s=row.pause_s)).result()
+        site.crowd.start(
+            users.begin(held=row.held, pause_s=row.pause_s, has_orders=row.has_orders)
+        ).result()
         time.sleep(CALM_S)
         assert not users.harms, f"users are harmed before the event: {users.harms[0][2]}"
         assert all(each.down.received_bytes for each in [*site.crowd.streams.values()]), (
@@ -44,6 +46,8 @@ def run(row: EventRow, program: Program, folder: Path) -> Figures:
             f"{time.strftime('%T UTC', time.gmtime(began_at))}: {site.sick.name} had the address"
         ]
         lines += [f"{at - began_at:5.1f} s {figure}: {text}" for at, figure, text in users.harms]
+        waited_s, came_at = users.longest_wait
+        lines += [f"{came_at - began_at:5.1f} s waited: a new client, for {waited_s:.1f} s"]
         for node, service in site.services.items():
             lines += [f"{node.name} was restarted: {reason}" for reason in service.restarts]
         (folder / "harms").write_text("\n".join(lines) + "\n")

@@ -1,8 +1,8 @@
 """The users of a site, who count the harm that an event does to them.
 
 Requests begin at a fixed rate, however long they take, so all versions get the same number. They go
-to the floating address and to each node's own address. None is retried. A failure at a node's own
-address counts only if that node passes `/readyz` before and after it.
+to the floating address and to each node's own address. Only slow orders are retried. A failure at a
+node's own address counts only if that node passes `/readyz` before and after it.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from itertools import count
 from typing import Any
 
 from tests.peers.harness.mesh import Node
+from tests.peers.sick.releases.shop import DATABASE_LISTENER_PORT, ORDER_S, ORDERS_PATH, Shop
 from tests.peers.sick.releases.verdicts import Figures
 from tests.peers.sick.site import FLOATING, PASSWORD, REDIS_PORT, WEB_PORT, SickSite
 from tests.peers.site.machines import Cable
@@ -33,12 +34,19 @@ OPENING_GAP_S = 0.05
 CLOSED_PORT = 9
 """A refusal from this port shows that clients reach a machine, and its node sees no visitor."""
 FAILURES = (OSError, EOFError)
+WAIT_S_MAX = 10.0
+"""A new client of the database gives up after this long."""
+POOLED_S = 10.0
+"""How long a pool keeps an idle connection to the database."""
+RETRIED_STATUSES = ("408", "429", "500", "502", "503", "504")
+"""`curl --retry` repeats a request after these, but not after a reset."""
+RETRY_PAUSE_S = 1.0
 
 Work = Coroutine[Any, Any, object]
 
 
 class Users:
-    """Visitors, an application that writes to Redis, and long-lived connections.
+    """Visitors, slow orders, clients of Redis and of a database, and long-lived connections.
 
     Their coroutines run in the thread of the site's crowd.
 
@@ -46,14 +54,17 @@ class Users:
         are_asleep: whether only the long-lived connections are in use.
         lost_backends: the backends that sessions may leave.
         harms: the time, the figure and a description of everything that was counted.
+        longest_wait: the seconds that a new client of the database has waited, and when it came.
         lag_s: the longest time by which a request began late, because the machine was busy.
     """
 
-    def __init__(self, site: SickSite) -> None:
+    def __init__(self, site: SickSite, shop: Shop) -> None:
         self.are_asleep = False
         self.lost_backends: set[str] = set()
         self.harms: list[tuple[float, str, str]] = []
+        self.longest_wait = (0.0, 0.0)
         self.lag_s = 0.0
+        self._shop = shop
         self._crowd = site.crowd
         serving = sorted([site.sick, *site.healthy], key=lambda node: node.name)
         self._nodes = {site.address(node.place, Cable.CLIENTS): node for node in serving}
@@ -64,7 +75,7 @@ class Users:
         self._tasks: list[asyncio.Task[object]] = []
         self._is_over = False
 
-    async def begin(self, *, held: int, pause_s: float) -> None:
+    async def begin(self, *, held: int, pause_s: float, has_orders: bool) -> None:
         """Open `held` connections at the floating address, and send visitors every `pause_s`."""
         for number in range(KNOWN_SESSIONS):
             await self._come_back(number)
@@ -74,15 +85,21 @@ class Users:
             await asyncio.sleep(OPENING_GAP_S)
         for action in (self._log_in, self._come_back, self._write):
             self.spawn(self.repeat(action, pause_s))
+        for action in (self._query, self._fill_pool):
+            self.spawn(self.repeat(action, pause_s / 2))
+        if has_orders:
+            self.spawn(self.repeat(self._order, pause_s))
         self.spawn(self.repeat(self._check_readiness, 1, at_night=True))
 
     async def finish(self) -> Figures:
         self._is_over = True
+        self._shop.is_closing.set()
         await self._crowd.finish()
         await asyncio.gather(*self._tasks)
         for _, writer in self._idle_redis:
             writer.close()
-        return Figures(**Counter(figure for _, figure, _ in self.harms))
+        counts = Counter(figure for _, figure, _ in self.harms)
+        return Figures(**counts, waited=round(self.longest_wait[0], 1))
 
     def spawn(self, work: Work) -> None:
         """Begin work that `finish` waits for."""
@@ -169,6 +186,40 @@ class Users:
             if connection:
                 connection[1].close()
 
+    async def _order(self, number: int) -> None:
+        """Send a slow POST, and repeat it once if its status invites that."""
+        path = f"{ORDERS_PATH}{number}"
+        try:
+            status = await _post(path)
+            if status in RETRIED_STATUSES:
+                await asyncio.sleep(RETRY_PAUSE_S)
+                first, status = status, "no response"
+                with suppress(*FAILURES):
+                    status = await _post(path)
+                if self._shop.carried_out[path] > 1:
+                    self._count("twice", f"{path} was repeated after a {first}")
+        except FAILURES as error:
+            status = repr(error)
+        if status != "200":
+            self._count("failed", f"{path}: {status}")
+
+    async def _query(self, _: int) -> None:
+        """Connect to the database for one query, as a script does, and measure the wait."""
+        came_at, began_at = time.time(), time.monotonic()
+        try:
+            (await _connect_to_database()).close()
+        except TimeoutError:
+            pass  # The wait shows it.
+        except FAILURES as error:
+            self._count("failed", f"database: {error!r}")
+            return
+        self.longest_wait = max(self.longest_wait, (time.monotonic() - began_at, came_at))
+
+    async def _fill_pool(self, _: int) -> None:
+        """Log in to the database, and leave the connection idle. Its loss harms nobody."""
+        with suppress(*FAILURES), closing(await _connect_to_database()):
+            await asyncio.wait_for(self._shop.is_closing.wait(), POOLED_S)
+
     async def _hold(self, host: str, number: int) -> None:
         """Keep a connection open, and open another after each cut. A pause is not a cut."""
         kind = HELD_KINDS[number % len(HELD_KINDS)]
@@ -227,6 +278,29 @@ async def _request(connection: Streams, path: str, session: str) -> str:
             raise ConnectionError(f"status {head.start}")
         await reader.readexactly(int(head.get("content-length") or 0))
         return head.get("x-backend")
+
+
+async def _post(path: str) -> str:
+    """Return the status of an order, which is sent on a new connection."""
+    async with asyncio.timeout(ORDER_S + TIMEOUT_S):
+        reader, writer = await asyncio.open_connection(FLOATING, WEB_PORT)
+        with closing(writer):
+            fields = [("host", "localhost"), ("content-length", "0")]
+            writer.write(written_head(f"POST {path} HTTP/1.1", fields))
+            return (await read_head(reader)).start
+
+
+async def _connect_to_database() -> asyncio.StreamWriter:
+    """Return a new connection, once the database has answered on it."""
+    async with asyncio.timeout(WAIT_S_MAX):
+        reader, writer = await asyncio.open_connection(FLOATING, DATABASE_LISTENER_PORT)
+        try:
+            writer.write(b"log in\n")
+            await reader.readuntil(b"\n")
+        except BaseException:
+            writer.close()
+            raise
+        return writer
 
 
 async def _command(connection: Streams, line: str) -> None:

@@ -26,9 +26,20 @@ class Figures(NamedTuple):
     """Sessions that have had two backends."""
     unready: int = 0
     """Seconds in which clients could reach no ready node."""
+    waited: float = 0.0
+    """The longest wait of a new client, in seconds."""
+    twice: int = 0
+    """Requests that were carried out twice, because their client was invited to retry."""
 
 
-NOISE = {"failed": (2, 2.5), "cut": (0, 0.5), "split": (1, 2.0), "unready": (2, 1.0)}
+NOISE = {
+    "failed": (2, 2.5),
+    "cut": (0, 0.5),
+    "split": (1, 2.0),
+    "unready": (2, 1.0),
+    "waited": (1.2, 0.5),
+    "twice": (0, 0.5),
+}
 """A figure may rise by the first number, plus the second times the root of the older figure.
 
 The length of a failover depends on the phases of timers, while an event without harm hardly varies.
