@@ -128,6 +128,18 @@ class ValuesInMemory(SharedValues):
 
     def _live(self, key: bytes) -> Value | None:
         value = self.stored.get(key)
-        if value is None or 0 < value.expires_at_ms <= time.time_ns() // 1_000_000:
+        if value is None or 0 < value.expires_at_ms <= self.clock_ms():
             return None
         return value
+
+
+class ValuesWithClock(ValuesInMemory):
+    """Values whose clock moves only when a test changes `now_s`.
+
+    It starts in the year 2100, so a real Redis takes all its dates for the future.
+    """
+
+    now_s = 4_102_444_800
+
+    def clock_ms(self) -> int:
+        return self.now_s * 1_000

@@ -283,10 +283,25 @@ async def _count_keys(client: ClientState, keyspace: Keyspace, arguments: Reques
 async def _delete_all(keyspace: Keyspace) -> None:
     start = b""
     while page := await keyspace.keys(start):
-        for reply in await keyspace.change_all([KeyEdit(key, _delete_quietly) for key in page]):
-            if isinstance(reply, ErrorReply):
-                raise CommandError(reply)
+        await _delete_page(keyspace, page)
         start = after(page[-1])
+
+
+async def _delete_page(keyspace: Keyspace, page: Sequence[bytes]) -> None:
+    for reply in await keyspace.change_all([KeyEdit(key, _delete_quietly) for key in page]):
+        if isinstance(reply, ErrorReply):
+            raise CommandError(reply)
+
+
+async def _pages_of(keyspace: Keyspace) -> list[list[bytes]]:
+    """Return all keys, in pages."""
+    pages: list[list[bytes]] = []
+    start = b""
+    while page := await keyspace.keys(start):
+        pages.append(page)
+        start = after(page[-1])
+        await trio.lowlevel.checkpoint()
+    return pages
 
 
 def _delete_quietly(document: Document | None, now_ms: int) -> KeyOutcome:
@@ -304,8 +319,13 @@ async def _flush(client: ClientState, keyspace: Keyspace, arguments: Request) ->
 async def _flush_all(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
     _check_flush_option(arguments)
     for number in range(DATABASES):
-        await _delete_all(keyspace.database(number))
-        await _delete_all(keyspace.database(number).chunks)
+        database = keyspace.database(number)
+        # Expired streams leave their chunks behind. These are listed first, because a later chunk
+        # may belong to a stream that a client has begun since the keys were deleted.
+        chunk_pages = await _pages_of(database.chunks)
+        await _delete_all(database)
+        for page in chunk_pages:
+            await _delete_page(database.chunks, page)
     return OK
 
 

@@ -187,12 +187,16 @@ async def _evaluate(asked: _Run, keyspace: Keyspace) -> Reply:
         reply: Reply = None
         try:
             reply = await in_turns(asked.begin(calls))
-        except MissingError:
-            await keyspace.prepare_for(calls.step)
-            # At a key's second miss, load all of it rather than restart for each part.
-            if calls.step.key in missed:
-                await keyspace.read(calls.step.key, is_whole=True)
-            missed.add(calls.step.key)
+        except MissingError as missing:
+            key = calls.step.key
+            if missing.work is not None:
+                await in_turns(missing.work)
+            elif key in missed:
+                # At a key's second miss, fetch all of it rather than restart for each part.
+                present[key] = await keyspace.read(key, with_parts=True)
+            else:
+                await keyspace.prepare_for(calls.step)
+                missed.add(key)
             continue
         except CommandError as failure:
             error = failure

@@ -73,6 +73,7 @@ class NeedsTask(NamedTuple):
 
 _Divisible: TypeAlias = Elements[Any] | Items | EntryStream
 _Parts: TypeAlias = PartList | ItemParts | Chunks
+_NewParts: TypeAlias = Rewriting | ItemMove | Chunking
 
 
 class _NeedsSplit(NamedTuple):
@@ -118,7 +119,7 @@ class Attempt:
         """Contents of the parts that this change needs, kept even if the cache drops them."""
         self._result: _ChangeResult | None = None
         self._prepared: _ChangeResult | None = None
-        self._rewriting: Rewriting | ItemMove | Chunking | None = None
+        self._rewriting: _NewParts | None = None
         """New parts that are stored. They can be used even if others change elements meanwhile."""
         self._stored: set[bytes] = set()
         """Names of the parts that were stored for this change."""
@@ -194,7 +195,7 @@ class Attempt:
 
     def _find(self, part: bytes) -> Content | None:
         content = None if self._contents is None else self._contents.get(part)
-        return self._parts.cache.contents.get(part) if content is None else content
+        return self._parts.find(part) if content is None else content
 
     def _find_ranking(self) -> Ranking:
         return self._parts.cache.ranking(self.key)
@@ -301,10 +302,9 @@ class Attempt:
         assert self._contents is not None
         if not await self._parts.begin_rewriting(self.key, stack):
             return False
-        new: Rewriting | ItemMove | Chunking
         while True:
             try:
-                new = await in_turns(elements.plan_parts(new_name))
+                new = await in_turns(self._plan_parts(elements))
                 break
             except MissingError as missing:
                 if not await self._fetch(missing):
@@ -322,6 +322,11 @@ class Attempt:
         self._rewriting = new
         elements.adopt_parts(new)  # type: ignore[arg-type]  # from their own `plan_parts`
         return True
+
+    def _plan_parts(self, elements: _Divisible) -> Generator[None, None, _NewParts]:
+        if isinstance(elements, EntryStream):
+            return elements.plan_parts(self._now_ms // 1_000)
+        return elements.plan_parts(new_name)
 
 
 def decode_undivided(value: Value) -> Document | None:

@@ -226,7 +226,8 @@ class Elements(dict[bytes, V], Generic[V]):
             raise MissingError(parts)
         for content in division.contents(parts).values():
             names = content.keys()
-            if names.isdisjoint(self.keys()) and names.isdisjoint(division.gone):
+            # An element that was loaded and then deleted is only in `loaded`.
+            if all(map(names.isdisjoint, (self.keys(), division.gone, division.loaded.keys()))):
                 self.update(content)
                 division.loaded.update(content)
                 self._elsewhere -= len(content)

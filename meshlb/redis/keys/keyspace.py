@@ -34,9 +34,10 @@ from meshlb.redis.keys.changes import (
     KeyEdit,
     KeyOutcome,
 )
-from meshlb.redis.keys.document import Document, DocumentError
+from meshlb.redis.keys.document import Content, Document, DocumentError
 from meshlb.redis.keys.elements import Elements, MissingError
 from meshlb.redis.keys.parts import CHUNKS, Parts
+from meshlb.redis.keys.stream import EntryStream
 from meshlb.redis.protocol.replies import ErrorReply, Reply
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.payloads import Publication
@@ -419,8 +420,8 @@ class Keyspace:
             raise CommandError(f"ERR a key may have at most {USER_KEY_BYTES_MAX} bytes")
         return self._database + key
 
-    async def read(self, key: bytes, *, is_whole: bool = False) -> Document | None:
-        """Return what `key` holds; elements in parts are loaded only if `is_whole`.
+    async def read(self, key: bytes, *, with_parts: bool = False) -> Document | None:
+        """Return what `key` holds; if `with_parts`, all its parts are in memory, ready for use.
 
         Raises:
             CommandError, ValuesError: the key cannot be read.
@@ -428,8 +429,8 @@ class Keyspace:
         found: list[Document | None] = [None]
 
         def look(document: Document | None, now_ms: int) -> KeyOutcome:
-            if is_whole and document is not None and isinstance(document.content, Elements):
-                document.content.load()
+            if with_parts and document is not None:
+                _require_parts(document.content, now_ms)
             found[0] = document
             return KeyOutcome(document, None)
 
@@ -483,6 +484,17 @@ class Keyspace:
             self.values.publications.append(publication)
         else:
             self._hub.tell(publication)
+
+
+def _require_parts(content: Content, now_ms: int) -> None:
+    """Raise a `MissingError` unless all parts are in memory; let commands use all at once."""
+    if isinstance(content, bytes):
+        return
+    if isinstance(content, EntryStream):
+        content.drop_expired(now_ms // 1_000)
+    content.contents(content.parts.names)
+    if isinstance(content, Elements) and content.division is not None:
+        content.division.is_in_haste = False
 
 
 def reply_of(plan: CommandPlan, replies: Sequence[Reply]) -> Reply:

@@ -142,6 +142,11 @@ class Parts:
         """Keys for which new parts are being written, each with an event that is set at the end."""
         self._passing: set[bytes] = set()
         """Parts that were stored while this node was in a minority, so no majority knows them."""
+        self._uncommitted: dict[bytes, Content] | None = None
+        """The chunks that this transaction has stored; None outside a transaction.
+
+        They stay out of the cache: if the transaction fails, other entries may get the same name.
+        """
 
     @property
     def may_divide(self) -> bool:
@@ -150,11 +155,19 @@ class Parts:
 
     def within(self, values: SharedValues) -> "Parts":
         """Return an accessor to the same parts for a transaction."""
-        return Parts(values, self.cache)
+        parts = Parts(values, self.cache)
+        parts._uncommitted = {}
+        return parts
+
+    def find(self, name: bytes) -> Content | None:
+        """Return the content of a part if it is in memory."""
+        if self._uncommitted and name in self._uncommitted:
+            return self._uncommitted[name]
+        return self.cache.contents.get(name)
 
     async def fetch(self, owner: bytes, names: Collection[bytes]) -> dict[bytes, Content]:
         """Return the contents of parts by their names; parts that were removed are left out."""
-        remembered = {name: self.cache.contents.get(name) for name in names}
+        remembered = {name: self.find(name) for name in names}
         found = {name: content for name, content in remembered.items() if content is not None}
 
         async def fetch_one(name: bytes) -> None:
@@ -180,7 +193,10 @@ class Parts:
             else:
                 value = encode_part(owner, content)
             await self._values.change(_key(owner, name), partial(_put, name, value))
-            self.cache.contents.put(name, content)
+            if self._uncommitted is not None and isinstance(name, ChunkName):
+                self._uncommitted[name] = content
+            else:
+                self.cache.contents.put(name, content)
 
         await for_each(rewriting.contents, store_one, at_a_time=AT_A_TIME)
 
@@ -274,8 +290,10 @@ def _entries(value: Value) -> Sequence[Entry]:
 def _put(name: bytes, new: Value, present: Value | None) -> tuple[Value | None, None]:
     if present is None or not isinstance(name, ChunkName):
         return new, None
-    # Others may store the same chunk: the version with more entries is right for all.
-    return present if len(_entries(present)) >= name.entries else new, None
+    # Others may store the same chunk: the version with more entries is right for all. It may be
+    # left from a change that failed hours ago, so it needs the later expiry.
+    longer = present if len(_entries(present)) >= name.entries else new
+    return Value(longer.data, max(present.expires_at_ms, new.expires_at_ms)), None
 
 
 def _read(present: Value | None) -> tuple[Value | None, Value | None]:

@@ -187,7 +187,7 @@ def _edit(write: ValueWrite) -> KeyEdit:
             return KeyOutcome(document, outcome.encode())
         if unpacked is None:
             return KeyOutcome(None, outcome.encode(), ("del", DELETED_BY_NAME))
-        new = Document(_content(*unpacked, uid, now_ms), min(value.expires_at_ms, 2**63 - 1))
+        new = Document(_content(*unpacked, uid), min(value.expires_at_ms, 2**63 - 1))
         return KeyOutcome(new, outcome.encode(), ("restore",))
 
     return KeyEdit(value.key[1:], put)
@@ -215,7 +215,7 @@ def _saved(key: bytes, document: Document | None, now_ms: int) -> SavedValue:
     return SavedValue(key, pack_content(type_name(content), body), document.expires_at_ms)
 
 
-def _content(kind: str, body: Any, uid: bytes, now_ms: int) -> Content:
+def _content(kind: str, body: Any, uid: bytes) -> Content:
     match kind:
         case "hash":
             return Fields(body)
@@ -227,7 +227,5 @@ def _content(kind: str, body: Any, uid: bytes, now_ms: int) -> Content:
             return Items(body)
         case "stream":
             entries = (Entry(EntryId(*each), [*fields]) for each, fields in body[1])
-            stream = EntryStream(uid, EntryId(*body[0]), tail=entries)
-            stream.drop_expired(now_ms // 1_000)
-            return stream
+            return EntryStream(uid, EntryId(*body[0]), tail=entries)
     return bytes(body)

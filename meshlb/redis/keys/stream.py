@@ -11,7 +11,7 @@ from itertools import accumulate
 from operator import itemgetter
 from typing import Final, NamedTuple, Self
 
-from meshlb.redis.keys.elements import Content, Find, MissingError
+from meshlb.redis.keys.elements import Content, Find, MissingError, contents_of
 
 TAIL_BYTES_MAX: Final = 16 * 1024
 TAIL_ENTRIES_MAX: Final = 100
@@ -66,6 +66,15 @@ class Chunk(NamedTuple):
     entries: int
     expires_at_s: int
     """Wall clock, seconds since 1970."""
+
+    def has_expired(self, now_s: int) -> bool:
+        """Return whether the value that has the entries may be gone."""
+        if self.expires_at_s == CHUNK_S:
+            # Releases up to 0.8.0 write this date, in 1970, if a command such as EXPIRE makes the
+            # chunk. They store its value for the usual time, and not before its first entry came.
+            added_at_s = self.first.ms // 1_000
+            return not added_at_s <= now_s < added_at_s + CHUNK_S
+        return self.expires_at_s <= now_s
 
 
 class ChunkName(bytes):
@@ -141,7 +150,6 @@ class EntryStream:
         self.uid, self.last, self.trimmed = uid, last, trimmed
         self.chunks, self.tail, self.gone = [*chunks], [*tail], [*gone]
         self.find: Find = lambda name: None
-        self._now_s = 0
         self._stored = last
         """Id of the last stored entry.
 
@@ -157,14 +165,12 @@ class EntryStream:
     def copied(self) -> "EntryStream":
         """Return a copy that can be changed independently."""
         copy = EntryStream(*self._state())  # type: ignore[arg-type]  # they come from the same place
-        copy.find, copy._now_s, copy._stored = self.find, self._now_s, self._stored
+        copy.find, copy._stored = self.find, self._stored
         return copy
 
     def undivided(self, uid: bytes) -> "EntryStream":
         """Return a copy with all entries in its tail, for RENAME: chunks belong to the old key."""
-        copy = EntryStream(uid, self.last, tail=self.between(FIRST_ID, LAST_ID))
-        copy._now_s = self._now_s
-        return copy
+        return EntryStream(uid, self.last, tail=self.between(FIRST_ID, LAST_ID))
 
     # Reading -----------------------------------------------------------------------------
 
@@ -215,6 +221,10 @@ class EntryStream:
             raise MissingError([name], self.parts.names)
         return [*content.values()]
 
+    def contents(self, names: Iterable[bytes]) -> dict[bytes, Content]:
+        """Return the contents of the chunks with these names."""
+        return contents_of(names, self.find, self.parts.names)
+
     # Changing ----------------------------------------------------------------------------
 
     def add(self, entry: Entry) -> None:
@@ -249,9 +259,8 @@ class EntryStream:
             self._cut(number)
 
     def drop_expired(self, now_s: int) -> None:
-        """Drop the chunks that have expired. To be called before anything else."""
-        self._now_s = now_s
-        expired = [n for n, chunk in enumerate(self.chunks) if chunk.expires_at_s <= now_s]
+        """Drop the chunks that have expired. Call this before reading or counting entries."""
+        expired = [n for n, chunk in enumerate(self.chunks) if chunk.has_expired(now_s)]
         if expired:
             self._cut(expired[-1] + 1)
 
@@ -295,8 +304,8 @@ class EntryStream:
         size_bytes = sum(entry.size_bytes for entry in entries)
         return len(entries) >= TAIL_ENTRIES_MAX or size_bytes > TAIL_BYTES_MAX
 
-    def plan_parts(self, new_name: object = None) -> Generator[None, None, Chunking]:
-        """Return new chunks for the entries of the tail. Yields after each chunk."""
+    def plan_parts(self, now_s: int) -> Generator[None, None, Chunking]:
+        """Return new chunks for the tail, which last `CHUNK_S` from `now_s`. Yields after each."""
         movable = self._movable
         new: list[Chunk] = []
         contents: dict[bytes, Content] = {}
@@ -305,7 +314,7 @@ class EntryStream:
             sizes = accumulate(entry.size_bytes for entry in movable[start:][:TAIL_ENTRIES_MAX])
             count = max(1, sum(1 for size in sizes if size <= 2 * TAIL_BYTES_MAX))
             entries = movable[start : start + count]
-            new.append(Chunk(entries[0].id, count, self._now_s + CHUNK_S))
+            new.append(Chunk(entries[0].id, count, now_s + CHUNK_S))
             contents[ChunkName.of(self.uid, new[-1])] = dict(enumerate(entries))
             start += count
             yield

@@ -1,11 +1,17 @@
-"""Job queues of Node.js, whose scripts change many keys at once, on the values of the nodes."""
+"""Real job queues, which change many keys at once, on the values of the nodes."""
 
 import json
 import subprocess
+import sys
+
+import redis
+import rq
 
 from tests.peers.conftest import StartMesh
 from tests.peers.harness import socketio
+from tests.peers.harness.child import REPOSITORY
 from tests.peers.harness.ports import free_port
+from tests.peers.redis.rq_jobs import report
 
 
 def test_bullmq_does_each_job_once_whichever_node_its_workers_ask(start_mesh: StartMesh) -> None:
@@ -38,3 +44,27 @@ def test_bullmq_does_each_job_once_whichever_node_its_workers_ask(start_mesh: St
         "delayed": 0,
     }
     assert said["left"] == {"completed": 0, "failed": 0}
+
+
+def test_rq_returns_large_results_at_every_node(start_values: StartMesh) -> None:
+    mesh = start_values()
+    port = mesh.plan.redis_port or 0
+    clients = [redis.Redis(node.redis_host, port) for node in mesh.nodes]
+    queue = rq.Queue(connection=clients[0])
+    sizes = {queue.enqueue(report, size).id: size for size in (1_000, 20_000, 200_000)}
+    url = f"redis://{mesh.nodes[1].redis_host}:{port}"
+    worker = subprocess.run(
+        [sys.executable, "-m", "rq.cli", "worker", "--burst", "--url", url],
+        cwd=REPOSITORY,
+        capture_output=True,
+        text=True,
+    )
+    assert worker.returncode == 0, worker.stderr
+
+    for client in clients:
+        for name, size in sizes.items():
+            job = rq.job.Job.fetch(name, connection=client)
+            assert job.get_status() == "finished"
+            result = job.return_value()
+            assert result is not None, f"expected a result of {size:,} bytes, got none"
+            assert result == report(size)

@@ -19,6 +19,9 @@ from tests.tasks import running_tasks
 
 FREE = Address("127.0.0.1", 0)
 
+PASSWORD = "open-sesame"
+"""The password of the fixture `guarded_redis`."""
+
 
 def request(*words: str | bytes) -> bytes:
     """What a Redis client sends."""

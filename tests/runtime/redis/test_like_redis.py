@@ -2,9 +2,7 @@
 
 import random
 import re
-import subprocess
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 
 import pytest
 import trio
@@ -14,14 +12,9 @@ from meshlb.redis.commands.scripting import CALLABLE, FORBIDDEN
 from meshlb.redis.keys import attempts, elements, list_items, stream
 from meshlb.redis.protocol.patterns import compiled
 from tests.fakes.values import ValuesInMemory
-from tests.peers.harness.backends import accepts, require
-from tests.peers.harness.child import wait_until
-from tests.peers.harness.ports import free_port
 from tests.runtime.redis.key_transcripts import KEY_TRANSCRIPTS, TRANSACTIONS, Transcript
-from tests.runtime.redis.kit import connected, request, serving
+from tests.runtime.redis.kit import PASSWORD, connected, request, serving
 from tests.runtime.redis.numbers import SCRIPTS, about_numbers
-
-PASSWORD = "open-sesame"
 
 TRANSCRIPTS: dict[str, Transcript] = {
     "greetings": [
@@ -71,28 +64,6 @@ LOGIN: Transcript = [
     ["AUTH", PASSWORD], ["PUBLISH", "a", "1"], ["RESET"], ["PUBLISH", "a", "1"],
     ["HELLO", "3", "AUTH", "default", PASSWORD], ["PUBLISH", "a", "1"],
 ]  # fmt: skip
-
-
-@pytest.fixture(scope="module")
-def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Address]:
-    yield from _redis(tmp_path_factory.mktemp("redis"))
-
-
-@pytest.fixture(scope="module")
-def guarded_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Address]:
-    yield from _redis(tmp_path_factory.mktemp("redis"), "--requirepass", PASSWORD)
-
-
-def _redis(folder: Path, *options: str) -> Iterator[Address]:
-    require("redis-server")
-    port = free_port()
-    argv = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", *options]
-    with subprocess.Popen(argv, cwd=folder, stdout=subprocess.DEVNULL) as process:
-        try:
-            wait_until(lambda: accepts(port), "redis-server accepts")
-            yield Address("127.0.0.1", port)
-        finally:
-            process.kill()
 
 
 async def answers(address: Address, transcript: Transcript) -> list[tuple[str, bytes]]:

@@ -194,6 +194,38 @@ async def test_a_command_that_fails_at_its_second_key_leaves_large_ones_as_they_
     assert sorted(await stranger.texts("SMEMBERS", "s"), key=int) == numbers
 
 
+@pytest.mark.parametrize(
+    ("add", "remove", "read_all", "count"),
+    [
+        ("SADD", "SREM", "SMEMBERS", "SCARD"),
+        ("HSET", "HDEL", "HKEYS", "HLEN"),
+        ("ZADD", "ZREM", "ZUNION 1", "ZCARD"),
+    ],
+)
+async def test_a_deleted_element_stays_deleted_if_its_transaction_reads_the_whole_key(
+    add: str, remove: str, read_all: str, count: str
+) -> None:
+    client = RedisClient()
+    await client.ask(add, "k", *(number for number in range(5_000) for _ in range(2)))
+    script = "redis.call(ARGV[1], KEYS[1], 77) return #redis.call(unpack(ARGV, 2))"
+    assert (
+        number_in(await client.ask("EVAL", script, 1, "k", remove, *read_all.split(), "k")) == 4_999
+    )
+    for words in ("MULTI", f"{remove} k 78", f"{read_all} k", "EXEC"):
+        await client.ask(*words.split())
+    assert {*await client.texts(*read_all.split(), "k")} == {*map(str, range(5_000))} - {"77", "78"}
+    assert number_in(await client.ask(count, "k")) == 4_998
+
+
+async def test_a_script_with_several_keys_may_read_all_of_a_key_with_many_parts() -> None:
+    values = ValuesInMemory()
+    client = RedisClient(values)
+    await client.ask("SADD", "s", *(b"%01000d" % number for number in range(500)))
+    assert parts_in(values) > elements.PARTS_IN_HASTE_MAX
+    script = "redis.call('set', KEYS[2], 1) return #redis.call('smembers', KEYS[1])"
+    assert await client.ask("EVAL", script, 2, "s", "other") == b":500\r\n"
+
+
 async def test_while_a_member_cannot_read_them_no_key_is_divided() -> None:
     values = ValuesInMemory()
     values.may_divide = False

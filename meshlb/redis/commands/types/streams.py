@@ -133,7 +133,6 @@ def _add(arguments: Request) -> CommandPlan:
             if not may_create:
                 return KeyOutcome(document, None)
             stream = EntryStream(uid)
-            stream.drop_expired(now_ms // 1_000)
         entry, before = Entry(_new_id(wanted_id, stream.last, now_ms), fields), stream.length
         if trim is not None:
             trim.apply(stream, coming=1)  # This may need a chunk, so it comes before any change.

@@ -8,6 +8,7 @@ from meshlb.redis.keys.stream import (
     NUMBER_MAX,
     TAIL_BYTES_MAX,
     TAIL_ENTRIES_MAX,
+    Chunk,
     Chunking,
     Entry,
     EntryId,
@@ -22,9 +23,9 @@ def stream_of(*ids: int) -> EntryStream:
     return EntryStream(b"uid", tail[-1].id if tail else FIRST_ID, tail=tail)
 
 
-def chunking(stream: EntryStream) -> Chunking:
+def chunking(stream: EntryStream, now_s: int = 100) -> Chunking:
     """New chunks, as one that stores them gets them."""
-    steps = stream.plan_parts()
+    steps = stream.plan_parts(now_s)
     while True:
         try:
             next(steps)
@@ -112,13 +113,20 @@ def test_a_chunk_goes_with_the_last_of_its_entries() -> None:
 
 def test_expired_chunks_are_dropped_from_the_stream() -> None:
     stream = stream_of(1, 2)
-    stream.drop_expired(100)
-    stream.adopt_parts(chunking(stream))
+    stream.adopt_parts(chunking(stream, now_s=100))
     stream.add(Entry(EntryId(3, 0), []))
     stream.drop_expired(100 + CHUNK_S - 1)
     assert stream.length == 3
     stream.drop_expired(100 + CHUNK_S)
     assert ids_of(stream) == [3]
+
+
+def test_a_chunk_that_an_older_release_has_dated_1970_lasts_a_day_from_its_first_entry() -> None:
+    added_at_s = 1_800_000_000
+    chunk = Chunk(EntryId(added_at_s * 1_000, 0), entries=1, expires_at_s=CHUNK_S)
+    assert not chunk.has_expired(added_at_s + CHUNK_S - 1)
+    assert chunk.has_expired(added_at_s + CHUNK_S)
+    assert chunk.has_expired(added_at_s - 1), "an id in the future says nothing about the age"
 
 
 @pytest.mark.parametrize(("size_bytes", "most"), [(1, TAIL_ENTRIES_MAX), (TAIL_BYTES_MAX, 1)])

@@ -3,9 +3,13 @@
 import pytest
 import trio
 
+from meshlb.core.consensus.value import VALUE_BYTES_MAX
+from meshlb.redis.commands.types import streams
 from meshlb.redis.keys import stream
+from meshlb.redis.keys.changes import KeyOutcome
+from meshlb.redis.keys.document import Document
 from tests.fakes.redis_client import RedisClient
-from tests.fakes.values import ValuesInMemory
+from tests.fakes.values import ValuesInMemory, ValuesWithClock
 
 
 async def test_clients_that_add_at_the_same_moment_lose_nothing() -> None:
@@ -71,3 +75,79 @@ async def test_a_reader_gets_each_entry_once_while_others_add(
                 nursery.start_soon(follow)
     in_order = sorted(added, key=lambda text: [*map(int, text.split("-"))])
     assert followed == [in_order, in_order]
+
+
+LARGE = "x" * 20_000
+"""An entry of this size moves to a chunk with the next change of its key."""
+
+ON_TWO_KEYS = "redis.call('set', KEYS[2], 1) return redis.call('expire', KEYS[1], 500000)"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["EXPIRE", "s", "500000"],
+        ["PEXPIRE", "s", "400000000", "LT"],
+        ["EXPIREAT", "s", "5000000000"],
+        ["PERSIST", "s"],
+        ["EVAL", "return redis.call('persist', KEYS[1])", "1", "s"],
+        ["EVAL", ON_TWO_KEYS, "2", "s", "other"],
+    ],
+)
+async def test_entries_last_a_day_whichever_command_moves_them(command: list[str]) -> None:
+    values = ValuesWithClock()
+    client = RedisClient(values)
+    await client.ask("XADD", "s", "1-1", "a", "small")
+    await client.ask("EXPIRE", "s", 900_000)
+    for entry_id in ("1-2", "1-3"):
+        await client.ask("XADD", "s", entry_id, "a", LARGE)
+    assert await client.ask(*command) == b":1\r\n"
+    values.now_s += stream.CHUNK_S - 1
+    found = await RedisClient(values).texts("XRANGE", "s", "-", "+")
+    assert found[::3] == ["1-1", "1-2", "1-3"]
+
+
+async def test_a_chunk_that_a_failed_change_has_left_lasts_a_day_from_its_use() -> None:
+    values = ValuesWithClock()
+    client = RedisClient(values)
+    await client.ask("XADD", "s", "1-1", "a", LARGE)
+    too_large = await client.ask("XADD", "s", "1-2", "a", bytes(VALUE_BYTES_MAX))
+    assert too_large.startswith(b"-ERR a value may have at most")
+    values.now_s += stream.CHUNK_S // 2
+    await client.ask("XADD", "s", "1-2", "a", "small")
+    values.now_s += stream.CHUNK_S - 1
+    assert (await RedisClient(values).texts("XRANGE", "s", "-", "+"))[::3] == ["1-1", "1-2"]
+
+
+async def test_no_entry_of_a_failed_transaction_takes_the_place_of_another() -> None:
+    values = ValuesInMemory()
+    client, other = RedisClient(values), RedisClient(values)
+    await client.ask("XADD", "s", "1-1", "a", "first")
+    transaction = client.keyspace.begin()
+    plan = streams.COMMANDS["XADD"].plan
+    assert plan is not None
+    for words in ([b"1-2", b"never", LARGE.encode()], [b"1-3", b"a", b"b"]):
+        await transaction.carry_out(plan([b"s", *words]))
+    await other.ask("XADD", "s", "1-2", "confirmed", LARGE)
+    await other.ask("XADD", "s", "1-3", "a", "b")
+    assert not await transaction.commit()
+    assert (await client.texts("XRANGE", "s", "1-2", "1-2"))[1] == "confirmed"
+
+
+async def test_flushall_leaves_a_stream_whole_that_begins_meanwhile() -> None:
+    values = ValuesInMemory()
+    client = RedisClient(values)
+    for number in range(2_000):  # The chunks of expired streams keep FLUSHALL busy.
+        await client.keyspace.chunks.change(b"\0\0\0%d" % number, leaving_a_chunk)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(RedisClient(values).ask, "FLUSHALL")
+        while len(values.stored) == 2_000:
+            await trio.lowlevel.checkpoint()
+        for entry_id in ("1-1", "1-2"):
+            await client.ask("XADD", "s", entry_id, "a", LARGE)
+    assert (await RedisClient(values).texts("XRANGE", "s", "-", "+"))[::3] == ["1-1", "1-2"]
+    assert len(values.stored) == 2, "expected only the new stream and its chunk"
+
+
+def leaving_a_chunk(document: Document | None, now_ms: int) -> KeyOutcome:
+    return KeyOutcome(Document(stream.EntryStream(b"")), None)
