@@ -55,7 +55,9 @@ class ReleaseSite(SickSite):
         self._forgotten_port = setup.forgotten_port
         self.services: dict[Node, NodeService] = {}
         self._shop = shop.Shop()
-        setup = replace(setup, tables=setup.tables + shop.TABLES, routes=shop.ROUTE)
+        setup = replace(
+            setup, tables=setup.tables + shop.TABLES, routes=f"{shop.ROUTE}, {setup.routes}"
+        )
         super().__init__(shape, folder, stack, setup, on_sickness="hand-over")
         self.users = Users(self, self._shop)
 

@@ -29,6 +29,8 @@ class EventRow:
     """The time between two new sessions."""
     has_orders: bool = True
     """Whether slow POSTs are in progress. They delay a planned move, which hides other delays."""
+    has_database: bool = True
+    """Whether scripts and a pool open connections to a database."""
 
 
 STRICT = Setup(mode="strict")
@@ -63,7 +65,10 @@ HARMLESS = [
         Setup(tables=events.TOOL),
         watched_s=50,
         held=100,
+        # The monitor must make up a large share of the new clients.
         pause_s=4,
+        has_orders=False,
+        has_database=False,
     ),
     EventRow("gateway-unneeded", "pair", faults.no_gateway()),
     EventRow("reload", "three", reload, watched_s=20),

@@ -31,7 +31,12 @@ def run(row: EventRow, program: Program, folder: Path) -> Figures:
         site = ReleaseSite(program, row.shape, folder, stack, row.setup)
         users = site.users
         site.crowd.start(
-            users.begin(held=row.held, pause_s=row.pause_s, has_orders=row.has_orders)
+            users.begin(
+                held=row.held,
+                pause_s=row.pause_s,
+                has_orders=row.has_orders,
+                has_database=row.has_database,
+            )
         ).result()
         time.sleep(CALM_S)
         assert not users.harms, f"users are harmed before the event: {users.harms[0][2]}"

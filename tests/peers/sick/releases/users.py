@@ -75,7 +75,9 @@ class Users:
         self._tasks: list[asyncio.Task[object]] = []
         self._is_over = False
 
-    async def begin(self, *, held: int, pause_s: float, has_orders: bool) -> None:
+    async def begin(
+        self, *, held: int, pause_s: float, has_orders: bool, has_database: bool
+    ) -> None:
         """Open `held` connections at the floating address, and send visitors every `pause_s`."""
         for number in range(KNOWN_SESSIONS):
             await self._come_back(number)
@@ -85,8 +87,9 @@ class Users:
             await asyncio.sleep(OPENING_GAP_S)
         for action in (self._log_in, self._come_back, self._write):
             self.spawn(self.repeat(action, pause_s))
-        for action in (self._query, self._fill_pool):
-            self.spawn(self.repeat(action, pause_s / 2))
+        if has_database:
+            self.spawn(self.repeat(self._query, pause_s / 2))
+            self.spawn(self.repeat(self._fill_pool, pause_s / 2))
         if has_orders:
             self.spawn(self.repeat(self._order, pause_s))
         self.spawn(self.repeat(self._check_readiness, 1, at_night=True))
@@ -191,28 +194,24 @@ class Users:
         path = f"{ORDERS_PATH}{number}"
         try:
             status = await _post(path)
-            if status in RETRIED_STATUSES:
-                await asyncio.sleep(RETRY_PAUSE_S)
-                first, status = status, "no response"
-                with suppress(*FAILURES):
-                    status = await _post(path)
-                if self._shop.carried_out[path] > 1:
-                    self._count("twice", f"{path} was repeated after a {first}")
         except FAILURES as error:
             status = repr(error)
         if status != "200":
             self._count("failed", f"{path}: {status}")
+        if status in RETRIED_STATUSES:
+            await asyncio.sleep(RETRY_PAUSE_S)
+            with suppress(*FAILURES):
+                await _post(path)
+            if self._shop.carried_out[path] > 1:
+                self._count("twice", f"{path} was repeated after a {status}")
 
     async def _query(self, _: int) -> None:
         """Connect to the database for one query, as a script does, and measure the wait."""
         came_at, began_at = time.time(), time.monotonic()
         try:
             (await _connect_to_database()).close()
-        except TimeoutError:
-            pass  # The wait shows it.
         except FAILURES as error:
             self._count("failed", f"database: {error!r}")
-            return
         self.longest_wait = max(self.longest_wait, (time.monotonic() - began_at, came_at))
 
     async def _fill_pool(self, _: int) -> None:

@@ -122,8 +122,8 @@ def _grade(
         return Grade.OK, set()
     if None in pairs[1]:
         return Grade.NOT_RUN, once
-    if not (twice := once & worse_figures(*pairs[1])):
+    if not (in_both_runs := once & worse_figures(*pairs[1])):
         return Grade.ONCE, once
-    if twice <= traded:
-        return Grade.TRADE, twice
-    return Grade.WORSE, twice - traded
+    if in_both_runs <= traded:
+        return Grade.TRADE, in_both_runs
+    return Grade.WORSE, in_both_runs - traded
