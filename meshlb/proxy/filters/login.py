@@ -61,7 +61,7 @@ class Login(Filter):
                 request=request,
                 client=client.address,
                 host=host,
-                lines=with_forwarded_host(client.lines, client, host),
+                lines=with_forwarded_host(client.lines, host),
                 secure=client.secure,
                 variables=state.variables(),
                 fd=waiting.fd,
@@ -103,9 +103,7 @@ class Login(Filter):
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
         if self.login.judges_paths and request.forwarded:
             # The backend must serve the host that the service has judged.
-            client = state.client_of(request)
-            host = judged_host(client, request.host, state.host_patterns_of)
-            lines = with_same_host(with_forwarded_host(lines, client, host))
+            lines = with_same_host(lines)
         return lines + state.known_variables.request_lines
 
     def withholds(self, name: bytes) -> bool:

@@ -12,6 +12,7 @@ from meshlb.proxy.filters.cookie_prefix import CookiePrefix
 from meshlb.proxy.filters.cors import Cors
 from meshlb.proxy.filters.error_pages import ErrorPage
 from meshlb.proxy.filters.filter import Filter
+from meshlb.proxy.filters.forwarded_host import ForwardedHost
 from meshlb.proxy.filters.login import Login
 from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.filters.rate_limit import RateLimit
@@ -26,8 +27,9 @@ from meshlb.proxy.route_parts.route_source import RouteSource
 FILTERS: Final[tuple[type[Filter], ...]] = (
     # First, so that a refused request has a span, too.
     Tracing,
-    # Before the header rules, which may replace `X-Forwarded-Prefix`, and whose own `Location` and
-    # cookies must not be mapped.
+    # Before the header rules, which may replace `X-Forwarded-Host` and `-Prefix`, and whose own
+    # `Location` and cookies must not be mapped.
+    ForwardedHost,
     Rewrite,
     Prefix,
     CookiePrefix,

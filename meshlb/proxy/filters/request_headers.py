@@ -6,10 +6,9 @@ It also removes login and certificate fields that a client has forged. See `rewr
 from typing import Final, Self
 
 from meshlb.config.schema import HeaderSettings, RouteSettings
-from meshlb.core.protocols.http.public_host import stated_host, with_forwarded_host
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.filters.filter import Filter, FilteredRequest
-from meshlb.proxy.logins.login_settings import EditsForService, edits_with_login
+from meshlb.proxy.logins.login_settings import edits_with_login
 from meshlb.proxy.rewriting.certificate_fields import withholding
 from meshlb.proxy.rewriting.headers import HeaderEdits
 from meshlb.proxy.route_parts.header_steps import header_steps
@@ -53,11 +52,6 @@ class RequestHeaders(Filter):
         return None if edits is None else cls(edits, backend_host_in(settings.headers, common))
 
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
-        if request.forwarded and isinstance(self.edits, EditsForService):
-            # Not `judged_host`: another proxy may be asking the service about a host of its own.
-            client = state.client_of(request)
-            host = stated_host(client, request.host, state.host_patterns_of)
-            lines = with_forwarded_host(lines, client, host)
         return self.edits.edit(lines, state.variables())
 
     def withholds(self, name: bytes) -> bool:

@@ -9,8 +9,8 @@ from typing import Final
 from meshlb.proxy.route_parts.place import EXPRESSION_MARK, is_for, place_in
 from meshlb.proxy.routing.route import Route
 
-_NO_SITE: Final = b"no-such-site.invalid"
-"""A pattern that matches even this host is a catch-all, such as the regex `.+`."""
+_UNLIKE_HOSTS: Final = (b"no-such-site.invalid", b"x1.y2.z3")
+"""A pattern that matches both of these is a catch-all, such as the regex `.+`."""
 
 
 class NamedHosts:
@@ -22,7 +22,7 @@ class NamedHosts:
         hosts = {host for route in routes for host in _hosts_in(route)}
         patterns = {host for host in hosts if b"*" in host or host.startswith(EXPRESSION_MARK)}
         self._exact = frozenset(hosts - patterns - {b""})
-        self._patterns = tuple(each for each in patterns if not is_for(each, _NO_SITE))
+        self._patterns = tuple(each for each in patterns if not _is_catch_all(each))
 
     def matching(self, host: bytes) -> set[bytes]:
         """Return the names and patterns that match `host`, which is a result of `host_of`."""
@@ -30,6 +30,10 @@ class NamedHosts:
         if host in self._exact:
             found.add(host)
         return found
+
+
+def _is_catch_all(pattern: bytes) -> bool:
+    return all(is_for(pattern, host) for host in _UNLIKE_HOSTS)
 
 
 def _hosts_in(route: Route) -> Iterator[bytes]:

@@ -79,10 +79,10 @@ def nginx(lines: str, *, by_name: bool = False) -> Proxy:
     return make
 
 
-def httpd(preserves_host: str) -> Proxy:
+def httpd(preserves_host: str, more: str = "") -> Proxy:
     def make(folder: Path, next_port: int) -> Backend:
         lines = f"ProxyPreserveHost {preserves_host}\nProxyPass / http://127.0.0.1:{next_port}/\n"
-        return apache(folder, ("proxy", "proxy_http"), lines)
+        return apache(folder, ("proxy", "proxy_http", "headers"), lines + more)
 
     return make
 
@@ -102,6 +102,10 @@ CHAINS = {
     "nginx, Apache with an internal Host": [nginx(REPLACES), httpd("Off")],
     "Apache with an internal Host, Apache": [httpd("Off"), httpd("On")],
     "Apache, HAProxy": [httpd("On"), haproxy()],
+    "Apache as the manual says, with an internal Host, HAProxy": [
+        httpd("Off", "RequestHeader unset X-Forwarded-Host\n"),
+        haproxy(),
+    ],
     "HAProxy as the manual says, Apache with an internal Host": [
         haproxy("http-request set-header X-Forwarded-Host %[req.hdr(host)]"),
         httpd("Off"),

@@ -8,7 +8,7 @@ Apache appends to it. So a client can send
     X-Forwarded-Host: www.example.com
 
 to get the route of one host with the login rules of the other. `judged_host` notices that if the
-listener has routes for both. See "Login services" in docs/security.md for what it cannot notice.
+listener has routes for both. See "Logins behind a proxy" in docs/security.md for its limits.
 """
 
 import re
@@ -29,7 +29,7 @@ HostPatterns = Callable[[bytes], Set[bytes]]
 HOSTS_BYTES_MAX: Final = 4_096
 """The most bytes that `with_same_host` may write into `Forwarded`; beyond that, it is dropped."""
 
-_PRIVATE_DOMAINS: Final = (b".internal", b".local", b".localdomain", b".localhost")
+_INTRANET_DOMAINS: Final = (b".internal", b".local")
 
 _is_plain_host = re.compile(
     rb"(?:[A-Za-z0-9._-]{1,254}|\[[0-9A-Fa-f:.]{2,45}\])(?::[0-9]{0,5})?"
@@ -60,7 +60,8 @@ def stated_host(client: ClientFacts, routed: bytes, patterns_of: HostPatterns) -
 
     Each proxy is taken to have added one item, so earlier items are the client's.
     """
-    hosts = [each.strip() for each in (_forwarded_hosts(client) or routed).split(b",")]
+    listed = field_value(b"\n" + client.lines, b"x-forwarded-host") or routed
+    hosts = [each.strip() for each in listed.split(b",")]
     if len(hosts) == 1:
         return hosts[0]
     outermost = hosts[-max(count_proxies(client), 1) :][0]
@@ -74,16 +75,12 @@ def stated_host(client: ClientFacts, routed: bytes, patterns_of: HostPatterns) -
     return hosts[-1]
 
 
-def with_forwarded_host(lines: bytes, client: ClientFacts, host: bytes) -> bytes:
-    """Return field lines with `host` in place of the hosts that proxies have stated.
-
-    If a header rule has set or removed `X-Forwarded-Host`, that stays in force.
-    """
-    stated = _forwarded_hosts(client)
-    if stated is None or stated == host:
+def with_forwarded_host(lines: bytes, host: bytes) -> bytes:
+    """Return field lines whose `X-Forwarded-Host` is `host`; an empty `host` removes it."""
+    if field_value(b"\n" + lines, b"x-forwarded-host") == host:
         return lines
-    old, new = (b"\nX-Forwarded-Host: %b\r\n" % each for each in (stated, host))
-    return (b"\n" + lines).replace(old, new)[1:]
+    line = b"X-Forwarded-Host: %b\r\n" % host if host else b""
+    return without_fields(lines, [b"x-forwarded-host"]) + line
 
 
 def with_plain_scheme(lines: bytes, *, secure: bool) -> bytes:
@@ -124,17 +121,11 @@ def _host_name(host: bytes) -> bytes:
     return _port.sub(b"", host.strip()).rstrip(b".").lower()
 
 
-def _forwarded_hosts(client: ClientFacts) -> bytes | None:
-    return field_value(b"\n" + client.lines, b"x-forwarded-host")
-
-
 def _is_internal(host: bytes, *, next_to: bytes) -> bool:
     """Return whether `host` looks like the address of a proxy, and not like another site."""
     name, other = _host_name(host), _host_name(next_to)
     if parse_address(name.strip(b"[]")) is not None:
         return True
-    # On an intranet, all sites may have short or private names.
-    if b"." not in name:
-        return b"." in other
-    is_other_public = b"." in other and not other.endswith(_PRIVATE_DOMAINS)
-    return name.endswith(_PRIVATE_DOMAINS) and is_other_public
+    # nginx sends the name of its `upstream` block. But on an intranet, sites have such names too.
+    is_other_public = b"." in other and not other.endswith(_INTRANET_DOMAINS)
+    return is_other_public and (b"." not in name or name.endswith(b".internal"))

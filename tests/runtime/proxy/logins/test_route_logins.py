@@ -645,6 +645,7 @@ NAMES_WWW = b"X-Forwarded-Host: www.test"
         ((ADMIN, WWW + '\npath = "/public"'), NAMES_WWW),
         ((ADMIN, 'host = "*.test"'), NAMES_WWW),
         (('host = "**.test"', WWW), NAMES_WWW),
+        (('host_regex = "admin|site"', WWW), NAMES_WWW),
         (('host_regex = "^admin"', 'host_regex = "^www"'), NAMES_WWW),
         (('also = [{{ host = "admin.test" }}]', WWW), NAMES_WWW),
     ],
@@ -654,6 +655,27 @@ async def test_a_forwarded_host_does_not_open_the_route_of_another_host(tmp_path
         for request in await hosts_told(rig, b"admin.test", forged):
             assert request.all("x-forwarded-host") == [b"admin.test"]
             assert b"www" not in request.raw.lower()
+
+
+async def test_a_header_rule_overrides_the_judged_host_at_the_backend(tmp_path):
+    rule = '\nheaders.set_request.X-Forwarded-Host = "www.test"'
+    async with asking(tmp_path, asks=with_routes(ADMIN + rule, WWW)) as rig:
+        question, request = await hosts_told(rig, b"admin.test", NAMES_WWW)
+        assert question.all("x-forwarded-host") == [b"admin.test"]
+        assert request.all("x-forwarded-host") == [b"www.test"]
+
+
+async def test_the_pages_of_a_service_get_the_last_forwarded_host_although_a_route_names_it(
+    tmp_path,
+):
+    """Another proxy may ask the service about that host."""
+    pages = '[[listener.routes]]\nhost = "login.test"\npool = "login"\n'
+    async with asking(tmp_path, asks=with_routes(WWW) + pages) as rig:
+        for _ in range(2):  # The fast path may take a request once it knows the route.
+            fields = b"Host: login.test", b"X-Forwarded-Host: forged.test, www.test"
+            client, service, request = await asked(rig, head(b"GET / HTTP/1.1", *fields))
+            assert request.all("x-forwarded-host") == [b"www.test"]
+            await service.answer(client, b"", b"Connection: close")
 
 
 async def test_a_forwarded_scheme_names_no_host_to_the_service(tmp_path):

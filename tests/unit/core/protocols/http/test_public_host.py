@@ -5,7 +5,6 @@ import pytest
 from meshlb.core.protocols.http.forwarded import ClientFacts
 from meshlb.core.protocols.http.public_host import (
     judged_host,
-    with_forwarded_host,
     with_plain_scheme,
     with_same_host,
 )
@@ -49,7 +48,14 @@ def test_an_internal_name_is_judged_if_it_has_a_route_or_only_one_proxy_has_appe
 
 
 @pytest.mark.parametrize(
-    ("forged", "site"), [(b"www", b"wiki"), (b"www.corp.local", b"wiki.corp.local")]
+    ("forged", "site"),
+    [
+        (b"www", b"wiki"),
+        (b"www.corp.local", b"wiki"),
+        (b"a.test", b"wiki.corp.local"),
+        (b"a.internal", b"b.internal"),
+        (b"www.corp.local", b"wiki.corp.local"),
+    ],
 )
 def test_sites_of_an_intranet_are_not_taken_for_the_addresses_of_proxies(forged, site):
     assert judged_host(behind(2, forged + b", " + site), site, no_routes) == site
@@ -61,12 +67,6 @@ def test_sites_of_an_intranet_are_not_taken_for_the_addresses_of_proxies(forged,
 )
 def test_a_forwarded_host_that_a_service_could_read_as_another_one_is_not_judged(forged):
     assert judged_host(behind(1, forged), b"admin.test", no_routes) == b"admin.test"
-
-
-def test_a_forwarded_host_that_a_header_rule_has_set_stays():
-    client, edited = behind(1, b"a.test, b.test"), b"X-Forwarded-Host: rule.test\r\n"
-    assert with_forwarded_host(edited, client, b"b.test") == edited
-    assert with_forwarded_host(client.lines, client, b"b.test") == behind(1, b"b.test").lines
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,51 @@
+"""Leaves one host in `X-Forwarded-Host`, for routes with `auth` and for a login service's pages.
+
+A backend must serve the host that the service has judged; see `core.protocols.http.public_host`.
+"""
+
+from collections.abc import Callable
+from typing import Self
+
+from meshlb.config.schema import RouteSettings
+from meshlb.core.protocols.http.forwarded import ClientFacts
+from meshlb.core.protocols.http.public_host import (
+    HostPatterns,
+    judged_host,
+    stated_host,
+    with_forwarded_host,
+)
+from meshlb.core.protocols.http.request import RequestHead
+from meshlb.proxy.filters.filter import Filter, FilteredRequest
+from meshlb.proxy.route_parts.plan_draft import PlanDraft
+from meshlb.proxy.route_parts.route_source import RouteSource
+from meshlb.records import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class ForwardedHost(Filter):
+    """Replaces the hosts that trusted proxies have stated by the result of `choose_host`."""
+
+    choose_host: Callable[[ClientFacts, bytes, HostPatterns], bytes]
+
+    @classmethod
+    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+        if not source.listener.trusted_proxies:
+            return None
+        if settings.auth is not None:
+            return cls(judged_host)
+        if not source.login_pools.isdisjoint(settings.pools):
+            # Not `judged_host`: another proxy may be asking the service about a host of its own.
+            return cls(stated_host)
+        return None
+
+    def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
+        if not request.forwarded:
+            return lines
+        host = self.choose_host(state.client_of(request), request.host, state.host_patterns_of)
+        return with_forwarded_host(lines, host)
+
+    def plan(self, draft: PlanDraft) -> None:
+        """Add no step: the login, or the header edits for a service, leave requests to Python."""
+
+    def explain(self) -> str:
+        return "passes on only one forwarded host"
