@@ -11,7 +11,7 @@ from tests.peers.harness.views import assert_one_answer_each
 
 
 def test_all_nodes_killed_at_once_and_restarted_keep_every_pin(start_mesh: StartMesh) -> None:
-    mesh = start_mesh(nginx=3, sticky=[HEADER])
+    mesh = start_mesh(plain=3, sticky=[HEADER])
     keys = [f"key-{number}" for number in range(200)]
     before = asyncio.run(ask_anybody(mesh.ports, keys))
 

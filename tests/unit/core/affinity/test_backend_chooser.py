@@ -314,7 +314,7 @@ def test_a_session_id_issued_in_a_header_is_followed_in_requests(rules):
     assert backend_name(pool.ask(b"mcp-session-id: 7")) == "s3"
 
 
-@pytest.mark.parametrize("parameter", [name for by, name in PLACES if by is KeySource.QUERY])
+@pytest.mark.parametrize("parameter", [name for by, name in PLACES if by is StickyBy.QUERY])
 def test_an_issued_id_outranks_the_cookie_and_leaves_it_unchanged(parameter: str):
     pool = FakePool(COOKIE)
     cookie = cookie_field(pool.ask())

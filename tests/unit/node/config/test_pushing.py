@@ -616,16 +616,17 @@ async def test_a_rule_by_certificate_is_not_pushed_to_members_that_are_too_old_f
     assert fault.startswith("lb-3: runs meshlb 0.1.0, which has no sticky rule")
 
 
-@pytest.mark.parametrize("name", ["../users", "/etc/passwd", "own.toml"])
+@pytest.mark.parametrize("name", ["../users", "{elsewhere}/users", "own.toml"])
 async def test_a_push_cannot_write_outside_the_folder_or_over_the_own_file(
-    mock_clock: MockClock, cluster: Cluster, name: str
+    mock_clock: MockClock, cluster: Cluster, name: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
+    name = name.format(elsewhere=tmp_path_factory.mktemp("elsewhere"))
     first = cluster.members[NAMES[0]]
     named = WITH_USERS.replace(b"lists/users", name.encode()) if "/" in name else NEW_FILE
     with pytest.raises(AdminError) as caught:
         await first.push(named, beside={name: ALI})
     assert name in caught.value.faults[0]
-    assert not (first.file.path.parent / name).is_file() or name == "/etc/passwd"
+    assert not (first.file.path.parent / name).is_file()
 
 
 async def test_remembered_proposals_are_bounded(mock_clock: MockClock, cluster: Cluster) -> None:
