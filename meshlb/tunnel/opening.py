@@ -51,6 +51,11 @@ def judge(seen: int, age_s: float, *, is_websocket: bool) -> Reason:
     return Reason.SERVED if is_websocket and not has_asked else Reason.UNANSWERED
 
 
+def has_client_sent_last(seen: int) -> bool:
+    """Return whether the latest bytes came from the client, also if they preceded the tunnel."""
+    return bool(seen & CLIENT_SENT_LAST or (seen & CLIENT_SENT and not seen & BACKEND_SENT))
+
+
 def is_cut_short(seen: int, age_s: float, *, is_websocket: bool) -> bool:
     """Return whether the backend has answered and closed at once, which some protocols do."""
     if seen & BACKEND_SENT_CLOSE:

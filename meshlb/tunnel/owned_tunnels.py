@@ -25,7 +25,7 @@ from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.stream import READ_BYTES, ReactorStream
 from meshlb.outcomes import WAITED_S
-from meshlb.tunnel.opening import CLOSING, WAS_BRIEF, is_cut_short, judge
+from meshlb.tunnel.opening import CLOSING, WAS_BRIEF, has_client_sent_last, is_cut_short, judge
 from meshlb.tunnel.room_register import RoomPlace, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import Tunnel, TunnelHost, TunnelState, TunnelTerms
@@ -257,6 +257,7 @@ class TunnelPlan:
             raise
         try:
             tunnel.began_at = history.began_at
+            tunnel.client_sent_last = has_client_sent_last(history.seen)
             tunnel.closing = history.seen & CLOSING
             if tally is not None:
                 tally.add(history.received_bytes, history.sent_bytes, history.seen)

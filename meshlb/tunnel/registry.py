@@ -29,7 +29,14 @@ from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import ends_of, local_host
 from meshlb.net.stream import ReactorStream
 from meshlb.tunnel.inherited_sockmaps import Sockmap, SockmapEnd
-from meshlb.tunnel.opening import BACKEND_SENT, CLIENT_SENT_LAST, ENDED, is_cut_short, judge
+from meshlb.tunnel.opening import (
+    BACKEND_SENT,
+    CLIENT_SENT_LAST,
+    ENDED,
+    has_client_sent_last,
+    is_cut_short,
+    judge,
+)
 from meshlb.tunnel.owned_tunnels import OwnedTunnels, TunnelPlan
 from meshlb.tunnel.room_register import RoomPlace, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
@@ -252,6 +259,8 @@ class Tunnels:
         tunnel = self._join(terms, key, down, up, kept)
         if place:
             self._open[tunnel] = seen
+        if seen:
+            tunnel.client_sent_last = has_client_sent_last(seen)
         tunnel.tally = tally
         tunnel.start()
         return tunnel

@@ -23,9 +23,8 @@ from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.core.protocols.http.websocket import CloseCode
 from meshlb.net.containment import end_failed
 from meshlb.net.reactor import Reactor
-from meshlb.net.sockets.tcp import silent_s, stalled_s
 from meshlb.tunnel.registry import Tunnels
-from meshlb.tunnel.tunnel import Tunnel, TunnelEnd
+from meshlb.tunnel.tunnel import Tunnel
 from meshlb.tunnel.websocket_closing import QUIET_S, SWEEP_S, WebSocketClosing
 from meshlb.upstream.backend import Backend
 
@@ -145,8 +144,10 @@ class SurplusClosing:
         return True
 
     def _close_if_silent(self, tunnel: Tunnel) -> bool:
-        if not (_is_silent(tunnel.downstream) and _is_silent(tunnel.upstream)):
-            return False
+        for end in (tunnel.downstream, tunnel.upstream):
+            # An end that has sent its FIN waits for an answer, and then the tunnel ends anyway.
+            if end.ended or not end.is_silent_for(QUIET_S):
+                return False
         tunnel.cut()
         self._tunnels.counters.tunnels_rebalanced[self._kind.value] += 1
         return True
@@ -156,30 +157,8 @@ def _answered_first(tunnels: Iterable[Tunnel]) -> Iterator[Tunnel]:
     """Yield `tunnels`, but move up to `LOOKS_MAX` whose client has spoken last to the end."""
     waiting: list[Tunnel] = []
     for tunnel in tunnels:
-        if len(waiting) < LOOKS_MAX and not tunnel.closed and _has_client_spoken_last(tunnel):
+        if len(waiting) < LOOKS_MAX and not tunnel.closed and tunnel.awaits_answer():
             waiting.append(tunnel)
         else:
             yield tunnel
     yield from waiting
-
-
-def _has_client_spoken_last(tunnel: Tunnel) -> bool:
-    """Compare the kernel's timestamps: an idle `Tunnel` keeps only one for both directions."""
-    sock = tunnel.upstream.sock
-    try:
-        # The order matters: if the clock ticks between the calls, equal times still give False.
-        return silent_s(sock) > stalled_s(sock)
-    except OSError:  # A Unix socket does not tell.
-        return False
-
-
-def _is_silent(end: TunnelEnd) -> bool:
-    """Return whether `end` has sent nothing for `QUIET_S`, and no byte is on its way.
-
-    An end that has sent its FIN waits for an answer, and the tunnel ends after that anyway.
-    """
-    return (
-        trio.current_time() >= end.progress_at + QUIET_S
-        and not (end.ended or end.owed_bytes)
-        and end.is_receive_queue_empty
-    )

@@ -36,7 +36,14 @@ from meshlb.errors import Cause
 from meshlb.logs.bugs import report_bug
 from meshlb.model import SessionKey
 from meshlb.net.reactor import BROKEN, READ, WRITE, Handler, Reactor
-from meshlb.net.sockets.tcp import acked_bytes, disconnect, is_receive_queue_empty, unread_bytes
+from meshlb.net.sockets.tcp import (
+    acked_bytes,
+    disconnect,
+    is_receive_queue_empty,
+    silent_s,
+    stalled_s,
+    unread_bytes,
+)
 from meshlb.net.stream import READ_BYTES, ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel, was_cut
 from meshlb.outcomes import SILENT_S, Reason
@@ -196,6 +203,14 @@ class TunnelEnd(ReactorStream):
     def is_receive_queue_empty(self) -> bool:
         """Whether the receive queue of the socket is empty."""
         return is_receive_queue_empty(self.fd)
+
+    def is_silent_for(self, quiet_s: float) -> bool:
+        """Return whether no byte has passed this end for `quiet_s`, and none is on its way."""
+        return (
+            self._reactor.now >= self.progress_at + quiet_s
+            and not self.owed_bytes
+            and self.is_receive_queue_empty
+        )
 
     @property
     def may_move(self) -> bool:
@@ -501,6 +516,7 @@ class Tunnel:
     Attributes:
         admission: what access rules know about the client; only the listener uses it.
         began_at: when it began, or came from another process, on the reactor's clock.
+        client_sent_last: the latest bytes that `count_bytes` has seen came from the client.
         closing: how a WebSocket has begun to end, in the bits of `opening.CLOSING`.
         key: the key of the pin that the tunnel keeps alive; None: there is no pin.
         tally: the figures for the access log; None: the tunnel is not logged.
@@ -515,6 +531,7 @@ class Tunnel:
         "_upstream",
         "admission",
         "began_at",
+        "client_sent_last",
         "closed",
         "closing",
         "key",
@@ -549,7 +566,7 @@ class Tunnel:
         self.began_at = reactor.now
         self.terms = terms
         self.key = key
-        self.closed = False
+        self.closed = self.client_sent_last = False
         self.closing = 0
         self._join(downstream, upstream)
         self._renew_at = reactor.now + terms.renew_every_s if renew_at is None else renew_at
@@ -737,6 +754,20 @@ class Tunnel:
         """Whether the tunnel is open, and a side has yet to acknowledge some bytes."""
         return not self.closed and bool(self.downstream.owed_bytes or self.upstream.owed_bytes)
 
+    def awaits_answer(self) -> bool:
+        """Return whether the client has sent bytes or a FIN since the backend's last bytes."""
+        self.count_bytes()
+        if self.client_sent_last or self.downstream.ended:
+            return True
+        # The kernel also knows of bytes that waited in a backlog, or passed in an earlier process.
+        # It cannot replace `client_sent_last`, because a round trip fits into a tick of its clock.
+        sock = self.upstream.sock
+        try:
+            # The order matters: if the clock ticks between the calls, equal times still give False.
+            return silent_s(sock) > stalled_s(sock)
+        except OSError:  # A Unix socket does not tell.
+            return False
+
     def await_delivery(self) -> None:
         """Abort once the other side has acknowledged all bytes from the end that is lost."""
         self._reactor.schedule(self, self._reactor.now)
@@ -839,8 +870,10 @@ class Tunnel:
         counters.relayed_up_bytes += down.moved_bytes
         counters.relayed_down_bytes += up.moved_bytes
         if seen := (down.moved_bytes and CLIENT_SENT) | (up.moved_bytes and BACKEND_SENT):
+            self.client_sent_last = False
             if down.moved_bytes and (not up.moved_bytes or down.progress_at > up.progress_at):
                 seen |= CLIENT_SENT_LAST
+                self.client_sent_last = True
             self._owner.note(self, seen)
             self.terms.host.count_bytes(self.terms.backend, down.moved_bytes, up.moved_bytes)
             if self.tally is not None:

@@ -3,8 +3,9 @@
 At first everything continues until no long download or upload is in progress. Then each response
 closes its connection while new clients are still served, so active clients leave on their own. Then
 the caller stops new clients from arriving. Idle connections are closed, WebSockets get a Close
-frame, and requests and new tunnels get time to finish. In the end the rest is cut at both ends:
-without the address, no reset could reach a client, and a backend would keep its connection.
+frame, and requests and new tunnels that are not idle get time to finish. In the end the rest is cut
+at both ends: without the address, no reset could reach a client, and a backend would keep its
+connection.
 """
 
 from collections import Counter
@@ -31,6 +32,12 @@ LONG_S: Final = 1.0
 
 NEW_TUNNEL_S: Final = 2.5
 """A younger tunnel may be a short exchange, like a request. An older one is not expected to end."""
+
+IDLE_S: Final = 0.3
+"""How long the client of a new tunnel may take for its next step, once the backend has answered.
+
+A connection pool logs in and then falls silent, and all new clients wait for as long as this does.
+"""
 
 LONG_REQUESTS_POLL_S: Final = 0.25
 """How often to look for long requests, which means looking at each client."""
@@ -67,7 +74,7 @@ def keep_connections(plane: DataPlane) -> None:
 
 
 async def drain_addresses(plane: DataPlane, hosts: Collection[str], *, timeout_s: float) -> None:
-    """Wait until these IP addresses have no clients left, except in older tunnels of plain bytes.
+    """Wait until these IP addresses have no clients left, except in older or idle TCP tunnels.
 
     Call `close_after_response` first, and let no new clients connect there in the meantime.
     """
@@ -85,12 +92,21 @@ async def drain_addresses(plane: DataPlane, hosts: Collection[str], *, timeout_s
                 has_connections = await plane.clients.drain_at(hosts)
                 if not has_connections and all(each.closed for each in websockets):
                     new = await plane.clients.tunnels_at(hosts, since=new_since)
-                    if not new:
+                    if not await scan(new, _is_in_use):
                         break
                     # These were still opening. `close_websockets` reads the list at each sweep.
                     websockets += [each for each in new if each.terms.is_websocket]
                 await trio.sleep(POLL_S)
             nursery.cancel_scope.cancel()
+
+
+def _is_in_use(tunnel: Tunnel) -> bool:
+    """Return whether a new tunnel may be in an exchange, or has yet to get its Close frame."""
+    if tunnel.closed:
+        return False
+    if tunnel.terms.is_websocket or tunnel.awaits_answer():
+        return True
+    return not (tunnel.downstream.is_silent_for(IDLE_S) and tunnel.upstream.is_silent_for(IDLE_S))
 
 
 async def cut_addresses(plane: DataPlane, hosts: Collection[str], *, delivery_s: float) -> None:

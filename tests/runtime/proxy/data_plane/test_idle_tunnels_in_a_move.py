@@ -1,0 +1,168 @@
+"""A new tunnel delays the move of its address while an answer is due, and not while it is idle."""
+
+import ssl
+
+import pytest
+import trio
+
+from meshlb.proxy.data_plane import address_draining
+from meshlb.proxy.data_plane.address_draining import IDLE_S, drain_addresses
+from tests.runtime.proxy.listeners.forward_proxy import ALLOW, Names, connect, forwarding, tunnel
+from tests.runtime.proxy.rig import Rig, eventually, tcp
+from tests.runtime.proxy.tls import TlsSite
+from tests.runtime.proxy.tunnels.opening import silent_tcp_tunnel, tcp_tunnel
+from tests.runtime.proxy.upgrade.heir import heir_of, move
+from tests.runtime.proxy.wire import Wire
+
+pytestmark = pytest.mark.usefixtures("either_way")
+
+HERE = ["127.0.0.1"]
+PATIENCE_S = 20.0
+
+
+@pytest.fixture
+def settings() -> dict[str, str]:
+    return {"protocol": "tcp"}
+
+
+@pytest.fixture(autouse=True)
+def always_new(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep tunnels new, however slow the machine is."""
+    monkeypatch.setattr(address_draining, "NEW_TUNNEL_S", 3_600.0)
+
+
+async def expect_move(rig: Rig) -> None:
+    with trio.fail_after(PATIENCE_S):
+        await drain_addresses(rig.plane, HERE, timeout_s=2 * PATIENCE_S)
+
+
+async def expect_delay(rig: Rig) -> None:
+    with trio.move_on_after(2 * IDLE_S) as waiting:
+        await drain_addresses(rig.plane, HERE, timeout_s=PATIENCE_S)
+    assert waiting.cancelled_caught, "expected the tunnel to delay the move, but it did not"
+
+
+async def log_in(client: Wire, backend: Wire) -> None:
+    for _ in range(3):
+        await client.pass_to(backend, b"step")
+        await backend.pass_to(client, b"ok")
+
+
+async def test_a_connection_that_is_idle_after_its_login_does_not_delay_the_move(rig: Rig):
+    client, backend = await tcp_tunnel(rig)
+    await log_in(client, backend)
+    await expect_move(rig)
+    await client.pass_to(backend, b"it is open until the cut")
+
+
+async def test_a_connection_on_which_nothing_was_sent_does_not_delay_the_move(rig: Rig):
+    await silent_tcp_tunnel(rig)
+    await eventually(lambda: len(rig.plane.tunnels) == 1)
+    await expect_move(rig)
+
+
+async def test_a_query_right_after_the_login_delays_the_move_until_its_answer(rig: Rig):
+    client, backend = await tcp_tunnel(rig)
+    await log_in(client, backend)
+    await client.pass_to(backend, b"query")
+    await expect_delay(rig)
+    await backend.pass_to(client, b"rows")
+    await expect_move(rig)
+
+
+async def test_a_tunnel_at_rest_remembers_that_an_answer_is_due(rig: Rig):
+    client, backend = await tcp_tunnel(rig)
+    (found,) = rig.plane.tunnels
+    await log_in(client, backend)
+    await client.pass_to(backend, b"query")
+    found.rest()
+    await expect_delay(rig)
+
+
+async def test_the_client_gets_time_for_its_next_step(rig: Rig, monkeypatch):
+    monkeypatch.setattr(address_draining, "IDLE_S", 3_600.0)
+    await log_in(*await tcp_tunnel(rig))
+    await expect_delay(rig)
+
+
+@pytest.mark.parametrize("is_greeted", [False, True])
+async def test_a_one_way_sender_delays_the_move_only_while_it_is_new(
+    rig: Rig, monkeypatch, is_greeted
+):
+    client, backend = await silent_tcp_tunnel(rig)
+    if is_greeted:
+        await backend.pass_to(client, b"hello")
+    await client.pass_to(backend, b"a line for the log")
+    await expect_delay(rig)
+    monkeypatch.setattr(address_draining, "NEW_TUNNEL_S", 0.0)
+    await expect_move(rig)
+
+
+async def test_a_client_that_has_sent_its_fin_awaits_an_answer(rig: Rig):
+    client, backend = await tcp_tunnel(rig)
+    await log_in(client, backend)
+    await client.fin()
+    await backend.ended()
+    await expect_delay(rig)
+
+
+async def test_an_answer_that_the_client_has_yet_to_take_delays_the_move(rig: Rig):
+    client = await rig.exchange(b"query", receive_bytes=4_096)
+    backend = await rig.accept()
+    await backend.hear(b"query")
+    await backend.say(bytes(30_000))
+    await expect_delay(rig)
+    await client.exactly(30_000)
+    await expect_move(rig)
+
+
+async def test_a_client_hello_that_was_read_for_its_server_name_awaits_an_answer(tmp_path):
+    async with tcp(tmp_path, listener='sni = [{ names = ["app.example"], pool = "app" }]') as rig:
+        client = await rig.exchange(client_hello())
+        backend = await rig.accept()
+        await expect_delay(rig)
+        await backend.pass_to(client, b"server hello")
+        await expect_move(rig)
+
+
+async def test_with_tls_at_the_node_only_the_bytes_inside_count(tmp_path, site: TlsSite):
+    async with tcp(tmp_path, listener=site.listener) as rig:
+        client = await site.client(rig)
+        await client.say(b"query")
+        backend = await rig.accept()
+        await expect_delay(rig)
+        await backend.pass_to(client, b"rows")
+        await expect_move(rig)
+
+
+async def test_an_idle_tunnel_of_a_forward_proxy_does_not_delay_the_move(tmp_path):
+    names = Names()
+    names.answers = {"a.test": [["127.0.0.1"]]}
+    async with forwarding(tmp_path, names, ALLOW) as rig:
+        client, destination = await tunnel(rig, connect(rig, "a.test"))
+        await client.pass_to(destination, b"query")
+        await expect_delay(rig)
+        await destination.pass_to(client, b"rows")
+        await expect_move(rig)
+
+
+async def test_a_tunnel_that_an_upgrade_has_moved_delays_the_move_until_its_answer(rig: Rig):
+    client, backend = await tcp_tunnel(rig)
+    await log_in(client, backend)
+    await backend.silent()  # The next process has only the kernel's coarse times.
+    await client.pass_to(backend, b"query")
+    async with heir_of(rig) as heir:
+        assert move(rig, heir) == 1
+        await expect_delay(heir)
+        await backend.pass_to(client, b"rows")
+        await expect_move(heir)
+
+
+def client_hello() -> bytes:
+    outgoing = ssl.MemoryBIO()
+    tls = ssl.create_default_context().wrap_bio(
+        ssl.MemoryBIO(), outgoing, server_hostname="app.example"
+    )
+    with pytest.raises(ssl.SSLWantReadError):
+        tls.do_handshake()
+    return outgoing.read()
