@@ -46,7 +46,7 @@ from meshlb.core.affinity.dispatch import (
 from meshlb.core.affinity.issued_session_ids import has_id_place, rest_of_event_stream, rule_out_id
 from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.protocols.http.envelope import Envelope
-from meshlb.core.protocols.http.request import RequestHead
+from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.core.protocols.http.websocket import agreed_protocols
 from meshlb.errors import Cause, DownstreamError, UpstreamError
@@ -743,6 +743,8 @@ class Exchange(ResponseReceiver):
         repeats = False
         if not (answering or self.closed) and state.request is not None:
             state.retries = state.retries or Retries()
+            if not error.is_untouched:
+                state.note_seen()
             if buffered is not None:
                 is_cut_short = unanswered and not has_body
                 repeats = state.retries.may_follow_buffered(error, is_cut_short=is_cut_short)
@@ -830,6 +832,9 @@ class Exchange(ResponseReceiver):
             failed: the backend at fault.
             location: the URL to which the client is redirected.
         """
+        is_idempotent = self.method in REPEATABLE_METHODS
+        if status == 503 and self.state.may_have_been_seen and not is_idempotent:
+            status = 502  # A 503 tells the client that it can safely send the request again.
         after_s = RETRY_AFTER_S if status == 503 else None
         own = OwnAnswer(status, location, retry_after_s=after_s, goes_on=False)
         answer(self.context, self.connection, self.state, own, failed=failed)
@@ -857,6 +862,14 @@ class Exchange(ResponseReceiver):
                 self.state.enter(IDLE)
             self.refuse(status, location=location)
 
+    def withdraw(self) -> None:
+        """Drop the backend of an unanswered request that the node cuts; the caller finishes it."""
+        self.drop_upstream()
+        self.state.ending = Reason.NODE_STOPPED
+        if self.state.may_have_been_seen:
+            self.state.note_end(Cause.ABORTED)
+            self.state.reason = "the node cut the request, which a backend may have carried out"
+
     def is_answering(self) -> bool:
         """Return whether a backend's response has begun and is not complete."""
         upstream = self.upstream
@@ -875,6 +888,8 @@ class Exchange(ResponseReceiver):
             self._detach_upstream()
             if upstream.answering:
                 self.state.note_end(Cause.ABORTED)
+            elif not upstream.connect_s:  # Until it is connected, the backend has got nothing.
+                self.state.note_seen()
             said = self.state.finish(upstream.backend) if upstream.answering else UNUSED
             self._release(upstream, outcome or said, reusable=False)
 

@@ -733,6 +733,16 @@ class RequestState:
             return PinResult.MOVED
         return PinResult.KEPT if serving in ("", pinned) else PinResult.BYPASSED
 
+    def note_seen(self) -> None:
+        """Note that the unanswered request leaves a backend which may have begun to process it."""
+        self.retries = self.retries or Retries()
+        self.retries.may_have_been_seen = True
+
+    @property
+    def may_have_been_seen(self) -> bool:
+        """Whether `note_seen` has been called for any attempt of the unanswered request."""
+        return self.retries is not None and self.retries.may_have_been_seen
+
     def count_retry(self, backend: Backend) -> None:
         """Count a retry of a request that `backend` has not begun to process."""
         self._context.counters.retries += 1

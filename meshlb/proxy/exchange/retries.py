@@ -19,15 +19,17 @@ class Retries:
     Attributes:
         body: the part of the body that has arrived, if it may be sent again.
         discarded: the backend of each response that a filter has discarded.
+        may_have_been_seen: a backend has got a part of the request, and has not refused it.
         moves: how often the request has followed its room to another backend.
         refusals: how many backends have not begun to process the request.
     """
 
-    __slots__ = ("body", "discarded", "moves", "refusals")
+    __slots__ = ("body", "discarded", "may_have_been_seen", "moves", "refusals")
 
     def __init__(self) -> None:
         self.body: list[bytes] = []
         self.discarded: tuple[BackendName, ...] = ()
+        self.may_have_been_seen = False
         self.moves = 0
         self.refusals = 0
 

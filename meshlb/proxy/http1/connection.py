@@ -31,7 +31,7 @@ from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.fields import find_head_end
 from meshlb.core.protocols.http.framing import CHUNKED, CLOSE, NONE, BodyError, ChunkedReader
-from meshlb.core.protocols.http.request import RequestHead, without_expectation
+from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead, without_expectation
 from meshlb.core.protocols.http.response import CHUNKED_LINE, CONTINUE, ResponseHead
 from meshlb.core.protocols.http.soap import GO_ON, with_soap_header
 from meshlb.core.protocols.http2.translation import PREFACE_HEAD
@@ -42,7 +42,6 @@ from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import has_sent_bytes
 from meshlb.net.stream import FEW_BYTES, HUNG_UP, READ_BYTES, ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import client_at
-from meshlb.outcomes import Reason
 from meshlb.proxy.admission.client_guards import Admission, Farewell, Guards, admission_of
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
@@ -149,7 +148,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._phase_since = self.progress_at
         self._has_exchange = False
         self._is_new = True
-        """Whether the first request is still awaited; the fast path clears this too."""
+        """Whether the first response has yet to end; the fast path clears this too."""
         self.check_at(self.progress_at + context.recheck_s)
         self.open()
 
@@ -216,10 +215,10 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     # The fast path
 
-    def continue_from(self, progress_at: float, check_at: float, has_asked: bool) -> None:
+    def continue_from(self, progress_at: float, check_at: float, is_reused: bool) -> None:
         """Take over the state of a connection that the C code has owned so far."""
         self.progress_at = self._phase_since = progress_at
-        self._is_new = not has_asked
+        self._is_new = not is_reused
         self.check_by(max(check_at, self._reactor.now - TICK_S))
 
     def resume_exchange(self, begun: BegunExchange) -> None:
@@ -407,8 +406,6 @@ class Http1Connection(ReactorStream, ClientConnection):
         context = self._context
         if not (self._is_new and context.settings.http2):
             return False
-        if self.is_plain and has_sent_bytes(self.sock):
-            return False  # An earlier process has answered requests on this connection.
         if context.gate.has_unchecked and not context.gate.guards.admit_connection(self._admission):
             self.close()  # The running recheck of access rules would miss the new object.
             return True
@@ -451,7 +448,7 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     def _begin_exchange(self, request: RequestHead) -> None:
         self.phase = EXCHANGE
-        self._asked, self._is_new = b"", False
+        self._asked = b""
         if request.expect_continue and self._buffer:
             request = without_expectation(request)  # The client has not waited; see `UnaskedBody`.
         # Bytes after an upgrade request belong to the upgrade: they are not a request if it is
@@ -628,6 +625,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self.linger()
             return
         self.phase = HEAD
+        self._is_new = False
         self._phase_since = self.progress_at = self._reactor.now
         if self.backlog:
             # A client that does not take its responses gets no more of them.
@@ -795,10 +793,33 @@ class Http1Connection(ReactorStream, ClientConnection):
         if self.backlog or (self._has_exchange and self.exchange.is_answering()):
             self.abort()
         elif self.phase is EXCHANGE:
-            self.exchange.drop_upstream()
-            self.exchange.state.ending = Reason.NODE_STOPPED
-            self.exchange.refuse(503)
+            self._cut_unanswered()
         self.close()
+
+    def _cut_unanswered(self) -> None:
+        """End a request without a response, unless a status is the safer way to tell its client."""
+        exchange = self.exchange
+        exchange.withdraw()
+        if not exchange.state.may_have_been_seen:
+            exchange.refuse(503)
+        elif self._would_repeat_unsafely():
+            exchange.refuse(502)
+        else:
+            # After a 502 or 503, `curl --retry` sends even a POST again, and a browser gives up
+            # its event stream for good.
+            exchange.state.finish_at_once(502)
+            self.abort()
+
+    def _would_repeat_unsafely(self) -> bool:
+        """Return whether a reset would make the client repeat a request that is not idempotent.
+
+        Chromium and libcurl take a reset on a reused connection for an idle time-out. Chromium does
+        so on a connection that it has opened in advance, too; browsers send `Origin` with a POST.
+        """
+        request = self.exchange.state.request
+        if request is None or request.method in REPEATABLE_METHODS:
+            return False
+        return not self._is_new or request.field(b"origin") is not None
 
     def close(self) -> None:
         """Close the connection immediately."""
@@ -874,8 +895,10 @@ class Http1Connection(ReactorStream, ClientConnection):
         return self._buffer
 
     def resume(self, begun: bytes) -> None:
-        """Continue with the next request, of which another process has read `begun`."""
-        self._collect_head(begun)
+        """Continue after another process, which has read `begun` of the next request."""
+        self._is_new = not has_sent_bytes(self.sock)
+        if begun:
+            self._collect_head(begun)
 
     def park(self) -> None:
         """Take up no further request if the connection can move; bytes of one are kept."""

@@ -541,7 +541,7 @@ class Http2Connection(ReactorStream):
     def cut(self) -> None:
         """End immediately because the node stops. An unfinished response must not look complete."""
         for stream in self.streams:
-            stream.abort()
+            stream.cut()
         if not (self.closed or self._is_lingering):
             self.session.send_goaway()
             self.send(self.session.data_to_send())

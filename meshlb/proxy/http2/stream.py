@@ -567,6 +567,14 @@ class Http2Stream(RequestStream, ClientConnection):
         self._write_backlog()
         self._reset(ErrorCode.INTERNAL_ERROR)
 
+    def cut(self) -> None:
+        """Reset the stream because the node stops, and count its request if it is unanswered."""
+        exchange = self.exchange
+        if not (self.closed or exchange.state.is_over or exchange.is_answering()):
+            exchange.withdraw()
+            exchange.state.finish_at_once(502 if exchange.state.may_have_been_seen else 503)
+        self.abort()
+
     def _reset(self, code: ErrorCode) -> None:
         connection = self._connection
         if not connection.closed:

@@ -209,14 +209,14 @@ class HttpOpening:
         ends: AddressPair | None,
         progress_at: float,
         check_at: float,
-        has_asked: bool,
+        is_reused: bool,
     ) -> Http1Connection:
         """Return an `Http1Connection` that takes over a client from C."""
         sock = socket_of(channel or fd)
         made = self._enter(
             sock, lambda: Http1Connection(self.context, sock, address.decode(), ends)
         )
-        made.continue_from(progress_at, check_at, has_asked)
+        made.continue_from(progress_at, check_at, is_reused)
         return made
 
     def make_http2(

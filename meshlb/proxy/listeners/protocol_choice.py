@@ -270,8 +270,7 @@ class ProtocolChoice:
 
         def make() -> Http1Connection:
             adopted = self._http(sock, client, ends)
-            if begun:
-                adopted.resume(begun)
+            adopted.resume(begun)
             return adopted
 
         self._start_stream(sock, make)

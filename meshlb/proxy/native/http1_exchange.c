@@ -16,11 +16,16 @@ static void
 enter_phase(FastPath *self, PyObject *connection, PyObject *phase)
 {
     note_progress(self, connection);
-    if (struct_in(&connection) != NULL)
+    HttpClient *owned = struct_in(&connection);
+    if (owned != NULL) {
+        owned->is_reused |= phase == HEAD_OBJECT;
         return;
+    }
     SET(connection, phase, connection, phase);
-    if (phase == HEAD_OBJECT)
+    if (phase == HEAD_OBJECT) {
         SET(connection, _phase_since, connection, self->now);
+        SET(connection, _is_new, connection, Py_False);
+    }
 }
 
 /* Sends the client a whole `response` of this node's own. */
@@ -126,9 +131,7 @@ receive_request(FastPath *self, int fd, PyObject *connection)
         int invited = owned == NULL ? 0 : invite_body(self, &client, owned, (Span){self->in, size});
         return invited ? invited : pass_read_to_python(self, connection, size);
     }
-    if (owned == NULL)
-        SET(connection, _is_new, connection, Py_False);
-    else if (note_request(self, owned) < 0)
+    if (owned != NULL && note_request(self, owned) < 0)
         return -1;
     outgoing.may_await_body = owned != NULL;
     int done = forward_request(self, &client, &outgoing);

@@ -368,7 +368,7 @@ async def test_a_drain_that_takes_too_long_is_cut_short(tmp_path: Path, monkeypa
         backend = await team.origins["s1"].accept()
         await backend.message()
         team.parts.leave()
-        assert (await client.message()).status == 503
+        assert await client.broken() == b""
     for pid in pids:
         assert pid is not None
         with pytest.raises(ProcessLookupError):

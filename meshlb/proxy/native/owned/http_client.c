@@ -27,7 +27,7 @@ make_successor(HttpClient *client)
     if (!is_in_handshake(client))
         return call_method(opening, "make_connection", "iOOOddO", client->fd, channel,
                            client->address, client->ends, client->progress_at, client->check_at,
-                           boolean(client->has_asked));
+                           boolean(client->is_reused));
     return call_method(opening, "make_handshake", "iOOOddOO", client->fd, channel, client->address,
                        client->ends, client->progress_at, client->check_at,
                        client->stage == AWAITS_TURN ? (PyObject *)client : Py_None,

@@ -34,7 +34,7 @@ typedef struct {
     HttpStage stage;
     char is_secure;
     char has_waited; /* It has been in the `OverloadQueue`. */
-    char has_asked;  /* It has sent a request. */
+    char is_reused;  /* It has got a whole response. */
 } HttpClient;
 
 /* Returns the struct that `connection` is; NULL for an object of Python, and for a struct whose
@@ -88,7 +88,6 @@ int check_http_client_by(HttpClient *client, double at);
 static inline int
 note_request(FastPath *self, HttpClient *client)
 {
-    client->has_asked = 1;
     client->check_at = self->now_s + client->opening->recheck_s;
     return check_http_client_by(client, client->check_at);
 }

@@ -650,7 +650,7 @@ async def test_a_node_that_leaves_finishes_the_response(session: Known):
 async def test_a_node_that_is_stopped_leaves_nothing_half_done(session: Known):
     await session.ask()
     await session.rig.plane.drain(timeout_s=0)
-    assert (await session.client.message()).line.startswith(b"HTTP/1.1 503")
+    assert await session.client.broken() == b""
 
 
 async def test_a_reactor_that_has_run_before_goes_on_counting():

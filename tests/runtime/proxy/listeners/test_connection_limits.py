@@ -258,8 +258,7 @@ async def test_at_the_time_out_of_drain_nothing_unfinished_looks_finished(rig: R
     await reading.until(b"no end stated")
     with capture_logs():
         await drained(rig, timeout_s=0.1)
-    assert (await waiting.message()).status == 503
-    await waiting.ended()
+    assert await waiting.broken() == b""
     await reading.broken()
 
 

@@ -143,9 +143,9 @@ async def test_a_request_that_is_cut_off_as_the_node_stops_names_no_backend(tmp_
     async with scripted(tmp_path, listener=LOGGED) as rig:
         client, _ = await rig.asked()
         await rig.plane.drain(timeout_s=0.01)
-        assert (await client.message()).status == 503
+        assert await client.broken() == b""
     (line,) = log_lines(tmp_path)
-    assert (line["status"], line["backend"]) == (503, None)
+    assert (line["status"], line["backend"]) == (502, None)
 
 
 async def test_a_websocket_is_the_answer_with_which_it_begins(tmp_path):

@@ -144,6 +144,14 @@ async def until_rooms_are_closed(rig) -> None:
         await trio.sleep(0.05)
 
 
+async def test_an_unanswered_call_that_its_backend_has_seen_gets_no_503(tmp_path):
+    async with scripted(tmp_path, sticky=BY_HOST) as rig:
+        client, _ = await rig.head_forwarded(post(b"ab", b"Content-Type: application/grpc")[:-1])
+        await until_rooms_are_closed(rig)
+        response = await client.message()
+        assert (response.status, response.all("retry-after")) == (502, [])
+
+
 BRIEF_FINISH = BY_HOST.replace("shared", 'finish_time = "200ms", shared')
 
 
