@@ -354,6 +354,9 @@ def _needs_split(value: Value | None, elements: _Divisible, current: Value | Non
     """
     if value is None:
         return True
+    if current is not None and value.data == current.data:
+        # Only the expiry changes. A pipeline does not wait for that, so it must not need a task.
+        return False
     if isinstance(elements, EntryStream):
         return elements.is_crowded
     size_bytes_max = OWN_BYTES_MAX + PART_BYTES_LISTED * len(elements.parts.names)

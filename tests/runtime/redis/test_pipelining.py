@@ -15,7 +15,7 @@ from meshlb.redis.clients.pipeline import UNDER_WAY_MAX
 from meshlb.redis.keys.changes import with_expiry
 from meshlb.redis.keys.document import Document
 from meshlb.redis.protocol.resp import bulk
-from tests.fakes.values import ValuesInMemory, resolving
+from tests.fakes.values import ValuesInMemory, ValuesWithClock, resolving
 from tests.runtime.cluster.kit import until
 from tests.runtime.redis.kit import Client, connected, request, serving
 from tests.tasks import running_tasks
@@ -326,3 +326,18 @@ async def test_reads_from_memory_stop_while_their_replies_are_unread() -> None:
             await trio.testing.wait_all_tasks_blocked(0.01)
         assert len(reads) < 50
         await client.read_until(b"end\r\n")
+
+
+@pytest.mark.parametrize(
+    "fillings",
+    [["XADD k 1-1 a {large}"], ["HSET k a {large}", "HSET k b {large}"]],
+    ids=["stream", "hash"],
+)
+async def test_no_request_overtakes_the_expire_of_a_large_key(fillings: list[str]) -> None:
+    """After these requests, the key's own value has more than it may keep at its next change."""
+    async with serving(values=ValuesWithClock()) as address, connected(address) as client:
+        for each in fillings:
+            await client.ask(*each.format(large="x" * 20_000).split())
+        await send(client, "EXPIRE k 500", "TTL k", "EXPIRE k 900", "ECHO end")
+        assert (await client.read_until(b"end\r\n")).split()[:3] == [b":1", b":500", b":1"]
+        assert await client.ask("TTL", "k") == b":900\r\n"

@@ -78,7 +78,7 @@ async def test_a_reader_gets_each_entry_once_while_others_add(
 
 
 LARGE = "x" * 20_000
-"""An entry of this size moves to a chunk with the next change of its key."""
+"""An entry of this size moves to a chunk with the next change of its stream."""
 
 ON_TWO_KEYS = "redis.call('set', KEYS[2], 1) return redis.call('expire', KEYS[1], 500000)"
 
@@ -94,7 +94,7 @@ ON_TWO_KEYS = "redis.call('set', KEYS[2], 1) return redis.call('expire', KEYS[1]
         ["EVAL", ON_TWO_KEYS, "2", "s", "other"],
     ],
 )
-async def test_entries_last_a_day_whichever_command_moves_them(command: list[str]) -> None:
+async def test_a_change_of_the_lifetime_keeps_large_entries(command: list[str]) -> None:
     values = ValuesWithClock()
     client = RedisClient(values)
     await client.ask("XADD", "s", "1-1", "a", "small")
