@@ -82,10 +82,10 @@ async def cut_during(rig: Rig, shop: Shop, path: str, ask: Callable[[], object])
         return await trio.to_thread.run_sync(ask)
 
 
-def curl(*transfers: list[str]) -> list[str]:
+def curl(folder: Path, *transfers: list[str]) -> list[str]:
     """Run the transfers in one process; return the status and the new connections of each."""
     require("curl")
-    common = ["--silent", "--insecure", "--output", "/dev/null"]
+    common = ["--silent", "--insecure", "--output", str(folder / "body")]
     common += ["--write-out", "%{http_code} %{num_connects}\n"]
     argv = [word for each in transfers for word in ("--next", *common, *each)][1:]
     done = subprocess.run(["curl", *argv], capture_output=True, text=True, check=False)
@@ -110,7 +110,7 @@ async def test_curl_with_retry_sends_a_cut_post_once(tmp_path, certificate, prot
     scheme, listener = listener_for(protocol, certificate)
     async with shop_behind(tmp_path, listener) as (rig, shop):
         url = f"{scheme}://127.0.0.1:{rig.address.port}/slow"
-        ask = partial(curl, ["--retry", "3", "--data", "pay", *fields, url])
+        ask = partial(curl, tmp_path, ["--retry", "3", "--data", "pay", *fields, url])
         (said,) = await cut_during(rig, shop, "/slow", ask)
         assert shop.seen["/slow"] == 1
         assert said in ("000 1", "100 1")
@@ -124,7 +124,9 @@ async def test_libcurl_sends_it_once_on_a_reused_connection(
     scheme, listener = listener_for(protocol, certificate)
     async with shop_behind(tmp_path, listener) as (rig, shop):
         site = f"{scheme}://127.0.0.1:{rig.address.port}"
-        ask = partial(curl, [site], ["--request", method, "--data", "pay", f"{site}/slow"])
+        ask = partial(
+            curl, tmp_path, [site], ["--request", method, "--data", "pay", f"{site}/slow"]
+        )
         said = await cut_during(rig, shop, "/slow", ask)
         assert shop.seen["/slow"] == 1
         assert said == ["200 1", "000 0" if protocol == "h2" else "502 0"]
@@ -158,7 +160,7 @@ async def test_chromium_sends_a_cut_post_once_and_opens_its_event_stream_again(
                     path = f"/slow-{method}"
                     ask = partial(page.evaluate, FETCH % (path, method))
                     assert await cut_during(rig, shop, path, ask) == failure
-                    assert shop.seen[path] == 1, "on a reused connection"
+                    assert shop.seen[path] == 1, "on a connection that was open before"
 
                 await in_thread(page.evaluate, PRECONNECT)
                 await eventually(lambda: bool(rig.downstreams))

@@ -65,6 +65,9 @@ After a close, the kernel keeps them for minutes even if the client reads nothin
 the connection stays open until it is clear whether the client is reading.
 """
 
+PARTING_IN_MOVE_S: Final = 0.3
+"""How long a silent client that has its last response may delay the move of its address."""
+
 
 class ConnectionPhase(enum.IntEnum):
     """The phases that the module's docstring describes."""
@@ -782,8 +785,12 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     def drain_for_move(self) -> None:
         """Stay open until the client has everything: the kernel cannot deliver it afterwards."""
-        if not self.closed and not self.owed_bytes:
+        if self.closed or self.owed_bytes:
+            return
+        if self.phase is not LINGER:
             self.drain()
+        elif self._reactor.now >= max(self.progress_at, self._phase_since) + PARTING_IN_MOVE_S:
+            self.close()
 
     def cut(self) -> None:
         """End immediately because the node stops. An unfinished response must not look complete."""

@@ -469,6 +469,16 @@ class TlsHandshake(Handshake[TlsResult]):
         self._due_at = min(self._due_at, self._reactor.now + self._context.settings.timeouts.head_s)
         self.check_at(self._due_at)
 
+    def drain_for_move(self) -> None:
+        """Close if the client has sent nothing, because all new clients wait for the move."""
+        if self.closed:
+            return
+        has_begun = self._channel is not None or self._peeked_bytes or self._is_waiting
+        if has_begun or self._has_unread():
+            self.drain()
+        else:
+            self.close()
+
     def fail(self, reason: str) -> None:
         """Count the failure, and close the connection; see `Handshake`."""
         self._context.listener_counters.handshakes_failed[reason] += 1

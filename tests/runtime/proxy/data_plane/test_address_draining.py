@@ -17,9 +17,12 @@ from meshlb.proxy.data_plane.address_draining import (
     keep_connections,
     wait_for_long_requests,
 )
+from meshlb.proxy.http1.connection import PARTING_IN_MOVE_S
+from tests.fakes.client_hellos import hello_of
 from tests.runtime.proxy.http2_client import Http2Client, opened_websocket
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually, running, scripted, tcp
+from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, GOING_AWAY, goes_on, tcp_tunnel, tunnel
 
 HERE = ["127.0.0.1"]
@@ -96,6 +99,27 @@ async def test_a_response_that_is_still_in_the_kernel_ends_with_a_reset(rig: Rig
     assert await rig.plane.clients.drain_at(HERE), "the move waits for it"
     await cut_addresses(rig.plane, HERE, delivery_s=0)
     await client.broken()
+
+
+@pytest.mark.usefixtures("either_way")
+async def test_a_client_that_stays_after_its_last_response_does_not_delay_the_move(rig: Rig):
+    close_after_response(rig.plane)
+    client, _ = await rig.answered()
+    await client.ended()
+    await trio.sleep(PARTING_IN_MOVE_S)
+    await eventually(lambda: not any(each.owed_bytes for each in rig.downstreams))
+    await rig.plane.clients.drain_at(HERE)
+    assert not rig.downstreams
+
+
+@pytest.mark.usefixtures("either_way")
+async def test_only_a_tls_handshake_that_has_begun_delays_the_move(tmp_path, site: TlsSite):
+    async with scripted(tmp_path, listener=site.listener) as rig:
+        silent, begun = await rig.client(), await rig.exchange(hello_of("app.example"))
+        await begun.some(1)
+        await rig.plane.clients.drain_at(HERE)
+        assert len(rig.downstreams) == 1
+        await silent.gone()
 
 
 async def test_clients_of_other_addresses_stay(rig: Rig):

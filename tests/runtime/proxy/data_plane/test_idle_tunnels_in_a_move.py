@@ -1,12 +1,11 @@
 """A new tunnel delays the move of its address while an answer is due, and not while it is idle."""
 
-import ssl
-
 import pytest
 import trio
 
 from meshlb.proxy.data_plane import address_draining
 from meshlb.proxy.data_plane.address_draining import IDLE_S, drain_addresses
+from tests.fakes.client_hellos import hello_of
 from tests.runtime.proxy.listeners.forward_proxy import ALLOW, Names, connect, forwarding, tunnel
 from tests.runtime.proxy.rig import Rig, eventually, tcp
 from tests.runtime.proxy.tls import TlsSite
@@ -118,7 +117,7 @@ async def test_an_answer_that_the_client_has_yet_to_take_delays_the_move(rig: Ri
 
 async def test_a_client_hello_that_was_read_for_its_server_name_awaits_an_answer(tmp_path):
     async with tcp(tmp_path, listener='sni = [{ names = ["app.example"], pool = "app" }]') as rig:
-        client = await rig.exchange(client_hello())
+        client = await rig.exchange(hello_of("app.example"))
         backend = await rig.accept()
         await expect_delay(rig)
         await backend.pass_to(client, b"server hello")
@@ -156,13 +155,3 @@ async def test_a_tunnel_that_an_upgrade_has_moved_delays_the_move_until_its_answ
         await expect_delay(heir)
         await backend.pass_to(client, b"rows")
         await expect_move(heir)
-
-
-def client_hello() -> bytes:
-    outgoing = ssl.MemoryBIO()
-    tls = ssl.create_default_context().wrap_bio(
-        ssl.MemoryBIO(), outgoing, server_hostname="app.example"
-    )
-    with pytest.raises(ssl.SSLWantReadError):
-        tls.do_handshake()
-    return outgoing.read()
