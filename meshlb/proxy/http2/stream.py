@@ -536,7 +536,7 @@ class Http2Stream(RequestStream, ClientConnection):
         state = self.exchange.state
         if self._pipe is None:  # Tunnels are judged separately.
             admission = self._connection.admission(state)
-            guards.review_request(admission, state, self.abort)
+            guards.review_request(admission, state, self.cut)
             if self.exchange.is_in_room:
                 follow_route(self.exchange, guards.pools_for(admission))
 
@@ -568,7 +568,7 @@ class Http2Stream(RequestStream, ClientConnection):
         self._reset(ErrorCode.INTERNAL_ERROR)
 
     def cut(self) -> None:
-        """Reset the stream because the node stops, and count its request if it is unanswered."""
+        """Reset the stream as the node stops or revokes access; count an unanswered request."""
         exchange = self.exchange
         if not (self.closed or exchange.state.is_over or exchange.is_answering()):
             exchange.withdraw()

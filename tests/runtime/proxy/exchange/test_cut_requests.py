@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from meshlb.core.protocols.http2.frames import ErrorCode
+from meshlb.proxy.admission import client_guards
 from meshlb.proxy.data_plane.address_draining import cut_addresses
 from tests.runtime.proxy.buffers.bodies import BOTH, LARGE
 from tests.runtime.proxy.http2_client import Http2Client
@@ -205,6 +206,20 @@ async def test_a_forward_proxy_follows_the_same_rule(tmp_path, is_reused):
             await rig.accept_request("there")
         await stop(rig)
         await (expect_502 if is_reused else expect_reset)(client)
+
+
+async def test_revoked_access_cuts_and_counts_requests_in_the_same_way(tmp_path, monkeypatch):
+    monkeypatch.setattr(client_guards, "GRACE_S", 0.0)
+    routes = 'http2 = true\nroutes = [{ path = "/", pool = "app" }]'
+    async with scripted(tmp_path, listener=routes) as rig:
+        client, _ = await rig.asked(post(b"pay"))
+        http2_client = await Http2Client.at(rig)
+        stream = await http2_client.ask("POST")
+        await rig.accept_request()
+        await rig.reload(('"/", pool = "app"', '"/", refuse = 403'))
+        await expect_reset(client)
+        assert (await http2_client.answer(stream)).reset == ErrorCode.INTERNAL_ERROR
+        assert cut_count(rig) == 2
 
 
 async def test_an_http2_stream_is_reset_and_counted(tmp_path):
