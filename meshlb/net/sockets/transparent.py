@@ -47,6 +47,10 @@ def envelope_for(client: Source, backend: Source) -> Envelope | None:
     if _is_loopback(client[0]) and not _is_loopback(backend[0]):
         return None
     family = socket.AF_INET if len(client) == 2 else socket.AF_INET6
+    # Linux drops an IPv4 packet that arrives from the network with one of the machine's own
+    # addresses as its source (`fib_validate_source`). It has no such rule for IPv6.
+    if family == socket.AF_INET and client[0] == backend[0] and not _is_local(backend):
+        return None
     source = socket.inet_pton(family, client[0])
     if not any(source) or client[0].startswith(("fe80:", "169.254.")):
         return None
@@ -67,6 +71,12 @@ def leads_back(listener: Address, backend: Source) -> bool:
         return False
     if not listener.is_wildcard:
         return ipaddress.ip_address(host) == ipaddress.ip_address(listener.host)
+    return _is_local(backend)
+
+
+def _is_local(backend: Source) -> bool:
+    """Return whether `backend` is on this machine."""
+    host = backend[0]
     family = family_of(host)
     # This sends nothing. A `bind` alone would succeed for any address under ip_nonlocal_bind.
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:

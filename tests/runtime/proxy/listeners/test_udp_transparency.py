@@ -57,6 +57,34 @@ async def test_datagrams_of_any_size_keep_a_source_with_the_listeners_port(bind,
                 assert not findings(rig)
 
 
+@pytest.mark.parametrize("pool", ["", BY_ADDRESS])
+@pytest.mark.parametrize(
+    ("bind", "prefix", "is_at_node", "seen"),
+    [
+        ("0.0.0.0:514", "10.77.0.", False, "10.77.0.1"),
+        ("0.0.0.0:514", "10.77.0.", True, "10.77.0.9"),
+        ("[::]:514", "fd77::", False, "fd77::9"),
+    ],
+)
+async def test_a_collector_gets_its_own_datagrams(bind, prefix, is_at_node, seen, pool):
+    """They keep their source wherever the collector's kernel accepts that."""
+    with Network() as network:
+        node, other = network.host(), network.host()
+        collector = node if is_at_node else other
+        node.ip("address add fd77::1/64 dev eth0 nodad")
+        collector.ip("address add 10.77.0.9/24 dev eth0", "address add fd77::9/64 dev eth0 nodad")
+        with node.entered():
+            async with running(bind=bind, pool=f"{TRANSPARENT}\n{pool}", is_probed=False) as rig:
+                with collector.entered():
+                    backend = rig.client(f"{prefix}9")
+                    clients = [rig.client(f"{prefix}9") for _ in range(5)]
+                rig.backend("s1").address = Address(f"{prefix}9", backend.port)
+                for client in clients * 2:  # The C code begins the later flows.
+                    await rig.send(client, b"line", f"{prefix}1")
+                    assert await backend.hear() == b"line"
+                    assert backend.peer[0] == seen
+
+
 @needs_raw
 async def test_an_open_flow_follows_reloads_and_keeps_its_source_in_an_upgrade():
     async with running(is_probed=False) as rig:
