@@ -405,6 +405,9 @@ class FloatingAddressView:
     also_at: str | None = None
     """The hardware address of another machine that has it too and is not a node; a node only checks
     this for addresses that it holds."""
+    permanent_at: str | None = None
+    """The member whose machine has it as its only or primary address in a network. No node holds
+    such an address."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

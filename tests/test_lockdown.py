@@ -11,7 +11,8 @@ from meshlb.wire.messages import Broadcast
 from meshlb.wire.topics import Topic
 
 TOPICS_AND_INQUIRIES = """
-address-clients address-networks address-site addresses addresses-leased addresses-taken admin-token
+address-clients address-networks address-site addresses addresses-leased addresses-permanent
+addresses-taken admin-token
 admitted admitted-totals answers backend-close backend-found backend-report backend-sought
 backend-state backend-survey backends-serving certificates change client-addresses clock
 configuration configuration-tables configuration-tried connections findings fitness orders outcomes

@@ -150,10 +150,15 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
 
 
 def homeless_addresses(settings: "Settings") -> Iterator[str]:
-    """Yield a warning for each floating address that no interface of this machine can take."""
+    """Yield a warning for each floating address that a node on this machine cannot hold."""
     if settings.cluster is None or not settings.cluster.addresses:
         return
-    from meshlb.net.addresses.interfaces import Interfaces, interfaces_for, why_no_interface
+    from meshlb.net.addresses.interfaces import (
+        Interfaces,
+        interfaces_for,
+        permanent_among,
+        why_no_interface,
+    )
 
     interfaces = Interfaces()
     try:
@@ -163,8 +168,15 @@ def homeless_addresses(settings: "Settings") -> Iterator[str]:
     finally:
         interfaces.close()
     places = interfaces_for(settings.cluster.addresses, there)
+    permanent = permanent_among(settings.cluster.addresses, there)
     for address in settings.cluster.addresses:
-        if str(address.ip) not in places:
+        if str(address.ip) in permanent:
+            yield (
+                f'cluster.addresses: "{address}": expected an unused address, but this is the only'
+                " or primary address of this machine in its network, so it will not float. Remove"
+                " it from the list"
+            )
+        elif str(address.ip) not in places:
             reason = why_no_interface(address, there)
             yield (
                 f'cluster.addresses: "{address}": {reason}, so a node on this machine cannot hold'

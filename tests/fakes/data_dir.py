@@ -24,6 +24,7 @@ OF_RUNNING_NODES = ("values/clock",)
 WRITTEN_AGAIN = (
     "address-leases",
     "address-sites",
+    "addresses-permanent",
     "*clean",
     "*lock.mdb",
     "journal.bridge",  # It is needed like `journal`, but only for a moment after each batch.

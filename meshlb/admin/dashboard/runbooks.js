@@ -1,7 +1,7 @@
 // `make reference` writes this file from troubleshooting.md.
 const RUNBOOKS = {
   address_absent: ["A `bind` names an address that the machine does not have, perhaps because a port has no link. The node serves its other addresses, and this one as soon as it appears. If it is wrong, correct `bind`, or renumber the machine. A reload, a push or an upgrade refuses an absent address that the node does not use yet."],
-  address_conflict: ["Another machine, perhaps with keepalived, answers for a floating address. The finding has its MAC address. Remove the floating address there."],
+  address_conflict: ["Another machine, perhaps with keepalived, answers for a floating address. The finding has its MAC address. Remove the floating address there.", "If the finding says that the address is the permanent address of a member, no node holds it. Remove it from `cluster.addresses`, and apply the file with `meshlb push --upgrade`."],
   backends_down: ["A backend fails its health checks or refuses connections; `meshlb pools` says why. The warning becomes an error after 40 s. If only some nodes see it, check their network. For a database's standby, adapt the check.", "A backend that \"keeps failing and coming back\" has failed its check four times in five minutes, each time too briefly to be down. Look for a crash loop. Restarts of a drained backend are not counted."],
   certificates: ["A certificate or revocation list is invalid or expires soon: renew it. If an ACME order has failed, check DNS and port 80."],
   clocks: ["A member's clock is more than 10 s off. Check NTP with `timedatectl`."],

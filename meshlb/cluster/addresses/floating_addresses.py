@@ -6,6 +6,7 @@ member answers as a voter, even if its configuration names no addresses yet. An 
 without a failure is released once its clients have gone or are cut. If a lease lapses, the
 address may come straight back, so its connections are closed only once another member has it.
 `meshlb.core.addresses` decides which member holds which address, also at a site that is cut off.
+No member holds or removes a listed address that a machine needs (`permanent_addresses`).
 
 In each *step*, a member broadcasts a `LeaseRequest` (its *question*). The keys of `Holder.history`
 are the addresses that it holds now. Connections are *stranded* if another member has their address.
@@ -30,6 +31,7 @@ import structlog
 import trio
 
 from meshlb.cluster.addresses.neighbour_probes import NeighbourProbes, ProbeReply, TakeoverWarnings
+from meshlb.cluster.addresses.permanent_addresses import PermanentAddresses
 from meshlb.cluster.addresses.site_reports import SiteReports
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.values.kinds import IpInterface
@@ -208,6 +210,7 @@ class FloatingAddresses:
         clients: AddressClients,
         will: AddressCleanup,
         sites: SiteReports,
+        permanent: PermanentAddresses,
     ) -> None:
         """Answer the requests of others from now on; `run` starts to send its own.
 
@@ -220,6 +223,7 @@ class FloatingAddresses:
             may_serve: returns whether this node serves clients that connect to it.
             will: removes the addresses if this process is killed.
             sites: knows which members are on the network of each address.
+            permanent: knows which of the addresses belong to a machine, and must not move.
         """
         self._mesh, self._interfaces, self._sites = mesh, interfaces, sites
         self._neighbours, self._warnings = neighbours, TakeoverWarnings()
@@ -227,7 +231,7 @@ class FloatingAddresses:
         self._looked_around_at = -LOOK_AROUND_EVERY_S
         self._others, self.lacks = tuple[str, ...](), lacks
         self._voters, self._may_serve = voters, may_serve
-        self._clients, self._will = clients, will
+        self._clients, self._will, self._permanent = clients, will, permanent
         self.addresses = {str(address.ip): address for address in addresses}
         self._ahead_s = time.monotonic() - trio.current_time()
         self._lender = AddressLeases(place, read_snapshot(will.found), now=self._now())
@@ -286,8 +290,12 @@ class FloatingAddresses:
 
     def holdings(self) -> dict[str, Holding | None]:
         """Return the holder of each configured address, and since when and why it holds it."""
-        known = self._holder.holders(self._now())
-        return {address: known.get(address) for address in self.addresses}
+        known, owners = self._holder.holders(self._now()), self.permanent_at()
+        return {a: None if a in owners else known.get(a) for a in self.addresses}
+
+    def permanent_at(self) -> dict[str, NodeName]:
+        """Map each address that must not move to the member whose machine has it permanently."""
+        return self._permanent.owners()
 
     def able(self, address: str) -> list[NodeName]:
         """Return the other members that could hold an address."""
@@ -300,6 +308,8 @@ class FloatingAddresses:
 
     def why_not(self, address: str) -> str:
         """Return why this member cannot hold an address; empty if it can."""
+        if owner := self.permanent_at().get(address):
+            return f"{address} is the permanent address of {owner}"
         if self.lacks:
             return self.lacks
         if self._now() < self._refused_until:
@@ -322,6 +332,8 @@ class FloatingAddresses:
         That follows if this member could hold it and reaches a majority, yet gets no lease. It is
         also assumed if only such members are on the address's network.
         """
+        if address in self.permanent_at():
+            return False
         alive = [m for m in self._mesh.members()[1:] if m.state is MemberState.ALIVE]
         unheard = self._holder.unheard((m.name for m in alive if not m.is_witness), self._now())
         on_its_network = self._sites.sites.near(address).intersection(m.name for m in alive)
@@ -513,10 +525,21 @@ class FloatingAddresses:
             _log.info("this node acquired a floating address", address=address, reason=reason)
             self._announce_again(self._now(), (address,))
             self.on_taken(address)
+            self._remove_copies(address, index)
+
+    def _remove_copies(self, address: str, index: int) -> None:
+        """Remove what keepalived or an operator has left of an address that this member holds.
+
+        Such a copy never expires, and would be permanent if the machine lost its own address.
+        """
+        with contextlib.suppress(InterfaceError, OSError):  # `_remove` tries again.
+            if not self._permanent.is_here_now(address):
+                self._interfaces.remove_copies(self.addresses[address], index)
 
     def _remove(self, address: str) -> None:
         index = self._given.pop(address, None)
-        if index is not None:
+        # The machine may have been renumbered since this member took the address.
+        if index is not None and not self._permanent.is_here_now(address):
             # If the interface is gone, so is the address.
             with contextlib.suppress(InterfaceError):
                 self._interfaces.remove(self.addresses[address], index)
@@ -711,9 +734,10 @@ class FloatingAddresses:
         """Return the addresses that this member could hold, whether it is fit or not."""
         if self._is_away or self.lacks or self._now() < self._refused_until:
             return ()
+        movable = self._places.keys() - self.permanent_at().keys()
         if self._inherited:
-            return self._inherited.intersection(self._places)
-        return self._places if may_serve else ()
+            return self._inherited.intersection(movable)
+        return movable if may_serve else ()
 
     def _step(self, *, may_serve: bool) -> Step:
         """Report the addresses of this member, and request leases for them."""
@@ -744,10 +768,12 @@ class FloatingAddresses:
         if not self._inherited:  # If an upgrade fails, the previous process needs the addresses.
             self._question = step.question
         self._prepare_cleanup()
-        self._mesh.best_effort.post(ADDRESSES, step.question)
+        # Releases up to 0.8.0 leave an address alone only while another member names it as held.
+        question = step.question._replace(held=(*step.question.held, *self._permanent.here))
+        self._mesh.best_effort.post(ADDRESSES, question)
         self._announce_history()
         if self._mesh.name in voters.names or site.rivals:
-            leased = self._lease(step.question, voters, now)
+            leased = self._lease(question, voters, now)
             self.receive_answer(self._mesh.name, LeaseReply(step.question.number, leased))
         return step
 
@@ -777,10 +803,12 @@ class FloatingAddresses:
         self._will.revoke()
 
     def _find_interfaces(self, now: float) -> dict[str, int]:
-        """Find the interface of each address by its network; return those already configured."""
+        """Find the interface of each address by its network; return those left there before."""
         self._interfaces_at = now
         try:
             configured = self._interfaces.addresses() if self.addresses else []
+            if self.addresses:
+                self._update_permanent(configured)
             self._places = interfaces_for([*self.addresses.values()], configured)
             self._probes.set_interfaces({*self._places.values()}, configured, now)
         except OSError as error:
@@ -793,7 +821,18 @@ class FloatingAddresses:
             [a for a, it in self.addresses.items() if any(it.ip in n for n in own_networks)]
         )
         found = {str(each.address.ip): each.interface for each in configured}
-        return {address: found[address] for address in self.addresses if address in found}
+        movable = (address for address in self.addresses if address not in self._permanent.here)
+        return {address: found[address] for address in movable if address in found}
+
+    def _update_permanent(self, configured: Sequence[InterfaceAddress]) -> None:
+        """Remove an address that the machine no longer needs, as another member may take it now."""
+        before = self._permanent.here
+        self._permanent.update(configured)
+        freed = {*before}.difference(self._permanent.here)
+        for each in configured:
+            if (address := str(each.address.ip)) in freed:
+                self._given[address] = each.interface
+                self._remove(address)
 
     def announce(self, address: str) -> None:
         """Restart the announcements of an address, if this member holds it."""

@@ -57,6 +57,8 @@ class Outlook:
         """Yield addresses without a spare node. A live peer may be drained, so it is not blamed."""
         floating, me = self._addresses, status.node
         for address, view in status.addresses.items():
+            if view.permanent_at:
+                continue  # It has its own finding.
             able = {*floating.able(address), *([] if view.why_not else [me])}
             once = (self._once_able.get(address, set()) | able) & (live | dead)
             self._once_able[address] = once

@@ -36,6 +36,12 @@ ADDRESS_CONFLICT: Final = Trouble(
     "Another machine has the floating address {address} too",
     detail="its MAC address is {mac}",
 )
+PERMANENT_ADDRESS: Final = Trouble(
+    "address_conflict",
+    ERROR,
+    "The floating address {address} is the permanent address of {member}",
+    detail="it stays on that machine, and does not fail over; remove it from `cluster.addresses`",
+)
 WRONG_CLOCK: Final = Trouble(
     "clocks",
     WARNING,
@@ -70,6 +76,8 @@ def of_members(evidence: Evidence) -> Iterator[Finding]:
     for address, known in status.addresses.items():
         if known.also_at:
             yield ADDRESS_CONFLICT(address=address, mac=known.also_at)
+        if known.permanent_at:
+            yield PERMANENT_ADDRESS(address=address, member=known.permanent_at)
 
 
 def of_clocks(evidence: Evidence, off_s: float = CLOCK_WRONG_S) -> Iterator[Finding]:

@@ -74,11 +74,19 @@ _IFA_ADDRESS: Final = 1
 _IFA_LOCAL: Final = 2
 _IFA_CACHEINFO: Final = 6
 _IFA_FLAGS: Final = 8
+_SECONDARY: Final = 0x01
+"""An IPv4 address that was added after another one with the same network, or a temporary IPv6
+address. The kernel may remove either together with the address that it follows."""
+_DAD_FAILED: Final = 0x08
 _NODAD: Final = 0x02
 """IPv6 only: the address can be used at once, without a second of duplicate address detection."""
 _NOPREFIXROUTE: Final = 0x200
 """The address adds no route to its network: the interface has one already, which must outlive this
 address."""
+
+LEASED_S_MAX: Final = 1
+"""The longest lifetime that a node gives to a floating address. Addresses from DHCP or from a
+router's advertisement have a lifetime too, but are renewed long before it gets this short."""
 
 ANSWER_BYTES_MAX: Final = 1 << 18
 """The largest message of the kernel, which splits long lists into several."""
@@ -100,6 +108,17 @@ class InterfaceAddress(NamedTuple):
     address: IpInterface
     is_connected: bool = True
     """Whether other machines can be reached through it: the interface is up and has a link."""
+    is_leased: bool = False
+    """Whether a node has added it, as its lifetime shows; the kernel is about to remove it."""
+    is_secondary: bool = False
+    """Whether it may vanish with another address of its network, or cannot be used at all."""
+    has_default_route: bool = False
+    """Whether the default route of its IP version uses this interface."""
+
+    @property
+    def has_network(self) -> bool:
+        """Whether its prefix covers other addresses too."""
+        return self.address.network.prefixlen < self.address.max_prefixlen
 
 
 class DefaultRoute(NamedTuple):
@@ -125,14 +144,63 @@ class BridgePort(NamedTuple):
     """Whether that machine may be a virtual machine or container of this one."""
 
 
+def permanent_among(
+    floating: Sequence[IpInterface], there: Sequence[InterfaceAddress]
+) -> list[str]:
+    """Return the floating addresses without which this machine would drop out of a network.
+
+    A node must neither remove nor hold such a *permanent* address. With 10.0.0.2/24 and then
+    10.0.0.9/24 on an interface, 10.0.0.2 is permanent. 10.0.0.9 is not, because the machine stays
+    in that network without it. Nor is an address that a node has added, even if it is the last one.
+    `there` are all addresses that the machine has now.
+    """
+    hosts = {address.ip for address in floating}
+    lasting = [each for each in there if not each.is_leased]
+    primaries = [each for each in lasting if each.has_network and not each.is_secondary]
+
+    def stays_without(other: InterfaceAddress, listed: InterfaceAddress) -> bool:
+        if other.address.ip not in hosts:
+            return True
+        # If both are listed, keep the address that looks more like the machine's own.
+        is_wider = other.address.network.prefixlen < listed.address.network.prefixlen
+        return other.address.ip != listed.address.ip and (is_wider or listed.is_secondary)
+
+    permanent = (
+        str(each.address.ip)
+        for each in lasting
+        if each.address.ip in hosts
+        and not any(_replaces(other, each) and stays_without(other, each) for other in primaries)
+    )
+    return list(dict.fromkeys(permanent))
+
+
+def _replaces(other: InterfaceAddress, listed: InterfaceAddress) -> bool:
+    """Return whether `other` keeps the machine in the network of `listed`."""
+    if listed.address.ip not in other.address.network:
+        return False
+    if other.interface == listed.interface or not listed.has_network:
+        return True
+    # keepalived may use a separate interface. But an interface's routes go with its last address.
+    return other.address.ip in listed.address.network and not listed.has_default_route
+
+
+def _movable(
+    floating: Sequence[IpInterface], there: Sequence[InterfaceAddress]
+) -> list[IpInterface]:
+    permanent = permanent_among(floating, there)
+    return [address for address in floating if str(address.ip) not in permanent]
+
+
 def interfaces_for(
-    floating: Sequence[IpInterface], there: Iterable[InterfaceAddress]
+    floating: Sequence[IpInterface], there: Sequence[InterfaceAddress]
 ) -> dict[str, int]:
     """Map each floating address to the index of the interface in its subnet: `{"10.0.0.9": 2}`.
 
     Leaves out addresses that are in no network of this machine, and those whose interface has lost
-    its link, as nobody would reach them here. `there` are all addresses that the machine has now.
+    its link, as nobody would reach them here. A permanent address counts as the machine's own.
+    `there` are all addresses that the machine has now.
     """
+    floating = _movable(floating, there)
     hosts = {address.ip for address in floating}
     own = [
         each
@@ -152,10 +220,10 @@ def interfaces_for(
 
 
 def networks_of(
-    floating: Sequence[IpInterface], there: Iterable[InterfaceAddress]
+    floating: Sequence[IpInterface], there: Sequence[InterfaceAddress]
 ) -> dict[str, InterfaceAddress]:
     """Map each subnet with a floating address to this machine's own address there, even if down."""
-    hosts = {address.ip for address in floating}
+    hosts = {address.ip for address in _movable(floating, there)}
     return {
         str(each.address.network): each
         for each in sorted(there, key=lambda each: (each.is_connected, -each.interface))
@@ -188,10 +256,24 @@ class Interfaces:
 
     def addresses(self) -> list[InterfaceAddress]:
         """Return all addresses of all interfaces."""
-        connected = self._connected()
+        connected, routed = self._connected(), self._with_default_route()
         body = _ADDRESS.pack(socket.AF_UNSPEC, 0, 0, 0, 0)
         found = [_read(answer) for answer in self._ask(_RTM_GETADDR, _DUMP, body)]
-        return [each._replace(is_connected=each.interface in connected) for each in found]
+        return [
+            each._replace(
+                is_connected=each.interface in connected,
+                has_default_route=routed.get(each.address.version) == each.interface,
+            )
+            for each in found
+        ]
+
+    def _with_default_route(self) -> dict[int, int]:
+        """Return the interface of the default route, for each IP version that has such a route."""
+        found: dict[int, int] = {}
+        for far_away in _FAR_AWAY:
+            with contextlib.suppress(OSError):  # There is no route.
+                found[far_away.version] = self._route(far_away, b"").interface
+        return found
 
     def _connected(self) -> set[int]:
         """Return the interfaces that are up and have a link."""
@@ -294,6 +376,17 @@ class Interfaces:
             if there.interface == index and there.address.ip == address.ip:
                 self._change(_RTM_DELADDR, 0, _about(there.address, index))
 
+    def remove_copies(self, address: IpInterface, index: int) -> None:
+        """Remove the copies of an IPv4 address that have a network, and so outlast `add`'s own."""
+        if address.version == 6:
+            return  # An interface has an IPv6 address only once, so `add` has replaced it.
+        for there in self.addresses():
+            if there.interface == index and there.address.ip == address.ip and there.has_network:
+                # The kernel compares the prefix length only if IFA_ADDRESS is given.
+                body = _ADDRESS.pack(socket.AF_INET, there.address.network.prefixlen, 0, 0, index)
+                body += _attribute(_IFA_LOCAL, address.packed)
+                self._change(_RTM_DELADDR, 0, body + _attribute(_IFA_ADDRESS, address.packed))
+
     def _change(self, kind: int, flags: int, body: bytes) -> None:
         try:
             for _ in self._ask(kind, _ACK | flags, body):
@@ -372,11 +465,17 @@ def _attribute(kind: int, value: bytes) -> bytes:
 
 
 def _read(answer: bytes) -> InterfaceAddress:
-    _, prefix_length, _, _, index = _ADDRESS.unpack_from(answer)
+    _, prefix_length, flags, _, index = _ADDRESS.unpack_from(answer)
     values = _attributes(answer, _ADDRESS.size)
     # On a point-to-point link, IFA_ADDRESS is the address of the other end.
     packed = values.get(_IFA_LOCAL, values.get(_IFA_ADDRESS, b""))
-    return InterfaceAddress(index, ip_interface((packed, prefix_length)))
+    lifetimes = values.get(_IFA_CACHEINFO)
+    return InterfaceAddress(
+        index,
+        ip_interface((packed, prefix_length)),
+        is_leased=lifetimes is not None and _LIFETIMES.unpack(lifetimes)[1] <= LEASED_S_MAX,
+        is_secondary=bool(flags & (_SECONDARY | _DAD_FAILED)),
+    )
 
 
 def _attributes(answer: bytes, at: int) -> dict[int, bytes]:

@@ -78,10 +78,13 @@ class AddressWatch:
     def view(self) -> dict[str, FloatingAddressView]:
         """Return the state of each address, for operators."""
         now, held_for_s = datetime.now(UTC), self._floating.held_for_s()
+        owners = self._floating.permanent_at()
 
         def view_of(address: str, held: Holding | None) -> FloatingAddressView:
             if held is None:
-                return FloatingAddressView(holder=None, why_not=self._why_not(address))
+                return FloatingAddressView(
+                    holder=None, why_not=self._why_not(address), permanent_at=owners.get(address)
+                )
             is_here = held.name == self._name
             return FloatingAddressView(
                 holder=held.name,
@@ -146,6 +149,7 @@ class AddressWatch:
             for text, address in addresses.items()
             if self._floating.lacks or text not in places
         }
+        hindrances |= {text: self._floating.why_not(text) for text in self._floating.permanent_at()}
         for reason in {*hindrances.values()}:
             new = [a for a, why in hindrances.items() if why == reason != self._hindrances.get(a)]
             if new:

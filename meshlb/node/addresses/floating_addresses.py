@@ -17,6 +17,7 @@ from typing import Final
 import trio
 
 from meshlb.cluster.addresses.floating_addresses import AddressCleanup, FloatingAddresses
+from meshlb.cluster.addresses.permanent_addresses import PermanentAddresses
 from meshlb.cluster.addresses.site_reports import SiteReports
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.schema import ClusterSettings
@@ -86,11 +87,13 @@ def floating_addresses(
         # A node that stands aside still gets its leases, through the witness.
         return serving.accepting and not mesh.membership.me.stands_aside
 
+    addresses = () if cluster is None else cluster.addresses
+    interfaces = Interfaces()
     return FloatingAddresses(
         mesh,
-        () if cluster is None else cluster.addresses,
+        addresses,
         place=namespace_id(),
-        interfaces=Interfaces(),
+        interfaces=interfaces,
         neighbours=Neighbours(),
         lacks=_lacks(),
         voters=voters,
@@ -98,6 +101,7 @@ def floating_addresses(
         clients=_NodeClients(serving, redis, patience_s, is_taking_over),
         will=AddressCleanup(mesh, folder),
         sites=SiteReports(mesh, folder, refuses, time.monotonic()),
+        permanent=PermanentAddresses(mesh, addresses, interfaces, folder),
     )
 
 

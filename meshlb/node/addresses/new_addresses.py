@@ -1,5 +1,7 @@
 """Keeps a push from adding a floating address that another machine uses, such as the router's.
 
+A member's machine may have the address, as after keepalived, unless it is a permanent one there.
+
 All nodes probe, as the node that coordinates the push may be at another site. A node that cannot
 probe, or does not answer in time, raises no objection.
 
@@ -7,14 +9,16 @@ Spec: protocol/spec/addresses.md, A30.
 """
 
 from collections.abc import Collection, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from ipaddress import ip_interface
 from typing import Final, NamedTuple
 
 from meshlb.cluster.asking import Inquiry
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.values.kinds import IpInterface
+from meshlb.model import NodeName
 from meshlb.net.addresses.duplicates import machines_using
+from meshlb.net.addresses.interfaces import Interfaces, permanent_among
 from meshlb.net.addresses.neighbours import own_hardware_addresses
 from meshlb.wire.versions import Feature
 
@@ -34,7 +38,21 @@ class AddressUse(NamedTuple):
     users: tuple[tuple[str, str], ...] = ()
     """(IP address, MAC address) for each address that another machine answers for."""
     member_macs: tuple[str, ...] = ()
-    """The MAC addresses of this node, and of nodes with releases up to 0.7.1, which report none."""
+    """The MAC addresses of this node. It reports none if an address is `permanent`, so that
+    release 0.8.0 refuses the push too."""
+    permanent: tuple[str, ...] | None = None
+    """The addresses that this node's machine needs; None from release 0.8.0, which cannot tell."""
+
+
+class AddressConflict(NamedTuple):
+    """A new floating address, and the machine that has it."""
+
+    host: str
+    mac: str = ""
+    """The machine's MAC address; empty if the address `is_permanent`."""
+    member: NodeName | None = None
+    """The node on that machine. Unless the address `is_permanent`, its release cannot tell."""
+    is_permanent: bool = False
 
 
 class NewAddressCheck:
@@ -58,30 +76,35 @@ class NewAddressCheck:
         """Answer until cancelled."""
         await self._inquiry.run()
 
-    async def conflicts(self, addresses: Sequence[IpInterface]) -> dict[str, str]:
-        """Map each new address that a machine without a node uses to that machine's MAC address."""
+    async def conflicts(self, addresses: Sequence[IpInterface]) -> list[AddressConflict]:
+        """Return the new addresses that a machine uses, and may not be able to give up."""
         new = tuple(str(each.ip) for each in addresses if str(each.ip) not in self._in_force)
         if not new:
-            return {}
-        answers = (await self._inquiry.ask(new, timeout_s=ANSWER_S_MAX)).answers.values()
-        in_force = {host for each in answers for host in each.in_force}
-        member_macs = {mac for each in answers for mac in each.member_macs}
-        return {
-            host: mac
-            for each in answers
-            for host, mac in each.users
-            if host not in in_force and mac not in member_macs
-        }
+            return []
+        answers = (await self._inquiry.ask(new, timeout_s=ANSWER_S_MAX)).answers
+        in_force = {host for each in answers.values() for host in each.in_force}
+        members = {mac: name for name, each in answers.items() for mac in each.member_macs}
+        found = {}
+        for host, mac in (user for each in answers.values() for user in each.users):
+            member = members.get(mac)
+            if host not in in_force and (member is None or answers[member].permanent is None):
+                found[host] = AddressConflict(host, mac, member)
+        for name, each in answers.items():
+            for host in each.permanent or ():
+                found[host] = AddressConflict(host, member=name, is_permanent=True)
+        return [*found.values()]
 
     async def _probe(self, hosts: tuple[str, ...]) -> AddressUse:
         new = [ip_interface(host) for host in hosts if host not in self._in_force]
         users = await machines_using(new)
+        permanent: tuple[str, ...] = ()
+        with suppress(OSError), closing(Interfaces()) as interfaces:  # A sandbox may hide them.
+            listed = [*new, *map(ip_interface, self._in_force)]
+            found = permanent_among(listed, interfaces.addresses())
+            permanent = tuple(host for host in found if host in hosts)
         macs: list[str] = []
-        with suppress(OSError):
-            macs += [each.hex(":") for each in own_hardware_addresses()[:INTERFACES_MAX]]
-        if users:
-            older = self._mesh.lacking(Feature.ADDRESS_USE)
-            places = [ip_interface(m.address.host) for m in self._mesh.proxies() if m.name in older]
-            macs += (await machines_using(places)).values()
+        if not permanent:
+            with suppress(OSError):
+                macs += [each.hex(":") for each in own_hardware_addresses()[:INTERFACES_MAX]]
         in_force = tuple(host for host in hosts if host in self._in_force)
-        return AddressUse(in_force, tuple(users.items()), tuple(macs))
+        return AddressUse(in_force, tuple(users.items()), tuple(macs), permanent)

@@ -43,7 +43,7 @@ from meshlb.core.membership.members import Member
 from meshlb.errors import AdminError, ConfigError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import BootId, MemberState, NodeName, StickyBy
-from meshlb.node.addresses.new_addresses import NewAddressCheck
+from meshlb.node.addresses.new_addresses import AddressConflict, NewAddressCheck
 from meshlb.node.config.common_file import NOT_RUN, TO_UPGRADE, CommonFile, FileVote, ProposalReply
 from meshlb.node.config.comparison import REDIS_PASSWORD
 from meshlb.node.config.push_effects import PushEffects
@@ -131,7 +131,8 @@ class ConfigPusher:
             is_forced: push even if that undoes a manual change or a later push.
             is_for_upgrade: accept settings that need an upgrade; each node that needs one keeps its
                 former configuration until then.
-            takes_addresses: add floating addresses even if other machines answer for them.
+            takes_addresses: add floating addresses even if other machines answer for them, unless
+                one is the permanent address of a member.
 
         Raises:
             AdminError: nothing has changed; or the outcome is unknown, if the error says so.
@@ -140,7 +141,7 @@ class ConfigPusher:
             file, included, documents = await self._checked(
                 content, beside, by=by, is_forced=is_forced
             )
-            if not takes_addresses and (conflicts := await self._address_conflicts(documents)):
+            if conflicts := await self._address_conflicts(documents, is_taken=takes_addresses):
                 raise _refused(conflicts)
             former = await self._propose(file, is_forced=is_forced)
             try:
@@ -166,19 +167,39 @@ class ConfigPusher:
             view = await self._await_applied(agreed, tuple(sorted(removed)), names)
             return replace(view, for_witnesses=self._for_witnesses(documents[0], names))
 
-    async def _address_conflicts(self, documents: Iterable[Mapping[str, Any]]) -> list[str]:
-        """Return a fault for each new floating address that another machine uses."""
+    async def _address_conflicts(
+        self, documents: Iterable[Mapping[str, Any]], *, is_taken: bool
+    ) -> list[str]:
+        """Return a fault for each new floating address in use; if `is_taken`, only if permanent."""
         listed = [address for document in documents for address in floating_in(document)]
         if listed and (last := self.common.agreed.file) is not None:
             # An address of the last push is not new, although it may still wait for an upgrade.
             _, pushed = await in_own_thread(_parts_of, last.content, {})
             listed = [each for each in listed if each not in floating_in(pushed[0])]
         return [
-            f"cluster.addresses: expected an unused address, but the machine {mac} answers for"
-            f" {host}. Remove it from the list; or take it anyway with --take-addresses, as under"
-            " proxy ARP"
-            for host, mac in (await self.new_addresses.conflicts(listed)).items()
+            f"cluster.addresses: expected an unused address, but {self._described(conflict)}"
+            for conflict in await self.new_addresses.conflicts(listed)
+            if conflict.is_permanent or not is_taken
         ]
+
+    def _described(self, conflict: AddressConflict) -> str:
+        """Return who uses an address, and what the operator can do."""
+        host, member = conflict.host, conflict.member
+        if conflict.is_permanent:
+            return (
+                f"{host} is the only or primary address of {member} in its network. Remove it from"
+                " the list, or first replace it on that machine"
+            )
+        if member is not None:
+            return (
+                f"{member} has {host}, and runs {self._release_of(member)}, which would remove it"
+                " even if the machine needs it. Upgrade that node first; or take the address anyway"
+                " with --take-addresses"
+            )
+        return (
+            f"the machine {conflict.mac} answers for {host}. Remove it from the list; or take it"
+            " anyway with --take-addresses, as under proxy ARP"
+        )
 
     def _for_witnesses(
         self, document: Mapping[str, Any], changed: Iterable[str]
@@ -215,7 +236,7 @@ class ConfigPusher:
         """Have all live members try out a file as `push` does, and then withdraw it."""
         with self._exclusive_push(is_forced=is_forced, is_for_upgrade=True):
             file, _, documents = await self._checked(content, beside, by=by, is_forced=is_forced)
-            faults = [] if takes_addresses else await self._address_conflicts(documents)
+            faults = await self._address_conflicts(documents, is_taken=takes_addresses)
             former = await self._propose(file, is_forced=is_forced)
             try:
                 await self._await_prepared()

@@ -26,6 +26,7 @@ from meshlb.cluster.addresses.floating_addresses import (
     FloatingAddresses,
     LeaseReply,
 )
+from meshlb.cluster.addresses.permanent_addresses import PERMANENT, PermanentAddresses
 from meshlb.cluster.addresses.site_reports import SITE, SiteReports
 from meshlb.core.addresses.holder import ASK_S, STEADY_S, USE_S, VALID_S
 from meshlb.core.addresses.leases import LEASE_S, LeaseRequest, read_snapshot
@@ -68,6 +69,9 @@ class FakeInterfaces:
 
     def remove(self, address, index):
         self.actions.append(("remove", str(address.ip), index))
+
+    def remove_copies(self, address, index):
+        pass
 
     def close(self):
         pass
@@ -168,9 +172,10 @@ class LeasingMember:
         self.neighbours, self.cleanup = FakeNeighbours(self.actions), FakeCleanup()
         self.clients = FakeClients(self.actions)
         self.voters = VotersList(number=1, origin=7, names=voters or ("a",), may_lease=True)
+        listed = [ip_interface(address) for address in addresses]
         self.floating = FloatingAddresses(
             self.mesh,
-            [ip_interface(address) for address in addresses],
+            listed,
             place=1,
             interfaces=self.interfaces,
             neighbours=self.neighbours,
@@ -180,6 +185,7 @@ class LeasingMember:
             clients=self.clients,
             will=self.cleanup,
             sites=SiteReports(self.mesh, None, lambda since: False, 0.0),
+            permanent=PermanentAddresses(self.mesh, listed, self.interfaces, None),
         )
         self.actions.clear()
 
@@ -523,6 +529,50 @@ async def test_an_address_goes_with_the_network_of_its_interface(autojump_clock,
     member.interfaces.present = []
     await trio.sleep(LEASE_S)
     assert ("remove", VIP, ETH) in member.actions, "before another member has it"
+
+
+async def test_the_only_address_of_this_machine_is_left_alone_and_carries_others(autojump_clock):
+    other = "10.0.0.102"
+    member = LeasingMember(addresses=[f"{VIP}/24", f"{other}/24"], present=[f"{VIP}/24"])
+    async with running_tasks(member.floating.run):
+        await trio.sleep(2 * LEASE_S)
+        assert member.floating.holders() == {VIP: None, other: "a"}
+        assert member.floating.why_not(VIP) == f"{VIP} is the permanent address of a"
+        assert member.cleanup.after_crash[0] == [other]
+        request = [message for topic, message, _ in member.actions if topic == REQUEST][-1]
+        assert VIP in request.held, "older releases must not take it either"
+    assert [action for action in member.actions if action[1:] == (VIP, ETH)] == []
+
+
+async def test_a_held_address_stays_once_it_is_the_only_one_of_the_machine(autojump_clock, member):
+    member.interfaces.present = [f"{VIP}/24"]
+    member.floating.give_up()
+    await trio.sleep(LEASE_S)
+    assert "remove" not in member.kinds()
+
+
+async def test_an_address_floats_once_the_machine_has_its_own(autojump_clock, nursery):
+    member = LeasingMember(present=[f"{VIP}/32"])
+    nursery.start_soon(member.floating.run)
+    await trio.sleep(2 * LEASE_S)
+    assert "remove" not in member.kinds()
+    member.interfaces.present = [f"{VIP}/32", "10.0.0.1/24"]
+    await trio.sleep(2 * LEASE_S)
+    assert ("remove", VIP, ETH) in member.actions, "another member might take it"
+    assert member.floating.holders() == {VIP: "a"}
+
+
+async def test_the_permanent_address_of_another_member_is_released(autojump_clock, member):
+    member.mesh.hear("b", PERMANENT, PERMANENT.pack((VIP,)))
+    await trio.sleep(2 * ASK_S)
+    assert ("remove", VIP, ETH) in member.actions
+    member.actions.clear()
+    member.mesh.lose("b")
+    await trio.sleep(60)
+    assert "add" not in member.kinds(), "its machine may run on without the node"
+    member.mesh.hear("b", PERMANENT, PERMANENT.pack(()))
+    await trio.sleep(LEASE_S)
+    assert member.floating.holders() == {VIP: "a"}
 
 
 async def test_an_interface_that_vanishes_ends_nothing(autojump_clock, nursery):

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from meshlb.core.addresses.holder import VALID_S
 from meshlb.net.addresses.interfaces import (
     BridgePort,
     InterfaceAddress,
@@ -18,6 +19,7 @@ from meshlb.net.addresses.interfaces import (
     has_capability,
     interfaces_for,
     namespace_id,
+    permanent_among,
 )
 from meshlb.net.addresses.neighbours import Neighbours
 from tests.peers.harness.backends import tool
@@ -159,6 +161,68 @@ def test_an_address_goes_whatever_network_an_earlier_process_gave_it(host: Host)
     gone = {address.ip for address in FLOATING}
     assert not gone.intersection(each.address.ip for each in interfaces.addresses())
     interfaces.close()
+
+
+SECOND = "link add eth1 type veth peer name end1; link set eth1 up; link set end1 up"
+ROUTED = "route add default via 10.77.0.254"
+
+
+@pytest.mark.parametrize(
+    ("commands", "listed", "permanent"),
+    [
+        ("", "10.77.0.1 2001:db8::1 10.77.0.9", "10.77.0.1 2001:db8::1"),
+        ("link set eth0 down", "10.77.0.1", "10.77.0.1"),
+        # From DHCP, and as clouds configure it.
+        ("address add 10.9.0.1/24 dev eth0 valid_lft 600 preferred_lft 0", "10.9.0.1", "10.9.0.1"),
+        ("address add 10.9.0.1/32 dev eth0", "10.9.0.1", "10.9.0.1"),
+        # From keepalived or by hand, next to the machine's own.
+        ("address add 10.77.0.9/24 dev eth0", "10.77.0.9", ""),
+        ("address add 10.77.0.9/32 dev eth0", "10.77.0.9", ""),
+        ("address add 10.77.0.9/16 dev eth0", "10.77.0.9", ""),
+        ("address add 10.77.0.9/32 dev lo", "10.77.0.9", ""),
+        ("address add 2001:db8::9/64 dev eth0 nodad", "2001:db8::9", ""),
+        (f"{ROUTED}; {SECOND}; address add 10.77.0.9/24 dev eth1", "10.77.0.9", ""),
+        # The other address does not replace the machine's own.
+        ("address add 10.77.0.9/24 dev eth0", "10.77.0.1", "10.77.0.1"),
+        ("address add 10.77.0.9/32 dev eth0", "10.77.0.1", "10.77.0.1"),
+        (f"{SECOND}; address add 10.1.0.1/8 dev eth1", "10.77.0.1", "10.77.0.1"),
+        (f"{ROUTED}; {SECOND}; address add 10.77.0.9/24 dev eth1", "10.77.0.1", "10.77.0.1"),
+        # Both are listed.
+        ("address add 10.77.0.9/24 dev eth0", "10.77.0.1 10.77.0.9", "10.77.0.1"),
+        ("address add 2001:db8::9/128 dev eth0 nodad", "2001:db8::1 2001:db8::9", "2001:db8::1"),
+        (
+            "address add 2001:db8::9/64 dev eth0 nodad",
+            "2001:db8::1 2001:db8::9",
+            "2001:db8::1 2001:db8::9",
+        ),
+    ],
+)
+def test_an_address_is_permanent_if_its_machine_needs_it(
+    host: Host, commands: str, listed: str, permanent: str
+) -> None:
+    host.ip(*filter(None, commands.split("; ")))
+    interfaces, _ = entered_interfaces(host)
+    found = permanent_among([*map(ip_interface, listed.split())], interfaces.addresses())
+    interfaces.close()
+    assert sorted(found) == permanent.split()
+
+
+def test_an_address_that_a_node_has_added_is_not_permanent_and_replaces_none(host: Host) -> None:
+    own = ip_interface("2001:db8::1/64")
+    interfaces, index = entered_interfaces(host)
+    host.ip("address delete 10.77.0.1/24 dev eth0")
+    there: list[InterfaceAddress] = []
+
+    def are_added() -> bool:
+        for address in FLOATING:
+            interfaces.add(address, index, valid_s=VALID_S)
+        there[:] = interfaces.addresses()
+        return {each.ip for each in FLOATING} <= {each.address.ip for each in there}
+
+    wait_until(are_added, "they are seen before they expire")
+    interfaces.close()
+    assert permanent_among(FLOATING, there) == []
+    assert permanent_among([own], there) == [str(own.ip)]
 
 
 def test_an_interface_without_a_link_has_no_place_for_an_address(

@@ -36,6 +36,7 @@ class WatchingNode:
             held_for_s=lambda: dict.fromkeys(self.holding, self.held_for_s),
             announce=self.announced.append,
             lacks="",
+            permanent_at=dict,
             why_not=lambda address: "",
             is_held_unheard=lambda address: False,
         )

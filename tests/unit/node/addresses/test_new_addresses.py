@@ -5,7 +5,7 @@ from ipaddress import ip_interface
 import pytest
 
 from meshlb.cluster.asking import Inquiry, InquiryResult
-from meshlb.node.addresses.new_addresses import AddressUse, NewAddressCheck
+from meshlb.node.addresses.new_addresses import AddressConflict, AddressUse, NewAddressCheck
 from tests.fakes.mesh import FakeMesh
 
 OLD, NEW, MAC = "10.0.0.101", "10.0.0.102", "02:00:00:00:00:09"
@@ -14,12 +14,16 @@ OLD, NEW, MAC = "10.0.0.101", "10.0.0.102", "02:00:00:00:00:09"
 @pytest.mark.parametrize(
     ("other", "conflicts"),
     [
-        (AddressUse(), {NEW: MAC}),
-        (AddressUse(member_macs=(MAC,)), {}),
-        (AddressUse(in_force=(NEW,)), {}),  # An interrupted push has upgraded that node.
+        (AddressUse(), [AddressConflict(NEW, MAC)]),
+        (AddressUse(member_macs=(MAC,), permanent=()), []),
+        (AddressUse(in_force=(NEW,)), []),  # An interrupted push has upgraded that node.
+        (AddressUse(permanent=(NEW,)), [AddressConflict(NEW, member="b", is_permanent=True)]),
+        (AddressUse(member_macs=(MAC,)), [AddressConflict(NEW, MAC, "b")]),  # Release 0.8.0.
     ],
 )
-async def test_only_a_stranger_at_a_new_address_is_a_conflict(monkeypatch, other, conflicts):
+async def test_only_a_member_that_can_spare_a_new_address_may_have_it(
+    monkeypatch, other, conflicts
+):
     async def ask(_, question, *, timeout_s):
         assert question == (NEW,)
         return InquiryResult({"a": AddressUse(users=((NEW, MAC),)), "b": other}, {}, ())

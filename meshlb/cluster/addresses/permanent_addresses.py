@@ -1,0 +1,149 @@
+"""Keeps all members away from a floating address that is the permanent address of a machine.
+
+Suppose 10.0.0.2 is listed by mistake, and is the only address of B's machine in its network. B must
+not remove it, and A must not take it, even while B's node is stopped. So B reports its permanent
+addresses (see `permanent_among`), and A saves those that it lists. B reports unlisted addresses
+too, because A may get the wrong list first.
+
+Spec: protocol/spec/addresses.md, A33 and A34.
+"""
+
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import structlog
+import trio
+
+from meshlb.bounded import keep_newest
+from meshlb.cluster.mesh import Mesh
+from meshlb.config.values.kinds import IpInterface
+from meshlb.core.membership.members import MEMBERS_MAX
+from meshlb.errors import StoreError
+from meshlb.model import NodeName
+from meshlb.net.addresses.interfaces import InterfaceAddress, Interfaces, permanent_among
+from meshlb.store.files import NO_CLUSTER, ClusterFile
+from meshlb.wire.topics import PayloadCodec, Topic
+
+PERMANENT: Final = Topic("addresses-permanent", tuple[str, ...], in_lockdown=True)
+
+PERMANENT_FILE: Final = "addresses-permanent"
+
+UNLISTED_MAX: Final = 64
+"""How many addresses a member reports besides those that it lists as floating. It leaves out the
+newest interfaces, which usually belong to containers."""
+
+FRESH_S: Final = 2.0
+"""How long a reading of the interfaces is used for the streams that open."""
+
+_SAVED: Final = PayloadCodec(dict[NodeName, tuple[str, ...]])
+
+_log = structlog.get_logger("meshlb.addresses")
+
+
+class PermanentAddresses:
+    """Exchanges and saves the reports.
+
+    Attributes:
+        here: the floating addresses that are permanent addresses of this machine.
+    """
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        floating: Sequence[IpInterface],
+        interfaces: Interfaces,
+        folder: Path | None,
+    ) -> None:
+        """Read the saved reports from `folder`; the caller closes `interfaces`."""
+        self._mesh, self._floating, self._interfaces = mesh, floating, interfaces
+        self._listed = frozenset(str(each.ip) for each in floating)
+        self.here: tuple[str, ...] = ()
+        self._report: tuple[str, ...] = ()
+        self._read_at = -math.inf
+        self._has_greeted = False
+        """Whether any stream has opened; before that, the mesh may not be running."""
+        self._elsewhere: dict[NodeName, tuple[str, ...]] = {}
+        """The floating addresses that each other member has reported; no value is empty."""
+        remedy = "no action is needed: the other members report again"
+        self._file = ClusterFile(
+            folder,
+            PERMANENT_FILE,
+            NO_CLUSTER,
+            pack=_SAVED.pack,
+            unpack=_SAVED.unpack,
+            remedy=remedy,
+        )
+        self._load()
+        mesh.broadcasts.handle(PERMANENT, self._receive)
+        mesh.best_effort.watch(opened=self._greet)
+
+    def owners(self) -> dict[str, NodeName]:
+        """Map each floating address that must not move to the member whose machine has it."""
+        others = {address: name for name, each in self._elsewhere.items() for address in each}
+        return others | dict.fromkeys(self.here, self._mesh.name)
+
+    def update(self, there: Sequence[InterfaceAddress]) -> None:
+        """Find the permanent addresses among all that the machine has now, and report changes."""
+        self._read_at = trio.current_time()
+        self.here = tuple(permanent_among(self._floating, there))
+        report = (*self.here, *self._unlisted(there))
+        if report != self._report and self._has_greeted:
+            self._mesh.best_effort.post(PERMANENT, report)
+        self._report = report
+
+    def is_here_now(self, address: str) -> bool:
+        """Read the interfaces, and return whether `address` is permanent; or raise `OSError`."""
+        return address in permanent_among(self._floating, self._interfaces.addresses())
+
+    def _unlisted(self, there: Sequence[InterfaceAddress]) -> list[str]:
+        # A witness is often at another site, where an equal address means nothing.
+        if self._mesh.members()[0].is_witness:
+            return []
+        candidates = [
+            each.address
+            for each in there
+            if each.has_network
+            and not (each.address.ip.is_loopback or each.address.ip.is_link_local)
+            and str(each.address.ip) not in self._listed
+        ]
+        return [ip for each in candidates[:UNLISTED_MAX] for ip in permanent_among([each], there)]
+
+    def _greet(self, peer: NodeName) -> None:
+        # Nothing else calls `update` at a member without floating addresses.
+        if not self._listed and trio.current_time() >= self._read_at + FRESH_S:
+            with suppress(OSError):  # A sandbox may hide them.
+                self.update(self._interfaces.addresses())
+        self._has_greeted = True
+        self._mesh.best_effort.post(PERMANENT, self._report, to=peer)
+
+    def _receive(self, sender: NodeName, report: tuple[str, ...]) -> None:
+        listed = tuple(sorted(self._listed.intersection(report)))
+        if listed == self._elsewhere.get(sender, ()):
+            return
+        if listed:
+            keep_newest(self._elsewhere, sender, listed, MEMBERS_MAX)
+        else:
+            del self._elsewhere[sender]
+        self._save()
+
+    def _load(self) -> None:
+        try:
+            saved = self._file.load() or {}
+        except StoreError as error:
+            _log.warning("cannot read the saved permanent addresses of members", reason=str(error))
+            self._save()
+            return
+        for name, report in saved.items():
+            if listed := tuple(sorted(self._listed.intersection(report))):
+                self._elsewhere[name] = listed
+        if self._elsewhere != saved:  # An address that is listed again later starts afresh.
+            self._save()
+
+    def _save(self) -> None:
+        complaint = "cannot save the permanent addresses of members"
+        save = partial(self._file.try_to_save, dict(self._elsewhere), _log.warning, complaint)
+        self._mesh.disk.submit(PERMANENT_FILE, save)

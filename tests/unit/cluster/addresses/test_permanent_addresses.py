@@ -1,0 +1,62 @@
+"""What members report of their permanent addresses, and for how long the others remember it."""
+
+from ipaddress import ip_interface
+from types import SimpleNamespace
+
+from meshlb.cluster.addresses.permanent_addresses import (
+    PERMANENT,
+    PERMANENT_FILE,
+    UNLISTED_MAX,
+    PermanentAddresses,
+)
+from meshlb.net.addresses.interfaces import InterfaceAddress
+from tests.fakes.voting_mesh import VotingMesh
+
+VIP = "10.0.0.101"
+
+
+def started(folder, listed=(VIP,), present=()):
+    """Return the mesh of the member "a", and its knowledge of permanent addresses."""
+    mesh = VotingMesh("a", "b")
+    mesh.disk = SimpleNamespace(submit=lambda name, save: save())
+    mesh.watch = lambda opened: setattr(mesh, "open_stream", opened)
+    there = [InterfaceAddress(index, ip_interface(each)) for index, each in enumerate(present)]
+    interfaces = SimpleNamespace(addresses=lambda: there)
+    return mesh, PermanentAddresses(mesh, [*map(ip_interface, listed)], interfaces, folder)
+
+
+async def test_a_report_outlasts_a_restart_until_the_address_leaves_the_list(tmp_path):
+    mesh, _ = started(tmp_path)
+    mesh.hear("b", PERMANENT, PERMANENT.pack(("10.0.0.2",)))
+    assert not (tmp_path / PERMANENT_FILE).exists(), "a healthy cluster writes nothing"
+    mesh.hear("b", PERMANENT, PERMANENT.pack(("10.0.0.2", VIP)))
+    assert started(tmp_path)[1].owners() == {VIP: "b"}
+    assert started(tmp_path, listed=())[1].owners() == {}
+    assert started(tmp_path)[1].owners() == {}
+
+
+async def test_a_damaged_file_keeps_no_node_from_starting(tmp_path):
+    started(tmp_path)[0].hear("b", PERMANENT, PERMANENT.pack((VIP,)))
+    file = tmp_path / PERMANENT_FILE
+    file.write_bytes(file.read_bytes()[:-3])
+    assert started(tmp_path)[1].owners() == {}
+
+
+async def test_a_member_that_lists_nothing_reports_its_first_permanent_addresses():
+    networks = [f"10.1.{number}.1" for number in range(UNLISTED_MAX + 1)]
+    present = ["127.0.0.1/8", "fe80::1/64", *(f"{each}/24" for each in networks)]
+    mesh, _ = started(None, listed=(), present=present)
+    mesh.open_stream("b")
+    assert mesh.told[-1] == (PERMANENT, PERMANENT.pack(tuple(networks[:UNLISTED_MAX])), "b")
+
+
+async def test_a_change_is_reported_to_all_members_once():
+    mesh, permanent = started(None)
+    permanent.update([InterfaceAddress(1, ip_interface(f"{VIP}/24"))])
+    mesh.open_stream("b")
+    for _ in range(2):
+        permanent.update([])
+    assert [(PERMANENT.unpack(said), to) for _, said, to in mesh.told] == [
+        ((VIP,), "b"),
+        ((), None),
+    ]
