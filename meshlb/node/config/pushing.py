@@ -606,7 +606,10 @@ class ConfigPusher:
             running = self.common.running if name == self.common.name else None
             running = running or self.common.others.get(name)
             if running is None:
-                reasons[name] = "has not reported which configuration it runs"
+                # A report ends with its stream, seconds before a killed member is declared dead.
+                # So a missing one shows another file only if the member's release never reports.
+                if name not in self.common.heard and name in self._mesh.lacking(Feature.FILES):
+                    reasons[name] = "has not reported which configuration it runs"
             elif running.faults:
                 reasons[name] = f"push {agreed.number}: {'; '.join(running.faults)}"
             elif running.number < agreed.number:

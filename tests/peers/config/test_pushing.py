@@ -176,6 +176,20 @@ def test_settings_that_need_an_upgrade_wait_for_it(cluster: PushedCluster) -> No
     wait_until(lambda: not differing(third), "all use the file")
 
 
+def test_a_killed_member_is_never_said_to_use_another_configuration(cluster: PushedCluster) -> None:
+    first, _, third = cluster.nodes
+    assert cluster.push(cluster.text("s1", "s2")).returncode == 0
+
+    def is_seen_as(state: str) -> bool:
+        assert differing(first) == {}
+        return first.members()[third.name] == state
+
+    third.kill()
+    wait_until(lambda: is_seen_as("dead"), "lb-3 is declared dead")
+    third.start()
+    wait_until(lambda: is_seen_as("alive") and third.is_ready, "lb-3 is back")
+
+
 def differing(node: Node) -> dict[str, str]:
     return dict(node.status()["config"]["differing"])
 

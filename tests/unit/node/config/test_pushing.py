@@ -872,6 +872,19 @@ async def test_members_of_one_release_are_compared_without_a_push(
     assert first.pushing.differing() == second.pushing.differing() == expected
 
 
+async def test_a_member_whose_stream_has_closed_is_not_said_to_use_another_file(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
+    first, _, third = cluster.members.values()
+    await first.push()
+    first.closed(third.name)  # It was killed, and nobody has declared it dead yet.
+    assert first.pushing.differing() == {}
+    cluster.old.add(third.name)
+    assert first.pushing.differing() == {}
+    first.common.heard.remove(third.name)  # A release without pushes never reports its file.
+    assert [*first.pushing.differing()] == [third.name]
+
+
 async def test_equal_files_that_a_tool_wrote_after_a_push_are_no_finding(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
