@@ -29,12 +29,13 @@ from meshlb.model import UnixAddress
 from meshlb.monitoring.facts.client_outcomes import OwnPorts
 from meshlb.monitoring.facts.machine_limits import local_ports, measure
 from meshlb.monitoring.rules.outlook import Fill
-from meshlb.monitoring.rules.symptoms import PINS_AT_BOUND, PINS_CROWDED
+from meshlb.monitoring.rules.symptoms import OF_FLOWS, PINS_AT_BOUND, PINS_CROWDED
 from meshlb.net import alarms
 from meshlb.net.containment import Contained, keep_running
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.serving import Serving
 from meshlb.proxy.buffers.memory_and_disk_limits import NODE_LIMIT, default_directory
+from meshlb.proxy.listeners.udp_ports import FlowBound, FlowLimit
 from meshlb.proxy.logs.access_log import LINES_MAX as ACCESS_LINES_MAX
 from meshlb.records import dataclass
 from meshlb.store import LmdbPins
@@ -57,6 +58,13 @@ MEASURE_EVERY_S: Final = 10.0
 
 RELIEF: Final = 1.25
 """Hysteresis: a near limit stays near until this multiple of its margin is free again."""
+
+FLOW_REMEDIES: Final = {
+    FlowBound.MAX_CONNECTIONS: "raise `max_connections`",
+    FlowBound.OPEN_FILES: "raise the limit on open files (`ulimit -Hn`, LimitNOFILE= of systemd)",
+    FlowBound.PORT_RANGE: "widen net.ipv4.ip_local_port_range and reload",
+    FlowBound.FREE_PORTS: "widen net.ipv4.ip_local_port_range",
+}
 
 log = structlog.get_logger()
 
@@ -197,9 +205,16 @@ def _written_paths(parts: LimitedParts, has_buffered: bool) -> list[Path]:
 def fills(parts: LimitedParts) -> Iterator[Fill]:
     """Yield the use of the node's own limits that are approached gradually."""
     settings, proxy = parts.reloader.settings, parts.serving.counters().proxy
+    flow_limits = {each.name: each.flow_limit for each in parts.serving.plane.listeners.for_udp}
     for each in settings.listeners:
-        if (counted := proxy.listeners.get(each.name)) is not None:
-            where, remedy = f"listener {each.name}", "raise it, or new clients will wait"
+        if (counted := proxy.listeners.get(each.name)) is None:
+            continue
+        where = f"listener {each.name}"
+        if (limit := flow_limits.get(each.name)) is not None:
+            remedy = f"{_flow_remedy(limit)}, or new flows will end older ones"
+            yield Fill(_flow_limit_name(limit), where, counted.connections, limit.most, remedy)
+        else:
+            remedy = "raise it, or new clients will wait"
             yield Fill("max_connections", where, counted.connections, each.max_connections, remedy)
     if any(each.connections for each in proxy.listeners.values()):
         yield from port_fills(parts.serving.plane.pools.values(), local_ports())
@@ -238,6 +253,7 @@ def uses(parts: LimitedParts) -> Iterator[LimitUsage]:
     yield from _of_names(parts)
     proxy = parts.serving.counters().proxy
     yield from _of_clients(parts, proxy)
+    yield from _of_flows(parts)
 
     def state(limit: str, most: int, used: int, beyond: str) -> LimitUsage:
         return LimitUsage(limit, "", most, used >= most, 0, beyond)
@@ -313,6 +329,34 @@ def _of_names(parts: LimitedParts) -> Iterator[LimitUsage]:
             f"{left_out:,} more get no requests",
             {"pool": pool, "backend": backend},
         )
+
+
+def _of_flows(parts: LimitedParts) -> Iterator[LimitUsage]:
+    """Yield the limits that have ended UDP flows."""
+    found: dict[tuple[str, str], LimitUsage] = {}
+    for listener in parts.serving.plane.listeners.for_udp:
+        for limit, flows in listener.evictions.items():
+            name = _flow_limit_name(limit), "" if limit.is_shared else f"listener {listener.name}"
+            times = flows + (found[name].times if name in found else 0)
+            beyond = (
+                "each new UDP flow ends the one that was silent longest, which costs CPU time;"
+                f" {_flow_remedy(limit)}"
+            )
+            about = {"listener": listener.name, **OF_FLOWS}
+            found[name] = LimitUsage(*name, limit.most, False, times, beyond, about)
+    yield from found.values()
+
+
+def _flow_limit_name(limit: FlowLimit) -> str:
+    if limit.bound is FlowBound.MAX_CONNECTIONS:
+        return "max_connections"
+    if limit.bound is FlowBound.FREE_PORTS:
+        return "local ports"
+    return "UDP flows of all listeners" if limit.is_shared else "UDP flows"
+
+
+def _flow_remedy(limit: FlowLimit) -> str:
+    return f"{FLOW_REMEDIES[limit.bound]} or shorten `timeouts.idle`"
 
 
 def _of_clients(parts: LimitedParts, proxy: ProxyCounters) -> Iterator[LimitUsage]:

@@ -12,7 +12,9 @@ from typing import Final, NamedTuple
 from meshlb.core.fitness.checks import NO_DUTY, RULES, Check, Diagnosis, Duty
 from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Finding, Trouble
 from meshlb.monitoring.rules.evidence import Evidence
+from meshlb.monitoring.rules.symptoms import OF_FLOWS
 from meshlb.text.name_lists import some
+from meshlb.views import LimitView
 
 CONFIRMED_S: Final = 4.0
 """The delay before a fault that has moved no duty is reported: about one periodic evaluation."""
@@ -167,6 +169,9 @@ def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Fin
     for alike in _by_part(_paired(evidence.diagnoses)):
         worst, finding = alike[0], _finding(alike)
         is_own = worst.members == (evidence.status.node,)
+        if is_own and worst.check is Check.CPU and (limit := _flow_limit(evidence)):
+            # The other members do not know the limit; the grade makes them show this wording.
+            finding = _finding(alike, _evicting(limit))._replace(grade=1)
         is_news = not worst.is_over and _stands_out(worst, evidence)
         after_s = 0.0 if worst.given_up else CONFIRMED_S
         if kind := CAUSE_OF.get(worst.check):
@@ -184,6 +189,21 @@ def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Fin
             is_news = is_news and not explained
         found.append(finding._replace(after_s=after_s if is_news else ONLY_IF_OPEN))
     return found
+
+
+def _flow_limit(evidence: Evidence) -> LimitView | None:
+    """Return a limit on UDP flows that this node has reached."""
+    return next((it for it in evidence.status.limits if OF_FLOWS.items() <= it.about.items()), None)
+
+
+def _evicting(limit: LimitView) -> Symptom:
+    """Return the wording for a node that runs late while it keeps replacing UDP flows."""
+    name = " of ".join(filter(None, (limit.limit, limit.where)))
+    usual = SYMPTOMS[Check.CPU]
+    return usual._replace(
+        text="Member {member} runs late at a limit on UDP flows",
+        remedy=f"the limit is {limit.most:,} {name}: {limit.beyond}; failing that, {usual.remedy}",
+    )
 
 
 def _of_tie(evidence: Evidence) -> Finding:
@@ -252,8 +272,9 @@ def _stands_out(diagnosis: Diagnosis, evidence: Evidence) -> bool:
     return any(not each.witness for each in alive.values())
 
 
-def _finding(alike: Sequence[Diagnosis]) -> Finding:
-    worst, symptom = alike[0], SYMPTOMS[alike[0].check]
+def _finding(alike: Sequence[Diagnosis], symptom: Symptom | None = None) -> Finding:
+    worst = alike[0]
+    symptom = symptom or SYMPTOMS[worst.check]
     member, is_line = " or ".join(worst.members), len(worst.members) > 1
     given_up = reduce(or_, (each.given_up for each in alike), NO_DUTY)
     ends = " and ".join(worst.members) if is_line else f"{member} and the other members"

@@ -18,6 +18,8 @@ PIN_LIMIT_REACHED: Final = Trouble(
     "limits_reached", WARNING, "{limit}", text=LIMIT_REACHED.text, detail="{beyond}"
 )
 """The finding for the two pin limits. They vary with free disk space, so its id omits the value."""
+OF_FLOWS: Final = {"protocol": "udp"}
+"""What the `about` of a limit on UDP flows has, in addition to the listener."""
 
 
 def of_clients(evidence: Evidence) -> Iterator[Finding]:

@@ -52,11 +52,15 @@ class ListenerSet:
         """The sockets that an earlier reload has replaced, and that are still open."""
         return [late.sock for late in self._latecomers if not late.is_over]
 
+    @property
+    def for_udp(self) -> list[UdpListener]:
+        """The current UDP listeners."""
+        return [each for each in self.current if isinstance(each, UdpListener)]
+
     def transparency_faults(self) -> Iterator[tuple[str, str]]:
         """Yield the `TransparentSender.faults` of all UDP listeners."""
-        for listener in self.current:
-            if isinstance(listener, UdpListener):
-                yield from listener.transparent.faults(listener.pools.every.values())
+        for listener in self.for_udp:
+            yield from listener.transparent.faults(listener.pools.every.values())
 
     def release(self, wanted: Sequence[ListenerSettings], sockets: ListenerSockets) -> None:
         """Begin a reload: drain the listeners that are not wanted, and give up replaced sockets."""

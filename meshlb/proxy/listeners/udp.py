@@ -27,7 +27,6 @@ from meshlb.config.schema import ListenerSettings
 from meshlb.logs.bugs import report_bug
 from meshlb.model import Address
 from meshlb.net.containment import Contained, end_failed, keep_running
-from meshlb.net.descriptors import left_to_flows
 from meshlb.net.owned_clients import OwnedClient, take_from_c
 from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import address_of, is_silent
@@ -54,7 +53,7 @@ from meshlb.proxy.listeners.reopening import reopen
 from meshlb.proxy.listeners.udp_backlog import BacklogBuffer, BacklogPacer
 from meshlb.proxy.listeners.udp_flow import MovingFlow, UdpFlow
 from meshlb.proxy.listeners.udp_plan import FlowPlan, FlowTable, UdpPlan
-from meshlb.proxy.listeners.udp_ports import FlowPorts
+from meshlb.proxy.listeners.udp_ports import FlowLimit, FlowPorts
 from meshlb.proxy.listeners.udp_transparency import TransparentSender
 from meshlb.proxy.logs.request_counts import forget_outcomes
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
@@ -85,6 +84,8 @@ class UdpListener:
         buffer: the buffer into which datagrams are read, one at a time.
         closed_ports: the backends whose port is closed, each with the flows that wait for it.
         arriving: the flows of the previous process, which `listen` continues.
+        flow_limit: the lowest of the limits on this listener's flows.
+        evictions: how many of its flows each limit has ended since the last `apply`.
         recheck_s: how often a flow is checked for time-outs until it has its backend and rule.
         tls: None, because datagrams have no TLS.
     """
@@ -139,8 +140,9 @@ class UdpListener:
         self.timeouts = settings.timeouts
         guards = Guards(self.context, None)
         self.ports.read_limits()
-        flows_max = min(settings.max_connections, left_to_flows(), self.ports.flows_max)
-        self.context.gate.apply(guards, pools.limit, max_connections=flows_max)
+        self.flow_limit = self.ports.limit_of_listener(settings.max_connections)
+        self.evictions: Counter[FlowLimit] = Counter()
+        self.context.gate.apply(guards, pools.limit, max_connections=self.flow_limit.most)
         self.recheck_s = min(
             RECHECK_S_MAX,
             settings.timeouts.idle_s,
@@ -344,7 +346,7 @@ class UdpListener:
 
     def _make_room(self) -> None:
         if self.context.gate.is_full:
-            self._plan.evict()
+            self._plan.evict(self.flow_limit)
         else:
             self.ports.make_room()
 
@@ -463,6 +465,12 @@ class UdpListener:
         """Count dropped datagrams, or a dropped flow."""
         if datagrams:
             self.counters.datagrams_dropped[reason] += datagrams
+
+    def count_evicted(self, limit: FlowLimit, flows: int = 1) -> None:
+        """Count flows that were ended to keep to `limit`."""
+        if flows:
+            self.evictions[limit] += flows
+            self.count_dropped("flow-evicted", flows)
 
     def forget(self, flow: UdpFlow) -> None:
         """Remove a flow that has ended."""

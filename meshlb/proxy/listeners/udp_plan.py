@@ -37,7 +37,7 @@ from meshlb.proxy.listeners.udp_flow import (
     log_flow,
     may_leave_stand_in,
 )
-from meshlb.proxy.listeners.udp_ports import FlowOwner, FlowPorts
+from meshlb.proxy.listeners.udp_ports import FlowLimit, FlowOwner, FlowPorts
 from meshlb.proxy.logs.request_counts import place_of
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
@@ -63,7 +63,10 @@ FlowTable = OrderedDict[Any, UdpFlow | OwnedClient]
 class PlanHost(FlowHost, Protocol):
     """The part of a `UdpListener` that its plan uses."""
 
+    flow_limit: FlowLimit
+
     def admit(self, key: object, client: str) -> bool: ...
+    def count_evicted(self, limit: FlowLimit, flows: int = 1) -> None: ...
     def count_unread(self) -> None: ...
     def on_datagrams(self, event: int) -> None: ...
 
@@ -250,7 +253,7 @@ class UdpPlan:
         context = self.context
         target = self._listener.pools.target
         self.flows_max = context.gate.room + len(self.flows)
-        self.all_flows_max = self.ports.flows_max
+        self.all_flows_max = self.ports.limit.most
         self.idle_s = listener.timeouts.idle_s
         self.recheck_s = listener.recheck_s
         self.is_logged = context.recorder.connections.is_on
@@ -286,12 +289,12 @@ class UdpPlan:
         counters.relayed_down_bytes += self.down_bytes
         counters.pins_hit += self.pins_hit
         self._listener.count_dropped("unsent", self.unsent)
-        self._listener.count_dropped("flow-evicted", self.evicted)
+        self._listener.count_evicted(self._listener.flow_limit, self.evicted)
         self.up_bytes = self.down_bytes = self.unsent = self.evicted = self.pins_hit = 0
 
-    def evict(self) -> None:
-        """End the flow whose client has been silent for the longest time."""
-        self._listener.count_dropped("flow-evicted")
+    def evict(self, limit: FlowLimit) -> None:
+        """End the flow whose client has been silent for the longest time, because of `limit`."""
+        self._listener.count_evicted(limit)
         next(iter(self.flows.values())).abort()
 
     def use_socket(self, fd: int, unread: int) -> None:

@@ -7,16 +7,18 @@ reply could reach another client. A closed port therefore *rests* for a while, a
 TIME_WAIT: a new flow that gets it opens another socket. Other programs can still use the port.
 """
 
+import enum
 import socket
 from collections import OrderedDict
 from collections.abc import Sized
+from operator import attrgetter
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import trio
 
 from meshlb.model import Address
-from meshlb.net.descriptors import left_to_all_flows
+from meshlb.net.descriptors import left_to_all_flows, left_to_flows
 from meshlb.net.sockets.udp import NoLocalPortError, open_udp
 
 PORT_RANGE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -33,13 +35,32 @@ PORT_DRAWS_MAX: Final = 64
 """After this many tries a flow accepts a resting port, as other programs must hold the rest."""
 
 
+class FlowBound(enum.Enum):
+    """What sets a limit on flows."""
+
+    MAX_CONNECTIONS = enum.auto()
+    OPEN_FILES = enum.auto()
+    PORT_RANGE = enum.auto()
+    FREE_PORTS = enum.auto()
+    """Other sockets have taken the rest of the port range."""
+
+
+class FlowLimit(NamedTuple):
+    """A limit at which a new flow evicts another one."""
+
+    most: int
+    bound: FlowBound
+    is_shared: bool = False
+    """Whether the flows of all listeners count, or those of one."""
+
+
 class FlowOwner(Protocol):
     """The part of a `UdpPlan` that is needed here."""
 
     @property
     def flows(self) -> Sized: ...
 
-    def evict(self) -> None: ...
+    def evict(self, limit: FlowLimit) -> None: ...
 
 
 class FlowPorts:
@@ -47,7 +68,7 @@ class FlowPorts:
 
     Attributes:
         owners: the listeners that have a socket.
-        flows_max: the most flows of all of them.
+        limit: the limit on the flows of all of them.
         resting: the ports, with the end of their rest; the earliest is first.
     """
 
@@ -57,13 +78,24 @@ class FlowPorts:
         self.read_limits()
 
     def read_limits(self) -> None:
-        """Compute `flows_max` from the current port range and descriptor limit."""
+        """Compute `limit` from the current port range and descriptor limit."""
         try:
             first, last = map(int, PORT_RANGE.read_bytes().split())
             self._ports = last - first + 1
         except (OSError, ValueError):
             self._ports = USUAL_PORTS
-        self.flows_max = max(1, min(int(PORTS_SHARE * self._ports), left_to_all_flows()))
+        self.limit = _lowest(
+            FlowLimit(max(1, int(PORTS_SHARE * self._ports)), FlowBound.PORT_RANGE, is_shared=True),
+            FlowLimit(max(1, left_to_all_flows()), FlowBound.OPEN_FILES, is_shared=True),
+        )
+
+    def limit_of_listener(self, max_connections: int) -> FlowLimit:
+        """Return the limit on the flows of one listener."""
+        return _lowest(
+            FlowLimit(max_connections, FlowBound.MAX_CONNECTIONS),
+            FlowLimit(left_to_flows(), FlowBound.OPEN_FILES),
+            self.limit._replace(is_shared=False),
+        )
 
     @property
     def _flows(self) -> int:
@@ -71,8 +103,8 @@ class FlowPorts:
 
     def make_room(self) -> None:
         """End a flow if there is no room for another one."""
-        if self._flows >= self.flows_max:
-            self._fullest.evict()
+        if self._flows >= self.limit.most:
+            self._fullest.evict(self.limit)
 
     @property
     def _fullest(self) -> FlowOwner:
@@ -86,7 +118,7 @@ class FlowPorts:
         except NoLocalPortError:
             if not self.owners or len(self._fullest.flows) < 2:  # One may be the caller's.
                 raise
-            self._fullest.evict()
+            self._fullest.evict(FlowLimit(self._ports, FlowBound.FREE_PORTS, is_shared=True))
             sock = open_udp(address)
         for _ in range(PORT_DRAWS_MAX):
             if not (self.resting and self.is_resting(sock.getsockname()[1])):
@@ -108,3 +140,7 @@ class FlowPorts:
             while resting and (len(resting) > most or next(iter(resting.values())) <= now):
                 resting.popitem(last=False)
         return port in resting
+
+
+def _lowest(*limits: FlowLimit) -> FlowLimit:
+    return min(limits, key=attrgetter("most"))

@@ -80,6 +80,21 @@ def test_a_full_disk_is_the_cause_of_its_usual_finding() -> None:
     assert "lb-2 accepts no writes: the others serve its Redis clients" in finding.causes[0]
 
 
+def test_a_node_that_runs_late_at_a_limit_on_flows_names_it_to_all_members() -> None:
+    def sick_finding(**about: str) -> Finding:
+        limit = {"limit": "max_connections", "where": "listener logs", "most": 100}
+        limits = [limit | {"beyond": "raise it", "about": about}]
+        found = verdict(Diagnosis((TWO,), Check.CPU, amount=90), status={"limits": limits})
+        return next(each for each in found if each.kind == "sick")
+
+    of_flows = sick_finding(listener="logs", protocol="udp")
+    of_connections = sick_finding(listener="logs")
+    assert of_flows.text == "Member lb-2 runs late at a limit on UDP flows"
+    assert "the limit is 100 max_connections of listener logs: raise it" in of_flows.detail
+    assert of_connections.text == "Member lb-2 gets too little CPU time"
+    assert of_flows.id == of_connections.id
+
+
 def test_a_lost_pool_is_the_cause_of_the_finding_of_that_pool_only() -> None:
     down = [NONE_UP(pool=pool, effect="get 503", why="") for pool in ("app", "other")]
     app, other = verdict(Diagnosis((TWO,), Check.POOL, "app", given_up=Duty.DNS), unserved=down)
