@@ -10,6 +10,7 @@ that is not in KEYS; from then on it runs as a transaction.
 
 import random
 import time
+from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
@@ -61,6 +62,9 @@ elements for the other calls.
 
 ROUNDS_MAX: Final = 64
 """The most runs of a multi-key script, which restarts whenever it needs data that is not loaded."""
+
+MISSES_MAX: Final = 2
+"""How often such a script restarts for some parts of one key; then all its parts are fetched."""
 
 SLOW_S: Final = 2 * TURN_S
 """A script that has taken longer is not tried within consensus next time, but starts in a task."""
@@ -180,7 +184,7 @@ async def _evaluate(asked: _Run, keyspace: Keyspace) -> Reply:
     script restarts if the guess was wrong.
     """
     present = await _read(keyspace, asked.keys)
-    missed: set[bytes] = set()
+    misses: Counter[bytes] = Counter()
     for _ in range(ROUNDS_MAX):
         calls = _Calls(present, keyspace.clock_ms(), guess=keyspace.guess)
         error: CommandError | None = None
@@ -191,12 +195,11 @@ async def _evaluate(asked: _Run, keyspace: Keyspace) -> Reply:
             key = calls.step.key
             if missing.work is not None:
                 await in_turns(missing.work)
-            elif key in missed:
-                # At a key's second miss, fetch all of it rather than restart for each part.
+            elif misses[key] >= MISSES_MAX:
                 present[key] = await keyspace.read(key, with_parts=True)
             else:
                 await keyspace.prepare_for(calls.step)
-                missed.add(key)
+                misses[key] += 1
             continue
         except CommandError as failure:
             error = failure

@@ -188,7 +188,11 @@ class Attempt:
             case (EntryStream(), Chunking() as chunks):
                 content.adopt_parts(chunks)
         value = _encode_if_fits(after)
-        if _needs_split(value, content, current) and self._parts.may_divide:
+        keeps_content = value is not None and current is not None and value.data == current.data
+        # A pipeline does not wait for a change of only the expiry, so that must not need a task.
+        # But a transaction stores the old and the new value together, and may need the room.
+        may_split = self._parts.may_divide and (self._parts.is_in_transaction or not keeps_content)
+        if may_split and _needs_split(value, content, current):
             yield _NeedsSplit(content)
             value = None
         return _ChangeResult(current, value or encode(after), outcome, before, _parts_of(after))
@@ -354,9 +358,6 @@ def _needs_split(value: Value | None, elements: _Divisible, current: Value | Non
     """
     if value is None:
         return True
-    if current is not None and value.data == current.data:
-        # Only the expiry changes. A pipeline does not wait for that, so it must not need a task.
-        return False
     if isinstance(elements, EntryStream):
         return elements.is_crowded
     size_bytes_max = OWN_BYTES_MAX + PART_BYTES_LISTED * len(elements.parts.names)

@@ -235,6 +235,15 @@ class Elements(dict[bytes, V], Generic[V]):
                 for name in [name for name in names if name not in division.loaded]:
                     self._load_one(division, name, content[name])
         division.is_whole = True
+        self._elsewhere = 0
+
+    def confirm_count(self) -> None:
+        """Load all elements if the count says that the parts have no further ones.
+
+        Releases up to 0.8.0 could store too low a count. The key must not be deleted for that.
+        """
+        if self._elsewhere <= 0:
+            self.load()
 
     def look_up(self, elements: Iterable[bytes]) -> dict[bytes, V | None]:
         """Return the values of these elements without loading them; None for missing ones."""

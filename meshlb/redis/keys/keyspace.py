@@ -430,7 +430,7 @@ class Keyspace:
 
         def look(document: Document | None, now_ms: int) -> KeyOutcome:
             if with_parts and document is not None:
-                _require_parts(document.content, now_ms)
+                _ready_for_script(document.content, now_ms)
             found[0] = document
             return KeyOutcome(document, None)
 
@@ -486,12 +486,12 @@ class Keyspace:
             self._hub.tell(publication)
 
 
-def _require_parts(content: Content, now_ms: int) -> None:
-    """Raise a `MissingError` unless all parts are in memory; let commands use all at once."""
+def _ready_for_script(content: Content, now_ms: int) -> None:
+    """Let a script read all of `content` in one step, or raise a `MissingError` for its parts."""
     if isinstance(content, bytes):
         return
     if isinstance(content, EntryStream):
-        content.drop_expired(now_ms // 1_000)
+        content.drop_expired(now_ms // 1_000)  # Expired chunks cannot be fetched.
     content.contents(content.parts.names)
     if isinstance(content, Elements) and content.division is not None:
         content.division.is_in_haste = False

@@ -153,6 +153,11 @@ class Parts:
         """Whether all members of the cluster can read divided keys."""
         return self._values.may_divide
 
+    @property
+    def is_in_transaction(self) -> bool:
+        """Whether this accessor belongs to a change of several keys."""
+        return self._uncommitted is not None
+
     def within(self, values: SharedValues) -> "Parts":
         """Return an accessor to the same parts for a transaction."""
         parts = Parts(values, self.cache)
@@ -290,10 +295,13 @@ def _entries(value: Value) -> Sequence[Entry]:
 def _put(name: bytes, new: Value, present: Value | None) -> tuple[Value | None, None]:
     if present is None or not isinstance(name, ChunkName):
         return new, None
-    # Others may store the same chunk: the version with more entries is right for all. It may be
-    # left from a change that failed hours ago, so it needs the later expiry.
-    longer = present if len(_entries(present)) >= name.entries else new
-    return Value(longer.data, max(present.expires_at_ms, new.expires_at_ms)), None
+    # Others may store the same chunk: the version with more entries is right for all.
+    if len(_entries(present)) < name.entries:
+        return Value(new.data, max(present.expires_at_ms, new.expires_at_ms)), None
+    if new.expires_at_ms - present.expires_at_ms < CHUNK_MARGIN_S * 1_000 // 2:
+        return present, None
+    # A change that failed long ago has left this chunk, which would expire before its entries do.
+    return Value(present.data, new.expires_at_ms), None
 
 
 def _read(present: Value | None) -> tuple[Value | None, Value | None]:

@@ -20,6 +20,9 @@ TAIL_ENTRIES_MAX: Final = 100
 CHUNK_S: Final = 24 * 3600
 """Minimum lifetime of an entry after it has moved to a chunk, unless it is trimmed."""
 
+_UNDATED: Final = CHUNK_S
+"""The expiry, in 1970, that releases up to 0.8.0 give a chunk made by a command such as EXPIRE."""
+
 NUMBER_MAX: Final = 2**64 - 1
 """Both halves of an entry's id have 64 bits."""
 
@@ -69,9 +72,9 @@ class Chunk(NamedTuple):
 
     def has_expired(self, now_s: int) -> bool:
         """Return whether the value that has the entries may be gone."""
-        if self.expires_at_s == CHUNK_S:
-            # Releases up to 0.8.0 write this date, in 1970, if a command such as EXPIRE makes the
-            # chunk. They store its value for the usual time, and not before its first entry came.
+        if self.expires_at_s == _UNDATED:
+            # The value was stored for `CHUNK_S`, some time after the first entry was added. That
+            # entry's id says when, unless the client has chosen it.
             added_at_s = self.first.ms // 1_000
             return not added_at_s <= now_s < added_at_s + CHUNK_S
         return self.expires_at_s <= now_s

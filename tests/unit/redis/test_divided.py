@@ -10,7 +10,7 @@ import trio.testing
 
 from meshlb.core.consensus.value import Ballot, Change, T, Value
 from meshlb.redis.keys import attempts, elements, list_items, parts
-from meshlb.redis.keys.document import decode
+from meshlb.redis.keys.document import decode, encode
 from meshlb.redis.keys.elements import OWN_BYTES_MAX, PART_BYTES_LISTED, PARTS_MAX
 from meshlb.redis.turns import in_turns
 from tests.fakes.redis_client import RedisClient
@@ -215,6 +215,47 @@ async def test_a_deleted_element_stays_deleted_if_its_transaction_reads_the_whol
         await client.ask(*words.split())
     assert {*await client.texts(*read_all.split(), "k")} == {*map(str, range(5_000))} - {"77", "78"}
     assert number_in(await client.ask(count, "k")) == 4_998
+
+
+@pytest.mark.parametrize("removed", [4_999, 5_000])
+async def test_a_count_that_an_earlier_release_left_too_low_deletes_no_element(
+    removed: int,
+) -> None:
+    values = ValuesInMemory()
+    await RedisClient(values).ask("SADD", "k", *range(5_000))
+    document = decode(values.stored[b"\0k"])
+    document.content.divide(document.content.division, 4_999)
+    values.stored[b"\0k"] = encode(document)
+    client = RedisClient(values)
+    assert number_in(await client.ask("SREM", "k", *range(removed))) == removed
+    assert await client.texts("SMEMBERS", "k") == [*map(str, range(removed, 5_000))]
+    assert number_in(await client.ask("SCARD", "k")) == 5_000 - removed
+
+
+async def test_a_transaction_on_several_keys_may_set_the_expiry_of_a_key_with_a_large_field() -> (
+    None
+):
+    client = RedisClient()
+    await client.ask("HSET", "k", "a", b"a" * 20_000)
+    await client.ask("HSET", "k", "b", b"b" * 600_000)
+    for words in ("MULTI", "EXPIRE k 500", "SET other 1"):
+        await client.ask(*words.split())
+    assert await client.ask("EXEC") == b"*2\r\n:1\r\n+OK\r\n"
+
+
+async def test_a_script_with_several_keys_fetches_few_parts_for_two_items_of_a_list() -> None:
+    values = ValuesInMemory()
+    await RedisClient(values).ask("RPUSH", "l", *(b"%01000d" % number for number in range(800)))
+    fetched, fetch = [], values.fetch
+
+    async def recording(key: bytes):
+        fetched.append(key)
+        return await fetch(key)
+
+    values.fetch = recording
+    script = "redis.call('lindex', KEYS[1], 200) return #redis.call('lindex', KEYS[1], 600)"
+    assert await RedisClient(values).ask("EVAL", script, 2, "l", "other") == b":1000\r\n"
+    assert 0 < len({key for key in fetched if key.startswith(parts.PREFIX)}) < parts_in(values) / 4
 
 
 async def test_a_script_with_several_keys_may_read_all_of_a_key_with_many_parts() -> None:
