@@ -242,10 +242,12 @@ NOT_IN_THE_SOURCE = {
     "Not Found",
     "Watchdog timeout",
     "if self.backlog",
-    # From the files of HAProxy and nginx.
+    # From the files of HAProxy, nginx and Apache.
     *("balance source", "bind :::80", "cookie NAME insert", "cookie NAME prefix"),
     *("sticky cookie NAME", "balance uri", "hash $uri", "hash $request_uri", "stick on path"),
     "http-check disable-on-404",
+    *("proxy_set_header Host $host;", "proxy_set_header X-Forwarded-Host $host;"),
+    *("ProxyPreserveHost On", "RequestHeader unset X-Forwarded-Host"),
     # Put together from several values.
     "expected '*'",
     "ready yes",
