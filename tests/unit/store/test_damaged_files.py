@@ -151,6 +151,7 @@ WRITERS = {
     "node/config/reloading.py": 1,
     "monitoring/history_files.py": 1,
     "cluster/addresses/floating_addresses.py": 1,
+    "cluster/addresses/permanent_addresses.py": 1,
     "cluster/addresses/site_reports.py": 1,
     "cluster/values/shared_clock.py": 1,
     "cluster/backends/overrides.py": 1,
