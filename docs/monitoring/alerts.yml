@@ -220,8 +220,9 @@ groups:
         annotations:
           summary: "No node holds the floating address {{ $labels.address }}"
           description: >-
-            Clients cannot connect to this address. Run `meshlb status` on each node to see why it
-            cannot take the address.
+            Clients cannot connect to this address, unless it is a machine's permanent address,
+            which does not fail over. Run `meshlb status` on each node to see why it cannot take
+            the address.
 
       - alert: MeshlbAddressDoubled
         expr: meshlb_floating_address_doubled == 1

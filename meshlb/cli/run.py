@@ -142,15 +142,15 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
         *advice.revoked_credentials(settings),
         *advice.refused_certificates(settings, with_guesses=True),
         *advice.ageing_certificates(settings, utc_now()),
-        *homeless_addresses(settings),
+        *(f"{warning}; {remedy}" for warning, remedy in address_warnings(settings)),
         *ignored_variables(settings.listeners),
     ):
         echo(f"meshlb: warning: {warning}", err=True)
     click.echo(f"{config}: good")
 
 
-def homeless_addresses(settings: "Settings") -> Iterator[str]:
-    """Yield a warning for each floating address that a node on this machine cannot hold."""
+def address_warnings(settings: "Settings") -> Iterator[tuple[str, str]]:
+    """Yield (warning, remedy) for each floating address that this machine cannot hold."""
     if settings.cluster is None or not settings.cluster.addresses:
         return
     from meshlb.net.addresses.interfaces import (
@@ -173,14 +173,15 @@ def homeless_addresses(settings: "Settings") -> Iterator[str]:
         if str(address.ip) in permanent:
             yield (
                 f'cluster.addresses: "{address}": expected an unused address, but this is the only'
-                " or primary address of this machine in its network, so it will not float. Remove"
-                " it from the list"
+                " or primary address of this machine in its network, so it will not float",
+                "remove it from the list",
             )
         elif str(address.ip) not in places:
             reason = why_no_interface(address, there)
             yield (
                 f'cluster.addresses: "{address}": {reason}, so a node on this machine cannot hold'
-                " it"
+                " it",
+                "give an interface its own address in that network, and bring its link up",
             )
 
 

@@ -25,7 +25,7 @@ from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo, print_error
 from meshlb.cli.options import DEFAULT_ADMIN, admin_options
 from meshlb.cli.queries import ask_status
-from meshlb.cli.run import CONFIG, homeless_addresses
+from meshlb.cli.run import CONFIG, address_warnings
 from meshlb.cli.setup.new_node import next_step
 from meshlb.cli.setup.node_files import CONFIG as CONFIG_NAME
 from meshlb.cli.setup.node_files import HOME
@@ -161,8 +161,7 @@ def _findings(
         remedy = f"correct {config}, and see `meshlb check`"
         found += [problem(fault, remedy) for fault in error.faults]
     else:
-        remedy = "give an interface a permanent address in that network, and bring its link up"
-        found += [problem(warning, remedy) for warning in homeless_addresses(settings)]
+        found += [problem(warning, remedy) for warning, remedy in address_warnings(settings)]
         found += findings(settings, config, answers)
         if sites:
             found += RecordCheck(settings, answers, notes).findings(sites)

@@ -8,7 +8,7 @@ from typing import Final
 import trio
 
 from meshlb.cli.exit_codes import CommandUsageError, echo
-from meshlb.cli.run import homeless_addresses
+from meshlb.cli.run import address_warnings
 from meshlb.config import Settings
 from meshlb.config.values.kinds import IpInterface
 from meshlb.model import Address
@@ -85,8 +85,8 @@ def print_ports(settings: Settings) -> None:
 
 def print_records(settings: Settings, own: str) -> None:
     """Print the DNS records that lead clients to the node with the address `own`."""
-    for warning in homeless_addresses(settings):
-        echo(f"meshlb: warning: {warning}", err=True)
+    for warning, remedy in address_warnings(settings):
+        echo(f"meshlb: warning: {warning}; {remedy}", err=True)
     floating = [str(each.ip) for each in settings.cluster.addresses] if settings.cluster else []
     served = settings.client_hosts(floating or [own.strip("[]")])
     hosts = [each for each in served if each in floating] or served

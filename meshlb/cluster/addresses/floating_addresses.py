@@ -36,7 +36,7 @@ from meshlb.cluster.addresses.site_reports import SiteReports
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.values.kinds import IpInterface
 from meshlb.core.addresses.holder import KERNEL_S, SEEK_S, VALID_S, Acquired, Holder, Holding, Step
-from meshlb.core.addresses.leases import AddressLeases, LeaseRequest, read_snapshot
+from meshlb.core.addresses.leases import LEASE_S, AddressLeases, LeaseRequest, read_snapshot
 from meshlb.core.addresses.network_vote import VOTERS
 from meshlb.core.consensus.value import VotersList
 from meshlb.core.fitness.checks import Duty
@@ -536,6 +536,25 @@ class FloatingAddresses:
             if not self._permanent.is_here_now(address):
                 self._interfaces.remove_copies(self.addresses[address], index)
 
+    def _remove_lost_copies(self, now: float) -> None:
+        """Remove copies that were here at the start, once another member holds their address."""
+        for address in self._given.keys() - self._holder.history.keys():
+            held = self.holdings()[address]
+            # A member that has just started names its own copies as held, without any lease.
+            if held is None or now < held.since + LEASE_S:
+                continue
+            index = self._given.pop(address)
+            ip = self.addresses[address].ip
+            # A copy on `lo` may serve direct server return. In IPv6, a copy cannot be told from the
+            # machine's own address.
+            if index != self._places.get(address) or ip.version == 6:
+                continue
+            with contextlib.suppress(InterfaceError, OSError):
+                copies = [each for each in self._interfaces.addresses() if each.address.ip == ip]
+                is_leased = any(each.is_leased for each in copies)  # By a node on this machine.
+                if not is_leased and not self._permanent.is_here_now(address):
+                    self._interfaces.remove(self.addresses[address], index)
+
     def _remove(self, address: str) -> None:
         index = self._given.pop(address, None)
         # The machine may have been renumbered since this member took the address.
@@ -759,6 +778,7 @@ class FloatingAddresses:
             self._remove(address)
             if address in able:
                 self._released[address] = "another node took it during a partition"
+        self._remove_lost_copies(now)
         for address in self._announcing.keys() - self._holder.history.keys():
             del self._announcing[address]
             reason = self._why_given_up(address, may_serve=may_serve)

@@ -24,7 +24,12 @@ from meshlb.config.values.kinds import IpInterface
 from meshlb.core.membership.members import MEMBERS_MAX
 from meshlb.errors import StoreError
 from meshlb.model import NodeName
-from meshlb.net.addresses.interfaces import InterfaceAddress, Interfaces, permanent_among
+from meshlb.net.addresses.interfaces import (
+    InterfaceAddress,
+    Interfaces,
+    interfaces_for,
+    permanent_among,
+)
 from meshlb.store.files import NO_CLUSTER, ClusterFile
 from meshlb.wire.topics import PayloadCodec, Topic
 
@@ -39,6 +44,10 @@ newest interfaces, which usually belong to containers."""
 FRESH_S: Final = 2.0
 """How long a reading of the interfaces is used for the streams that open."""
 
+ABSENT_S_MAX: Final = 120.0
+"""How long an address stays permanent while its machine lacks it, as before DHCP has answered. It
+may have been removed so that it can float, so the wait must end."""
+
 _SAVED: Final = PayloadCodec(dict[NodeName, tuple[str, ...]])
 
 _log = structlog.get_logger("meshlb.addresses")
@@ -48,7 +57,8 @@ class PermanentAddresses:
     """Exchanges and saves the reports.
 
     Attributes:
-        here: the floating addresses that are permanent addresses of this machine.
+        here: the floating addresses that are permanent addresses of this machine, even if it
+            lacks them for a moment.
     """
 
     def __init__(
@@ -63,6 +73,8 @@ class PermanentAddresses:
         self._listed = frozenset(str(each.ip) for each in floating)
         self.here: tuple[str, ...] = ()
         self._report: tuple[str, ...] = ()
+        self._own_until: dict[str, float] = {}
+        """Until when each address stays in `here` if it is absent. The addresses are saved."""
         self._read_at = -math.inf
         self._has_greeted = False
         """Whether any stream has opened; before that, the mesh may not be running."""
@@ -89,7 +101,15 @@ class PermanentAddresses:
     def update(self, there: Sequence[InterfaceAddress]) -> None:
         """Find the permanent addresses among all that the machine has now, and report changes."""
         self._read_at = trio.current_time()
-        self.here = tuple(permanent_among(self._floating, there))
+        before = self._own_until
+        present = permanent_among(self._floating, there)
+        self._own_until = dict.fromkeys(present, self._read_at + ABSENT_S_MAX)
+        for address, until in before.items():
+            if self._read_at < until and self._may_return(address, there):
+                self._own_until[address] = until
+        self.here = tuple(sorted(self._own_until))
+        if before.keys() != self._own_until.keys():
+            self._save()
         report = (*self.here, *self._unlisted(there))
         if report != self._report and self._has_greeted:
             self._mesh.best_effort.post(PERMANENT, report)
@@ -99,10 +119,17 @@ class PermanentAddresses:
         """Read the interfaces, and return whether `address` is permanent; or raise `OSError`."""
         return address in permanent_among(self._floating, self._interfaces.addresses())
 
+    def _may_return(self, address: str, there: Sequence[InterfaceAddress]) -> bool:
+        """Return whether the machine has neither `address` nor another one in its network."""
+        is_present = any(str(each.address.ip) == address for each in there)
+        return not is_present and address not in interfaces_for(self._floating, there)
+
     def _unlisted(self, there: Sequence[InterfaceAddress]) -> list[str]:
-        # A witness is often at another site, where an equal address means nothing.
-        if self._mesh.members()[0].is_witness:
-            return []
+        me = self._mesh.members()[0]
+        if me.is_witness:
+            # It is often at another site, where only the address that members reach means anything.
+            own = [each.address for each in there if str(each.address.ip) == str(me.address.host)]
+            return permanent_among([each for each in own if not each.ip.is_loopback], there)
         candidates = [
             each.address
             for each in there
@@ -140,10 +167,16 @@ class PermanentAddresses:
         for name, report in saved.items():
             if listed := tuple(sorted(self._listed.intersection(report))):
                 self._elsewhere[name] = listed
-        if self._elsewhere != saved:  # An address that is listed again later starts afresh.
+        has_changed = self._elsewhere != saved
+        own = self._elsewhere.pop(self._mesh.name, ())
+        self._own_until = dict.fromkeys(own, trio.current_time() + ABSENT_S_MAX)
+        if has_changed:  # An address that is listed again later starts afresh.
             self._save()
 
     def _save(self) -> None:
         complaint = "cannot save the permanent addresses of members"
-        save = partial(self._file.try_to_save, dict(self._elsewhere), _log.warning, complaint)
+        reports = dict(self._elsewhere)
+        if self._own_until:
+            reports[self._mesh.name] = tuple(sorted(self._own_until))
+        save = partial(self._file.try_to_save, reports, _log.warning, complaint)
         self._mesh.disk.submit(PERMANENT_FILE, save)

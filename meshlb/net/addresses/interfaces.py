@@ -111,7 +111,9 @@ class InterfaceAddress(NamedTuple):
     is_leased: bool = False
     """Whether a node has added it, as its lifetime shows; the kernel is about to remove it."""
     is_secondary: bool = False
-    """Whether it may vanish with another address of its network, or cannot be used at all."""
+    """Whether it may vanish with another address of its network."""
+    is_duplicate: bool = False
+    """Whether it cannot be used, because IPv6 duplicate address detection has failed."""
     has_default_route: bool = False
     """Whether the default route of its IP version uses this interface."""
 
@@ -119,6 +121,11 @@ class InterfaceAddress(NamedTuple):
     def has_network(self) -> bool:
         """Whether its prefix covers other addresses too."""
         return self.address.network.prefixlen < self.address.max_prefixlen
+
+    @property
+    def is_dependable(self) -> bool:
+        """Whether it can be used, and stays if another address is removed."""
+        return not (self.is_secondary or self.is_duplicate)
 
 
 class DefaultRoute(NamedTuple):
@@ -156,32 +163,50 @@ def permanent_among(
     """
     hosts = {address.ip for address in floating}
     lasting = [each for each in there if not each.is_leased]
-    primaries = [each for each in lasting if each.has_network and not each.is_secondary]
+    primaries = [each for each in lasting if each.has_network and each.is_dependable]
 
     def stays_without(other: InterfaceAddress, listed: InterfaceAddress) -> bool:
         if other.address.ip not in hosts:
             return True
         # If both are listed, keep the address that looks more like the machine's own.
         is_wider = other.address.network.prefixlen < listed.address.network.prefixlen
-        return other.address.ip != listed.address.ip and (is_wider or listed.is_secondary)
+        return other.address.ip != listed.address.ip and (is_wider or not listed.is_dependable)
 
     permanent = (
         str(each.address.ip)
         for each in lasting
         if each.address.ip in hosts
-        and not any(_replaces(other, each) and stays_without(other, each) for other in primaries)
+        and not any(
+            _replaces(other, each, lasting) and stays_without(other, each) for other in primaries
+        )
     )
     return list(dict.fromkeys(permanent))
 
 
-def _replaces(other: InterfaceAddress, listed: InterfaceAddress) -> bool:
-    """Return whether `other` keeps the machine in the network of `listed`."""
+def _replaces(
+    other: InterfaceAddress, listed: InterfaceAddress, lasting: Sequence[InterfaceAddress]
+) -> bool:
+    """Return whether `other` keeps the machine in the network of `listed`; both are `lasting`."""
     if listed.address.ip not in other.address.network:
         return False
-    if other.interface == listed.interface or not listed.has_network:
-        return True
+    if other.interface == listed.interface:
+        # The kernel lists an interface's primary IPv4 addresses oldest first. A wider network that
+        # was there first is the machine's own; a later one is a slip in a copy's prefix.
+        is_older = listed.address.version == 4 and lasting.index(listed) < lasting.index(other)
+        is_wider = listed.address.network.prefixlen < other.address.network.prefixlen
+        return not (is_older and is_wider)
     # keepalived may use a separate interface. But an interface's routes go with its last address.
-    return other.address.ip in listed.address.network and not listed.has_default_route
+    if not listed.has_network:
+        # Links do not matter here: a copy on `lo` must not become permanent while one is down.
+        return not listed.has_default_route or any(
+            each.interface == listed.interface
+            and each.address.version == listed.address.version
+            and each.address.ip != listed.address.ip
+            and not each.address.ip.is_link_local
+            for each in lasting
+        )
+    is_stale = listed.is_connected and not other.is_connected
+    return other.address.ip in listed.address.network and not (listed.has_default_route or is_stale)
 
 
 def _movable(
@@ -474,7 +499,8 @@ def _read(answer: bytes) -> InterfaceAddress:
         index,
         ip_interface((packed, prefix_length)),
         is_leased=lifetimes is not None and _LIFETIMES.unpack(lifetimes)[1] <= LEASED_S_MAX,
-        is_secondary=bool(flags & (_SECONDARY | _DAD_FAILED)),
+        is_secondary=bool(flags & _SECONDARY),
+        is_duplicate=bool(flags & _DAD_FAILED),
     )
 
 

@@ -2,8 +2,11 @@
 
 import json
 import tarfile
+from ipaddress import ip_interface
+from unittest.mock import patch
 
 from meshlb.cli.inspect.doctor import _redactor
+from meshlb.net.addresses.interfaces import InterfaceAddress, Interfaces
 from tests.unit.config.samples import MINIMAL
 
 FIELDS = """
@@ -24,6 +27,17 @@ def test_doctor_names_each_trouble_with_its_remedy(ask, invoke, tmp_path):
     assert nobody.stdout.startswith("no node answers: ")
     found = json.loads(ask("doctor", "--json", str(config)).stdout)["findings"]
     assert not any("no node answers" in each["trouble"] for each in found)
+
+
+def test_doctor_advises_to_remove_a_permanent_address_from_the_list(ask, tmp_path):
+    config = tmp_path / "node.toml"
+    cluster = f'name = "c"\nbind = "127.0.0.1:7946"\nsecrets = ["{"A" * 43}="]'
+    config.write_text(f'{MINIMAL}[cluster]\n{cluster}\naddresses = ["10.77.0.1/24"]\n')
+    own = [InterfaceAddress(2, ip_interface("10.77.0.1/24"))]
+    with patch.object(Interfaces, "addresses", return_value=own):
+        found = json.loads(ask("doctor", "--json", str(config)).stdout)["findings"]
+    about = [each["remedy"] for each in found if "will not float" in each["trouble"]]
+    assert about == ["remove it from the list"], found
 
 
 def test_doctor_includes_the_findings_of_the_node(ask, node, tmp_path):

@@ -562,6 +562,29 @@ async def test_an_address_floats_once_the_machine_has_its_own(autojump_clock, nu
     assert member.floating.holders() == {VIP: "a"}
 
 
+@pytest.mark.parametrize(
+    ("copy", "held", "is_removed"),
+    [
+        (InterfaceAddress(ETH, ip_interface(f"{VIP}/24"), is_secondary=True), (VIP,), True),
+        (InterfaceAddress(ETH, ip_interface(f"{VIP}/24"), is_secondary=True), (), False),
+        (InterfaceAddress(ETH, ip_interface(VIP), is_leased=True), (VIP,), False),
+        (InterfaceAddress(1, ip_interface(VIP)), (VIP,), False),
+    ],
+    ids=["by-hand", "no-holder", "of-another-node-here", "on-loopback"],
+)
+async def test_a_copy_added_by_hand_is_removed_once_another_member_holds_the_address(
+    autojump_clock, nursery, monkeypatch, copy, held, is_removed
+):
+    own = InterfaceAddress(ETH, ip_interface("10.0.0.1/24"))
+    monkeypatch.setattr(FakeInterfaces, "addresses", lambda _: [own, copy])
+    member = LeasingMember("a", "b", "c")
+    nursery.start_soon(member.floating.run)
+    for number in range(30):
+        member.floating.receive_question("b", peer_request(number, held=held, able=(VIP,)))
+        await trio.sleep(ASK_S)
+    assert member.kinds().count("remove") == is_removed
+
+
 async def test_the_permanent_address_of_another_member_is_released(autojump_clock, member):
     member.mesh.hear("b", PERMANENT, PERMANENT.pack((VIP,)))
     await trio.sleep(2 * ASK_S)

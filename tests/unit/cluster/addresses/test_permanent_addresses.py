@@ -3,7 +3,10 @@
 from ipaddress import ip_interface
 from types import SimpleNamespace
 
+import trio
+
 from meshlb.cluster.addresses.permanent_addresses import (
+    ABSENT_S_MAX,
     PERMANENT,
     PERMANENT_FILE,
     UNLISTED_MAX,
@@ -13,6 +16,8 @@ from meshlb.net.addresses.interfaces import InterfaceAddress
 from tests.fakes.voting_mesh import VotingMesh
 
 VIP = "10.0.0.101"
+OWN = InterfaceAddress(1, ip_interface(f"{VIP}/24"))
+OTHER = InterfaceAddress(1, ip_interface("10.0.0.2/24"))
 
 
 def started(folder, listed=(VIP,), present=()):
@@ -55,8 +60,35 @@ async def test_a_change_is_reported_to_all_members_once():
     permanent.update([InterfaceAddress(1, ip_interface(f"{VIP}/24"))])
     mesh.open_stream("b")
     for _ in range(2):
-        permanent.update([])
+        permanent.update([OTHER])
     assert [(PERMANENT.unpack(said), to) for _, said, to in mesh.told] == [
         ((VIP,), "b"),
-        ((), None),
+        (("10.0.0.2",), None),
     ]
+
+
+async def test_an_absent_address_stays_permanent_for_a_while_even_after_a_restart(
+    autojump_clock, tmp_path
+):
+    _, permanent = started(tmp_path)
+    permanent.update([OWN])
+    permanent.update([])
+    assert permanent.owners() == {VIP: "a"}
+    mesh, permanent = started(tmp_path)
+    permanent.update([])
+    mesh.open_stream("b")
+    assert PERMANENT.unpack(mesh.told[-1][1]) == (VIP,)
+    await trio.sleep(ABSENT_S_MAX)
+    permanent.update([])
+    assert PERMANENT.unpack(mesh.told[-1][1]) == ()
+    _, permanent = started(tmp_path)
+    permanent.update([])
+    assert permanent.owners() == {}
+
+
+async def test_a_witness_reports_only_its_cluster_address():
+    mesh, _ = started(None, listed=(), present=["10.0.0.3/24", "192.168.0.3/24"])
+    witness = SimpleNamespace(is_witness=True, address=SimpleNamespace(host="10.0.0.3"))
+    mesh.members = lambda: [witness]
+    mesh.open_stream("b")
+    assert PERMANENT.unpack(mesh.told[-1][1]) == ("10.0.0.3",)

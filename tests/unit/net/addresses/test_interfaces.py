@@ -165,6 +165,8 @@ def test_an_address_goes_whatever_network_an_earlier_process_gave_it(host: Host)
 
 SECOND = "link add eth1 type veth peer name end1; link set eth1 up; link set end1 up"
 ROUTED = "route add default via 10.77.0.254"
+UNPLUGGED = "link set eth1 down"
+ONLY_ROUTED = "address add 10.77.0.9/32 dev eth1; route add default dev eth1"
 
 
 @pytest.mark.parametrize(
@@ -187,6 +189,14 @@ ROUTED = "route add default via 10.77.0.254"
         ("address add 10.77.0.9/32 dev eth0", "10.77.0.1", "10.77.0.1"),
         (f"{SECOND}; address add 10.1.0.1/8 dev eth1", "10.77.0.1", "10.77.0.1"),
         (f"{ROUTED}; {SECOND}; address add 10.77.0.9/24 dev eth1", "10.77.0.1", "10.77.0.1"),
+        ("address add 10.77.0.9/25 dev eth0", "10.77.0.1", "10.77.0.1"),
+        (f"{SECOND}; address add 10.77.0.9/24 dev eth1; {UNPLUGGED}", "10.77.0.1", "10.77.0.1"),
+        (f"{SECOND}; {ONLY_ROUTED}", "10.77.0.9", "10.77.0.9"),
+        # The default route does not depend on the listed address.
+        (f"{SECOND}; {ONLY_ROUTED}; address add 10.9.0.1/24 dev eth1", "10.77.0.9", ""),
+        # A lost link does not make a copy permanent.
+        ("address add 10.77.0.9/32 dev lo; link set eth0 down", "10.77.0.9", ""),
+        ("address add 10.77.0.9/24 dev eth0; link set eth0 down", "10.77.0.9", ""),
         # Both are listed.
         ("address add 10.77.0.9/24 dev eth0", "10.77.0.1 10.77.0.9", "10.77.0.1"),
         ("address add 2001:db8::9/128 dev eth0 nodad", "2001:db8::1 2001:db8::9", "2001:db8::1"),
