@@ -431,6 +431,8 @@ class LimitView:
     """What happens to anything beyond the limit."""
     about: Mapping[str, str] = field(default_factory=dict)
     """The names in `where`, as a map."""
+    is_recent: bool = False
+    """Whether it was reached in about the last 30 seconds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

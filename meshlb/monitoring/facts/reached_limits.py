@@ -53,6 +53,9 @@ LOOK_EVERY_S: Final = 5.0
 SHOWN_S: Final = 900.0
 """How long a limit stays listed as reached after it last refused or dropped something."""
 
+RECENT_S: Final = 30.0
+"""How long after that a limit may still explain why the node runs late."""
+
 MEASURE_EVERY_S: Final = 10.0
 """How often to look for limits that are near; two looks in a row must agree, to ignore bursts."""
 
@@ -103,6 +106,7 @@ class ReachedLimits:
 
     def __init__(self, parts: LimitedParts) -> None:
         self._parts = parts
+        self._looked_at = 0.0
         self._times: dict[tuple[str, str], int] = {}
         self._reached: dict[tuple[str, str], tuple[float, LimitUsage]] = {}
         """The reached limits by (limit, where): when each was last reached, and its usage then."""
@@ -156,6 +160,7 @@ class ReachedLimits:
 
     def look(self, now: float, found: Iterator[LimitUsage]) -> None:
         """Note which limits are reached, and log changes."""
+        self._looked_at = now
         before, self._times = self._times, {}
         for use in found:
             name = use.limit, use.where
@@ -186,8 +191,9 @@ class ReachedLimits:
                 most=use.most,
                 beyond=use.beyond,
                 about=dict(use.about),
+                is_recent=self._looked_at <= at + RECENT_S,
             )
-            for _, use in self._reached.values()
+            for at, use in self._reached.values()
         )
 
 

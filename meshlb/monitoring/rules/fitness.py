@@ -192,8 +192,9 @@ def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Fin
 
 
 def _flow_limit(evidence: Evidence) -> LimitView | None:
-    """Return a limit on UDP flows that this node has reached."""
-    return next((it for it in evidence.status.limits if OF_FLOWS.items() <= it.about.items()), None)
+    """Return a limit on UDP flows that this node has reached recently."""
+    recent = (it for it in evidence.status.limits if it.is_recent)
+    return next((it for it in recent if OF_FLOWS.items() <= it.about.items()), None)
 
 
 def _evicting(limit: LimitView) -> Symptom:

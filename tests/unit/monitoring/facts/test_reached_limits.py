@@ -45,3 +45,11 @@ def test_a_briefly_reached_limit_stays_visible_for_a_while() -> None:
     assert limits.look(found(heads=3), after_s=SHOWN_S - 1) == ([], {""})
     assert limits.look(found(heads=4)) == ([], {""})
     assert limits.look(found(heads=4), after_s=SHOWN_S + 1) == (["limit no longer reached"], set())
+
+
+def test_a_limit_that_is_still_shown_is_no_longer_recent() -> None:
+    limits = ClockedLimits()
+    limits.look(found(heads=3))
+    assert [each.is_recent for each in limits.limits.view()] == [True]
+    limits.look(found(heads=3), after_s=SHOWN_S / 2)
+    assert [each.is_recent for each in limits.limits.view()] == [False]

@@ -81,9 +81,9 @@ def test_a_full_disk_is_the_cause_of_its_usual_finding() -> None:
 
 
 def test_a_node_that_runs_late_at_a_limit_on_flows_names_it_to_all_members() -> None:
-    def sick_finding(**about: str) -> Finding:
+    def sick_finding(*, is_recent: bool = True, **about: str) -> Finding:
         limit = {"limit": "max_connections", "where": "listener logs", "most": 100}
-        limits = [limit | {"beyond": "raise it", "about": about}]
+        limits = [limit | {"beyond": "raise it", "about": about, "is_recent": is_recent}]
         found = verdict(Diagnosis((TWO,), Check.CPU, amount=90), status={"limits": limits})
         return next(each for each in found if each.kind == "sick")
 
@@ -93,6 +93,8 @@ def test_a_node_that_runs_late_at_a_limit_on_flows_names_it_to_all_members() -> 
     assert "the limit is 100 max_connections of listener logs: raise it" in of_flows.detail
     assert of_connections.text == "Member lb-2 gets too little CPU time"
     assert of_flows.id == of_connections.id
+    long_after = sick_finding(is_recent=False, listener="logs", protocol="udp")
+    assert long_after.text == of_connections.text
 
 
 def test_a_lost_pool_is_the_cause_of_the_finding_of_that_pool_only() -> None:
