@@ -277,8 +277,7 @@ def write_plan(
         if elements is None:
             elements = kind()
         elements.load(preload)
-        if isinstance(elements, Elements):
-            elements.confirm_count()
+        elements.confirm_count()
         is_changed, reply = change(elements)
         if not is_changed:
             return KeyOutcome(document, reply)

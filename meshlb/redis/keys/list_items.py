@@ -93,6 +93,9 @@ class Items:
     def load(self, items: Iterable[bytes] | None = None) -> None:
         """Do nothing: each list command loads what it needs."""
 
+    def confirm_count(self) -> None:
+        """Do nothing: no release has stored a wrong length for a list."""
+
     def contents(self, parts: Iterable[bytes]) -> dict[bytes, Content]:
         """Return the contents of the parts with these names."""
         return contents_of(parts, self._find, self.parts.names)
