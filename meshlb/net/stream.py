@@ -36,6 +36,12 @@ FEW_BYTES: Final = 4_096
 """The most that is moved at once where each byte is expensive, so that the next event need not wait
 long."""
 
+IDLE_IN_MOVE_S: Final = 0.3
+"""How long a silent client that awaits no answer may delay the move of its address.
+
+A connection pool logs in and then falls silent, and all new clients wait for as long as this does.
+"""
+
 
 class SocketChannel(Protocol):
     """The part of a socket that a stream uses: a plain socket has it, and so does a TLS channel.

@@ -26,6 +26,11 @@ BACKEND_SENT_CLOSE: Final = 512
 """Only the side whose Close frame comes first has its bit set."""
 END_JUDGED: Final = 1_024
 CLOSING: Final = CLIENT_SENT_CLOSE | BACKEND_SENT_CLOSE | END_JUDGED
+CARRIES_TLS: Final = 2_048
+"""The backend's first bytes begin with `TLS_HANDSHAKE`; only the C code reports this as a bit."""
+
+TLS_HANDSHAKE: Final = b"\x16\x03"
+"""The first bytes of a TLS handshake record; see `is_tls_hello` in C."""
 
 CLOSE_FRAME: Final = 0x88
 """The first byte of a Close frame."""

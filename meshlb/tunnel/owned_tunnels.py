@@ -25,7 +25,14 @@ from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.stream import READ_BYTES, ReactorStream
 from meshlb.outcomes import WAITED_S
-from meshlb.tunnel.opening import CLOSING, WAS_BRIEF, has_client_sent_last, is_cut_short, judge
+from meshlb.tunnel.opening import (
+    CARRIES_TLS,
+    CLOSING,
+    WAS_BRIEF,
+    has_client_sent_last,
+    is_cut_short,
+    judge,
+)
 from meshlb.tunnel.room_register import RoomPlace, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import Tunnel, TunnelHost, TunnelState, TunnelTerms
@@ -258,6 +265,8 @@ class TunnelPlan:
         try:
             tunnel.began_at = history.began_at
             tunnel.client_sent_last = has_client_sent_last(history.seen)
+            if history.sent_bytes:
+                tunnel.carries_tls = bool(history.seen & CARRIES_TLS)
             tunnel.closing = history.seen & CLOSING
             if tally is not None:
                 tally.add(history.received_bytes, history.sent_bytes, history.seen)

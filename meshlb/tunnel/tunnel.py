@@ -57,6 +57,7 @@ from meshlb.tunnel.opening import (
     CLIENT_SENT_LAST,
     CLOSE_FRAME,
     END_JUDGED,
+    TLS_HANDSHAKE,
     close_frame_in,
     is_dropped,
 )
@@ -122,6 +123,7 @@ class TunnelEnd(ReactorStream):
         is_bulky: the latest read was larger than most messages are.
         lost: the connection is gone, and nothing is left to read.
         moved_bytes: bytes read from this end that the tunnel has not added to the counters yet.
+        sent_last: the tunnel's latest read was from this end.
         shut: the peer's FIN has been forwarded to this end.
     """
 
@@ -133,6 +135,7 @@ class TunnelEnd(ReactorStream):
         "lost",
         "moved_bytes",
         "peer",
+        "sent_last",
         "shut",
         "tunnel",
     )
@@ -141,11 +144,12 @@ class TunnelEnd(ReactorStream):
     tunnel: "Tunnel"
     is_bulky: bool
     moved_bytes: int
+    sent_last: bool
     _tap: Tap | None
 
     def __init__(self, reactor: Reactor, sock: SocketChannel) -> None:
         super().__init__(reactor, sock)
-        self.ended = self.shut = self.is_bulky = self.deaf = self.lost = False
+        self.ended = self.shut = self.is_bulky = self.deaf = self.lost = self.sent_last = False
         self.moved_bytes, self._tap = 0, None
 
     @classmethod
@@ -280,12 +284,22 @@ class TunnelEnd(ReactorStream):
             self._end()
             return True
         self.progress_at = self._reactor.now
+        self.sent_last = True
+        self.peer.sent_last = False
+        if not self.moved_bytes and chunk.startswith(TLS_HANDSHAKE):
+            self._note_tls()
         self.moved_bytes += len(chunk)
         self.is_bulky = len(chunk) >= BULKY_BYTES_MIN
         if chunk[0] == CLOSE_FRAME:
             self._note_close(chunk)
         self._pass_on(chunk)
         return True
+
+    def _note_tls(self) -> None:
+        """Note a read that begins like a TLS handshake, if it is the backend's first one."""
+        tunnel = self.tunnel
+        if tunnel.carries_tls is None and not self.moved_bytes and self is tunnel.upstream:
+            tunnel.carries_tls = True
 
     def _note_close(self, chunk: bytes) -> None:
         tunnel = self.tunnel
@@ -307,6 +321,8 @@ class TunnelEnd(ReactorStream):
             self._end()
             return True
         self.progress_at = self._reactor.now
+        self.sent_last = True
+        self.peer.sent_last = False
         self.moved_bytes += moved
         self.is_bulky = moved >= BULKY_BYTES_MIN
         if left:
@@ -516,6 +532,7 @@ class Tunnel:
     Attributes:
         admission: what access rules know about the client; only the listener uses it.
         began_at: when it began, or came from another process, on the reactor's clock.
+        carries_tls: the backend has opened with a TLS handshake; None: that is not known yet.
         client_sent_last: the latest bytes that `count_bytes` has seen came from the client.
         closing: how a WebSocket has begun to end, in the bits of `opening.CLOSING`.
         key: the key of the pin that the tunnel keeps alive; None: there is no pin.
@@ -531,6 +548,7 @@ class Tunnel:
         "_upstream",
         "admission",
         "began_at",
+        "carries_tls",
         "client_sent_last",
         "closed",
         "closing",
@@ -567,6 +585,7 @@ class Tunnel:
         self.terms = terms
         self.key = key
         self.closed = self.client_sent_last = False
+        self.carries_tls: bool | None = None
         self.closing = 0
         self._join(downstream, upstream)
         self._renew_at = reactor.now + terms.renew_every_s if renew_at is None else renew_at
@@ -755,7 +774,7 @@ class Tunnel:
         return not self.closed and bool(self.downstream.owed_bytes or self.upstream.owed_bytes)
 
     def awaits_answer(self) -> bool:
-        """Return whether the client has sent bytes or a FIN since the backend's last bytes."""
+        """Return whether the client has sent its FIN, or bytes after the backend's last ones."""
         self.count_bytes()
         if self.client_sent_last or self.downstream.ended:
             return True
@@ -871,7 +890,9 @@ class Tunnel:
         counters.relayed_down_bytes += up.moved_bytes
         if seen := (down.moved_bytes and CLIENT_SENT) | (up.moved_bytes and BACKEND_SENT):
             self.client_sent_last = False
-            if down.moved_bytes and (not up.moved_bytes or down.progress_at > up.progress_at):
+            if up.moved_bytes and self.carries_tls is None:
+                self.carries_tls = False
+            if down.sent_last:
                 seen |= CLIENT_SENT_LAST
                 self.client_sent_last = True
             self._owner.note(self, seen)

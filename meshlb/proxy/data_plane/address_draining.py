@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from meshlb.net.containment import run_once
-from meshlb.net.stream import ReactorStream
+from meshlb.net.stream import IDLE_IN_MOVE_S, ReactorStream
 from meshlb.proxy.admission.client_register import scan
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.listeners.listener import StreamListener
@@ -32,12 +32,6 @@ LONG_S: Final = 1.0
 
 NEW_TUNNEL_S: Final = 2.5
 """A younger tunnel may be a short exchange, like a request. An older one is not expected to end."""
-
-IDLE_S: Final = 0.3
-"""How long the client of a new tunnel may take for its next step, once the backend has answered.
-
-A connection pool logs in and then falls silent, and all new clients wait for as long as this does.
-"""
 
 LONG_REQUESTS_POLL_S: Final = 0.25
 """How often to look for long requests, which means looking at each client."""
@@ -106,7 +100,11 @@ def _is_in_use(tunnel: Tunnel) -> bool:
         return False
     if tunnel.terms.is_websocket or tunnel.awaits_answer():
         return True
-    return not (tunnel.downstream.is_silent_for(IDLE_S) and tunnel.upstream.is_silent_for(IDLE_S))
+    if tunnel.carries_tls:  # Session tickets can follow a request, and look like its answer.
+        return True
+    return not all(
+        end.is_silent_for(IDLE_IN_MOVE_S) for end in (tunnel.downstream, tunnel.upstream)
+    )
 
 
 async def cut_addresses(plane: DataPlane, hosts: Collection[str], *, delivery_s: float) -> None:

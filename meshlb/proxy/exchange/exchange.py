@@ -828,6 +828,8 @@ class Exchange(ResponseReceiver):
     def refuse(self, status: int, *, failed: Backend | None = None, location: bytes = b"") -> None:
         """Answer in place of a backend, usually with an error, and end the connection.
 
+        A 503 becomes 502 if the request is not idempotent and a backend may have seen it.
+
         Args:
             failed: the backend at fault.
             location: the URL to which the client is redirected.

@@ -198,7 +198,7 @@ def _end_call(exchange: RoomExchange, upstream: Upstream, request: RequestHead) 
     exchange.drop_upstream()
     kind = (request.field(b"content-type") or b"").lower().partition(b"+")[0]
     if not is_answering:
-        exchange.refuse(503)
+        exchange.refuse(503)  # A POST that has reached the backend gets 502 instead.
     elif request.minor == 2 and kind == b"application/grpc":
         connection.write_trailers(_UNAVAILABLE)
         connection.end_response()

@@ -40,7 +40,14 @@ from meshlb.errors import DownstreamError
 from meshlb.net.deadlines import TICK_S
 from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import has_sent_bytes
-from meshlb.net.stream import FEW_BYTES, HUNG_UP, READ_BYTES, ReactorStream, SocketChannel
+from meshlb.net.stream import (
+    FEW_BYTES,
+    HUNG_UP,
+    IDLE_IN_MOVE_S,
+    READ_BYTES,
+    ReactorStream,
+    SocketChannel,
+)
 from meshlb.net.tls.to_clients import client_at
 from meshlb.proxy.admission.client_guards import Admission, Farewell, Guards, admission_of
 from meshlb.proxy.context.listener_context import ListenerContext
@@ -64,9 +71,6 @@ OWED_BYTES_MAX: Final = 64 << 10
 After a close, the kernel keeps them for minutes even if the client reads nothing. With more bytes,
 the connection stays open until it is clear whether the client is reading.
 """
-
-PARTING_IN_MOVE_S: Final = 0.3
-"""How long a silent client that has its last response may delay the move of its address."""
 
 
 class ConnectionPhase(enum.IntEnum):
@@ -151,7 +155,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._phase_since = self.progress_at
         self._has_exchange = False
         self._is_new = True
-        """Whether the first response has yet to end; the fast path clears this too."""
+        """Whether no response has ended and no lone empty line has come; C clears this too."""
         self.check_at(self.progress_at + context.recheck_s)
         self.open()
 
@@ -789,7 +793,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             return
         if self.phase is not LINGER:
             self.drain()
-        elif self._reactor.now >= max(self.progress_at, self._phase_since) + PARTING_IN_MOVE_S:
+        elif self._reactor.now >= max(self.progress_at, self._phase_since) + IDLE_IN_MOVE_S:
             self.close()
 
     def cut(self) -> None:

@@ -570,7 +570,9 @@ class Http2Stream(RequestStream, ClientConnection):
     def cut(self) -> None:
         """Reset the stream as the node stops or revokes access; count an unanswered request."""
         exchange = self.exchange
-        if not (self.closed or exchange.state.is_over or exchange.is_answering()):
+        # An answer of this node's own can leave the request in the phase in which it has waited.
+        is_counted = self.closed or self._is_complete or exchange.state.is_over
+        if not (is_counted or exchange.is_answering()):
             exchange.withdraw()
             exchange.state.finish_at_once(502 if exchange.state.may_have_been_seen else 503)
         self.abort()

@@ -188,7 +188,7 @@ class ForwardedRequest(RequestState):
     def _count(self, reason: Reason, backend: Backend | None) -> None:
         """Count the outcome; the service is not to blame for a destination that a client chose."""
         has_parent = self.parent is not None
-        is_ours = reason in (Reason.OVERLOADED, Reason.LOGIN_UNAVAILABLE)
+        is_ours = reason in (Reason.OVERLOADED, Reason.LOGIN_UNAVAILABLE, Reason.NODE_STOPPED)
         if reason is Reason.DENIED:
             reason = Reason.NOT_ALLOWED
         elif reason.blame is Blame.SERVICE and not is_ours:

@@ -42,7 +42,7 @@ from meshlb.net.deadlines import TICK_S
 from meshlb.net.reactor import BROKEN, READ, WRITE
 from meshlb.net.scheduler import Stage
 from meshlb.net.sockets.tcp import has_hung_up, is_receive_queue_empty, silent_s
-from meshlb.net.stream import ReactorStream, SocketChannel
+from meshlb.net.stream import IDLE_IN_MOVE_S, ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel, handshake_fault, openssl_of_python, was_broken_off
 from meshlb.net.tls.client_chains import admitted_until, take_refused
 from meshlb.net.tls.failures import reason_with_client
@@ -470,11 +470,14 @@ class TlsHandshake(Handshake[TlsResult]):
         self.check_at(self._due_at)
 
     def drain_for_move(self) -> None:
-        """Close if the client has sent nothing, because all new clients wait for the move."""
+        """Close if the client is idle before or after its handshake: new clients are waiting."""
         if self.closed:
             return
-        has_begun = self._channel is not None or self._peeked_bytes or self._is_waiting
-        if has_begun or self._has_unread():
+        if self._awaits_request:
+            is_active = self._reactor.now < self.progress_at + IDLE_IN_MOVE_S
+        else:
+            is_active = self._channel is not None or self._peeked_bytes > 0
+        if is_active or self._is_waiting or self._has_unread():
             self.drain()
         else:
             self.close()

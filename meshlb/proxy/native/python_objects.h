@@ -52,6 +52,7 @@
     LIMIT(int, KEEPALIVE_PROBES, "net.sockets.tcp") \
     LIMIT(double, SILENT_S, "outcomes") \
     LIMIT(double, WAITED_S, "outcomes") \
+    LIMIT(int, CARRIES_TLS, "tunnel.opening") \
     LIMIT(int, CLIENT_SENT, "tunnel.opening") \
     LIMIT(int, CLIENT_SENT_LAST, "tunnel.opening") \
     LIMIT(int, BACKEND_SENT, "tunnel.opening") \

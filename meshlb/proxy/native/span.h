@@ -87,3 +87,10 @@ next_part(Span *list, char sign, Span *part)
     *list = part->size == list->size ? NO_SPAN : without_first(*list, part->size + 1);
     return 1;
 }
+
+/* Returns whether `bytes` begin with `TLS_HANDSHAKE` of `tunnel/opening.py`. */
+static inline int
+is_tls_hello(Span bytes)
+{
+    return bytes.size >= 2 && memcmp(bytes.at, "\x16\x03", 2) == 0;
+}

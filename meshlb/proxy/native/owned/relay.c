@@ -283,6 +283,8 @@ relay_event(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
     relay->seen &= ~CLIENT_SENT_LAST;
     relay->seen |= side == CLIENT_END ? CLIENT_SENT | CLIENT_SENT_LAST : BACKEND_SENT;
     *(side == CLIENT_END ? &plan->up_bytes : &plan->down_bytes) += size;
+    if (!from->read_bytes && side == BACKEND_END && is_tls_hello((Span){self->in, size}))
+        relay->seen |= CARRIES_TLS;
     from->read_bytes += size;
     if (side == BACKEND_END && relay->is_judged) {
         uint8_t second = (uint8_t)(long long)self->now_s;

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from meshlb.net.sockets.tcp import local_host, unacked_bytes
+from meshlb.net.stream import IDLE_IN_MOVE_S
 from meshlb.proxy.data_plane.address_draining import (
     NEW_TUNNEL_S,
     close_after_response,
@@ -17,7 +18,6 @@ from meshlb.proxy.data_plane.address_draining import (
     keep_connections,
     wait_for_long_requests,
 )
-from meshlb.proxy.http1.connection import PARTING_IN_MOVE_S
 from tests.fakes.client_hellos import hello_of
 from tests.runtime.proxy.http2_client import Http2Client, opened_websocket
 from tests.runtime.proxy.messages import get, ok
@@ -106,7 +106,7 @@ async def test_a_client_that_stays_after_its_last_response_does_not_delay_the_mo
     close_after_response(rig.plane)
     client, _ = await rig.answered()
     await client.ended()
-    await trio.sleep(PARTING_IN_MOVE_S)
+    await trio.sleep(IDLE_IN_MOVE_S)
     await eventually(lambda: not any(each.owed_bytes for each in rig.downstreams))
     await rig.plane.clients.drain_at(HERE)
     assert not rig.downstreams
@@ -120,6 +120,18 @@ async def test_only_a_tls_handshake_that_has_begun_delays_the_move(tmp_path, sit
         await rig.plane.clients.drain_at(HERE)
         assert len(rig.downstreams) == 1
         await silent.gone()
+
+
+@pytest.mark.usefixtures("either_way")
+async def test_a_tls_client_that_is_idle_after_its_handshake_does_not_delay_the_move(
+    tmp_path, site: TlsSite
+):
+    async with scripted(tmp_path, listener=site.listener) as rig:
+        close_after_response(rig.plane)
+        await site.client(rig)
+        await trio.sleep(2 * IDLE_IN_MOVE_S)
+        await rig.plane.clients.drain_at(HERE)
+        assert not rig.downstreams
 
 
 async def test_clients_of_other_addresses_stay(rig: Rig):

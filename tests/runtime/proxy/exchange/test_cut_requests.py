@@ -206,6 +206,7 @@ async def test_a_forward_proxy_follows_the_same_rule(tmp_path, is_reused):
             await rig.accept_request("there")
         await stop(rig)
         await (expect_502 if is_reused else expect_reset)(client)
+        assert cut_count(rig) == 1
 
 
 async def test_revoked_access_cuts_and_counts_requests_in_the_same_way(tmp_path, monkeypatch):
@@ -233,3 +234,18 @@ async def test_an_http2_stream_is_reset_and_counted(tmp_path):
         assert cut_count(rig) == 1
     (line,) = log_lines(tmp_path)
     assert (line["status"], line["error"]) == (502, "aborted")
+
+
+async def test_an_http2_upload_that_the_node_has_answered_is_not_counted_again(tmp_path):
+    async with scripted(tmp_path, listener=f"http2 = true\n{LOGGED}", sticky=BY_HEADER) as rig:
+        rig.table.answers = trio.Event()
+        rig.origins["s1"].close()
+        client = await Http2Client.at(rig)
+        name, value = KEYED.decode().lower().split(": ")
+        stream = await client.ask("POST", "/", (name, value), ends=False)
+        await eventually(lambda: bool(rig.table.claims))
+        rig.table.answers.set()
+        status = (await client.answer(stream)).status
+        await move_address(rig)
+        assert cut_count(rig) == 0
+    assert [line["status"] for line in log_lines(tmp_path)] == [status]
