@@ -232,6 +232,22 @@ async def test_a_count_that_an_earlier_release_left_too_low_deletes_no_element(
     assert number_in(await client.ask("SCARD", "k")) == 5_000 - removed
 
 
+@pytest.mark.parametrize(
+    ("command", "left"), [("ZPOPMIN k 4999", ["4999"]), ("ZREMRANGEBYSCORE k -inf +inf", [])]
+)
+async def test_a_count_that_is_too_low_deletes_no_member_of_a_sorted_set(
+    command: str, left: list[str]
+) -> None:
+    values = ValuesInMemory()
+    await RedisClient(values).ask("ZADD", "k", *(n for n in range(5_000) for _ in range(2)))
+    document = decode(values.stored[b"\0k"])
+    document.content.divide(document.content.division, 4_999)
+    values.stored[b"\0k"] = encode(document)
+    client = RedisClient(values)
+    assert not (await client.ask(*command.split())).startswith(b"-")
+    assert await client.texts("ZRANGE", "k", 0, -1) == left
+
+
 async def test_a_transaction_on_several_keys_may_set_the_expiry_of_a_key_with_a_large_field() -> (
     None
 ):

@@ -193,6 +193,7 @@ def _with_scores(items: Sequence[Item]) -> MapReply:
 def _remove(scores: Scores, items: Sequence[Item]) -> int:
     gone = [member for _, member in items]
     scores.load(gone)
+    scores.confirm_count()
     return remove_all(scores, gone)
 
 
