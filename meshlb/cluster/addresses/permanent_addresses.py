@@ -27,7 +27,6 @@ from meshlb.model import NodeName
 from meshlb.net.addresses.interfaces import (
     InterfaceAddress,
     Interfaces,
-    interfaces_for,
     permanent_among,
 )
 from meshlb.store.files import NO_CLUSTER, ClusterFile
@@ -103,9 +102,18 @@ class PermanentAddresses:
         self._read_at = trio.current_time()
         before = self._own_until
         present = permanent_among(self._floating, there)
+        # While its link is down, a stale address on another dead link looks like a replacement.
+        unplugged = {
+            str(each.address.ip) for each in there if not (each.is_connected or each.is_leased)
+        }
+        present += sorted(unplugged & before.keys())
         self._own_until = dict.fromkeys(present, self._read_at + ABSENT_S_MAX)
         for address, until in before.items():
-            if self._read_at < until and self._may_return(address, there):
+            if (
+                address not in present
+                and self._read_at < until
+                and self._may_return(address, there)
+            ):
                 self._own_until[address] = until
         self.here = tuple(sorted(self._own_until))
         if before.keys() != self._own_until.keys():
@@ -121,8 +129,13 @@ class PermanentAddresses:
 
     def _may_return(self, address: str, there: Sequence[InterfaceAddress]) -> bool:
         """Return whether the machine has neither `address` nor another one in its network."""
-        is_present = any(str(each.address.ip) == address for each in there)
-        return not is_present and address not in interfaces_for(self._floating, there)
+        listed = next(each for each in self._floating if str(each.ip) == address)
+        has_prefix = listed.network.prefixlen < listed.max_prefixlen
+        # In its last second, an address from DHCP looks leased too.
+        usable = [each.address for each in there if each.is_connected and not each.is_leased]
+        if has_prefix:
+            return not any(each.ip in listed.network for each in usable)
+        return not any(listed.ip in each.network for each in usable)
 
     def _unlisted(self, there: Sequence[InterfaceAddress]) -> list[str]:
         me = self._mesh.members()[0]

@@ -3,6 +3,7 @@
 from ipaddress import ip_interface
 from types import SimpleNamespace
 
+import pytest
 import trio
 
 from meshlb.cluster.addresses.permanent_addresses import (
@@ -92,3 +93,27 @@ async def test_a_witness_reports_only_its_cluster_address():
     mesh.members = lambda: [witness]
     mesh.open_stream("b")
     assert PERMANENT.unpack(mesh.told[-1][1]) == ("10.0.0.3",)
+
+
+async def test_an_address_stays_permanent_for_as_long_as_its_link_is_down(autojump_clock):
+    _, permanent = started(None)
+    stale = OTHER._replace(interface=2, is_connected=False)
+    permanent.update([OWN, stale])
+    for _ in range(3):
+        permanent.update([OWN._replace(is_connected=False), stale])
+        assert permanent.owners() == {VIP: "a"}
+        await trio.sleep(ABSENT_S_MAX)
+
+
+@pytest.mark.parametrize(
+    "left",
+    [OWN._replace(is_leased=True), InterfaceAddress(2, ip_interface("10.1.0.1/8"))],
+    ids=["the last second of a DHCP lease", "a wider network on another interface"],
+)
+async def test_only_another_address_in_its_network_ends_the_reservation(left):
+    _, permanent = started(None, listed=(f"{VIP}/24",))
+    permanent.update([OWN])
+    permanent.update([left])
+    assert permanent.owners() == {VIP: "a"}
+    permanent.update([OTHER])
+    assert permanent.owners() == {}
