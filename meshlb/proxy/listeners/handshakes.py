@@ -474,7 +474,9 @@ class TlsHandshake(Handshake[TlsResult]):
         if self.closed:
             return
         if self._awaits_request:
-            is_active = self._reactor.now < self.progress_at + IDLE_IN_MOVE_S
+            # A client of TLS 1.2 sends nothing until it has this node's last handshake message.
+            is_recent = self._reactor.now < self.progress_at + IDLE_IN_MOVE_S
+            is_active = is_recent or self.owed_bytes > 0
         else:
             is_active = self._channel is not None or self._peeked_bytes > 0
         if is_active or self._is_waiting or self._has_unread():
