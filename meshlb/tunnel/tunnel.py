@@ -123,7 +123,6 @@ class TunnelEnd(ReactorStream):
         is_bulky: the latest read was larger than most messages are.
         lost: the connection is gone, and nothing is left to read.
         moved_bytes: bytes read from this end that the tunnel has not added to the counters yet.
-        sent_last: the tunnel's latest read was from this end.
         shut: the peer's FIN has been forwarded to this end.
     """
 
@@ -135,7 +134,6 @@ class TunnelEnd(ReactorStream):
         "lost",
         "moved_bytes",
         "peer",
-        "sent_last",
         "shut",
         "tunnel",
     )
@@ -144,12 +142,11 @@ class TunnelEnd(ReactorStream):
     tunnel: "Tunnel"
     is_bulky: bool
     moved_bytes: int
-    sent_last: bool
     _tap: Tap | None
 
     def __init__(self, reactor: Reactor, sock: SocketChannel) -> None:
         super().__init__(reactor, sock)
-        self.ended = self.shut = self.is_bulky = self.deaf = self.lost = self.sent_last = False
+        self.ended = self.shut = self.is_bulky = self.deaf = self.lost = False
         self.moved_bytes, self._tap = 0, None
 
     @classmethod
@@ -249,6 +246,9 @@ class TunnelEnd(ReactorStream):
     def on_event(self, event: int) -> None:
         """Move one read's worth of bytes to the peer."""
         if event & WRITE:
+            if self.moved_bytes and self.peer.moved_bytes:
+                # A write changes `progress_at`, by which `count_bytes` tells who has sent last.
+                self.tunnel.count_bytes()
             self.flush()
             if self.closed:
                 return
@@ -284,8 +284,6 @@ class TunnelEnd(ReactorStream):
             self._end()
             return True
         self.progress_at = self._reactor.now
-        self.sent_last = True
-        self.peer.sent_last = False
         if not self.moved_bytes and chunk.startswith(TLS_HANDSHAKE):
             self._note_tls()
         self.moved_bytes += len(chunk)
@@ -321,8 +319,6 @@ class TunnelEnd(ReactorStream):
             self._end()
             return True
         self.progress_at = self._reactor.now
-        self.sent_last = True
-        self.peer.sent_last = False
         self.moved_bytes += moved
         self.is_bulky = moved >= BULKY_BYTES_MIN
         if left:
@@ -892,7 +888,7 @@ class Tunnel:
             self.client_sent_last = False
             if up.moved_bytes and self.carries_tls is None:
                 self.carries_tls = False
-            if down.sent_last:
+            if down.moved_bytes and (not up.moved_bytes or down.progress_at > up.progress_at):
                 seen |= CLIENT_SENT_LAST
                 self.client_sent_last = True
             self._owner.note(self, seen)

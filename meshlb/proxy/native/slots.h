@@ -36,7 +36,6 @@
     SLOT(tunnel_end, peer, TunnelEnd) \
     SLOT(tunnel_end, is_bulky, bool) \
     SLOT(tunnel_end, moved_bytes, int) \
-    SLOT(tunnel_end, sent_last, bool) \
     SLOT(connection, phase, ConnectionPhase) \
     SLOT(connection, _phase_since, float) \
     SLOT(connection, _buffer, bytes) \

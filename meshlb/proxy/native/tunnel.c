@@ -21,8 +21,6 @@ relay_read(FastPath *self, PyObject *end)
         return call(self, end, size < 0 ? "_lose" : "_end", NULL) < 0 ? -1 : 1;
     SET(stream, progress_at, end, self->now);
     SET(tunnel_end, is_bulky, end, boolean(size >= BULKY_BYTES_MIN));
-    SET(tunnel_end, sent_last, end, Py_True);
-    SET(tunnel_end, sent_last, peer, Py_False);
     if (is_tls_hello((Span){self->in, size}) && call(self, end, "_note_tls", NULL) < 0)
         return -1;
     if (ADD_INTEGER(tunnel_end, moved_bytes, end, size) < 0)

@@ -8,7 +8,7 @@ Apache appends to it. So a client can send
     X-Forwarded-Host: www.example.com
 
 to get the route of one host with the login rules of the other. `judged_host` notices that if the
-listener has routes for both. See "Logins behind a proxy" in docs/security.md for its limits.
+listener has routes for both. The manual's "Logins behind a proxy" has its limits.
 """
 
 import re
