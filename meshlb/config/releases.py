@@ -57,6 +57,7 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.7.0": _SINCE_0_7_1,
     "0.7.1": _SINCE_0_7_1,
     "0.8.0": (),
+    "0.8.1": (),
 }
 
 
