@@ -9,7 +9,7 @@ import os
 
 from meshlb._revision import REVISION
 
-NEXT_RELEASE = "0.8.1"
+NEXT_RELEASE = "0.9.0.dev0"
 """The version without the commit, which is appended only if this contains `dev`."""
 
 REVISION_CHARACTERS = 9

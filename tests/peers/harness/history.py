@@ -35,6 +35,7 @@ RELEASES = {
     "0.7.0": "d840cd79",
     "0.7.1": "5a16c957",
     "0.8.0": "0efa04cf",
+    "0.8.1": "f65fff6c",
 }
 """The commit of each release that has a number."""
 

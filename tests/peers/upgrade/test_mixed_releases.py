@@ -41,9 +41,22 @@ def released() -> Path:
         RELEASES["0.6.1"],
         RELEASES["0.7.0"],
         RELEASES["0.7.1"],
+        RELEASES["0.8.0"],
         RELEASES[LATEST_RELEASE],
     ],
-    ids=["first", "0.4.0", "0.4.1", "0.5.0", "0.5.1", "0.6.0", "0.6.1", "0.7.0", "0.7.1", "latest"],
+    ids=[
+        "first",
+        "0.4.0",
+        "0.4.1",
+        "0.5.0",
+        "0.5.1",
+        "0.6.0",
+        "0.6.1",
+        "0.7.0",
+        "0.7.1",
+        "0.8.0",
+        "latest",
+    ],
 )
 @pytest.mark.parametrize("direction", ["up", "down"])
 def test_a_cluster_goes_over_to_the_other_release_node_by_node_and_moves_no_pin(
@@ -101,7 +114,18 @@ def test_a_released_cluster_that_is_upgraded_node_by_node_has_values_in_the_end(
 
 @pytest.mark.parametrize(
     "release",
-    ["0.4.0", "0.4.1", "0.5.0", "0.5.1", "0.6.0", "0.6.1", "0.7.0", "0.7.1", LATEST_RELEASE],
+    [
+        "0.4.0",
+        "0.4.1",
+        "0.5.0",
+        "0.5.1",
+        "0.6.0",
+        "0.6.1",
+        "0.7.0",
+        "0.7.1",
+        "0.8.0",
+        LATEST_RELEASE,
+    ],
 )
 def test_values_are_shared_with_the_latest_release(release: str, tmp_path: Path) -> None:
     mesh = Mesh(tmp_path, Plan(tables=lambda _: "", secret=new_secret(), redis_port=free_port()))
