@@ -551,7 +551,8 @@ class FloatingAddresses:
                 continue
             with contextlib.suppress(InterfaceError, OSError):
                 copies = [each for each in self._interfaces.addresses() if each.address.ip == ip]
-                is_leased = any(each.is_leased for each in copies)  # By a node on this machine.
+                # Another node on this machine may hold a leased copy.
+                is_leased = any(each.is_leased for each in copies)
                 if not is_leased and not self._permanent.is_here_now(address):
                     self._interfaces.remove(self.addresses[address], index)
 

@@ -181,7 +181,8 @@ def why_node(
     if is_strict:
         yield STRICT(why=minority)
     for address, known in addresses.items():
-        if known.holder is None and not known.permanent_at:  # That has its own finding.
+        # A permanent address has its own finding.
+        if known.holder is None and not known.permanent_at:
             reason = f"; this node cannot take it: {known.why_not}" if known.why_not else ""
             yield NO_HOLDER(address=address, why=reason)
     for listener, reason in full.items():

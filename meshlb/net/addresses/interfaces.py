@@ -222,7 +222,7 @@ def interfaces_for(
     """Map each floating address to the index of the interface in its subnet: `{"10.0.0.9": 2}`.
 
     Leaves out addresses that are in no network of this machine, and those whose interface has lost
-    its link, as nobody would reach them here. A permanent address counts as the machine's own.
+    its link, as nobody would reach them here. A permanent address is the machine's own.
     `there` are all addresses that the machine has now.
     """
     floating = _movable(floating, there)

@@ -816,8 +816,8 @@ class Http1Connection(ReactorStream, ClientConnection):
         elif self._would_repeat_unsafely():
             exchange.refuse(502)
         else:
-            # After a 502 or 503, `curl --retry` sends even a POST again, and a browser gives up
-            # its event stream for good.
+            # After a 502 or 503, `curl --retry` sends even a POST again, and a browser does not
+            # reopen its event stream.
             exchange.state.finish_at_once(502)
             self.abort()
 
