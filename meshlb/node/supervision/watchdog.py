@@ -52,9 +52,11 @@ async def feed_watchdog(is_handing_over: Callable[[], bool]) -> None:
     timeout_s = watchdog_timeout_s()
     if not timeout_s:
         return
-    # These print the stacks even if C code hangs. Our unit sends SIGALRM, and others SIGABRT.
-    faulthandler.register(signal.SIGALRM, STDERR, chain=True)
-    faulthandler.enable(STDERR)
+    # These print a stack even if C code hangs. Our unit sends SIGALRM, and others SIGABRT. Unless
+    # the process is stopped, the kernel gives the signal to the event loop's thread. The other
+    # threads keep running meanwhile, so reading their stacks could crash the handler.
+    faulthandler.register(signal.SIGALRM, STDERR, all_threads=False, chain=True)
+    faulthandler.enable(STDERR, all_threads=False)
     while True:
         # The socket stays open, because an overloaded node may have no descriptor to spare.
         with suppress(OSError), connect_to_supervisor() as sock:

@@ -181,7 +181,7 @@ def test_a_frozen_node_is_restarted_also_after_an_upgrade(
     with network.host().entered():
         assert asyncio.run(fetch((machine.host.address, 80))).status == 200
     log = machine.output()
-    assert "(most recent call first)" in log, "the journal has the stacks"
+    assert "(most recent call first)" in log, "the journal has a stack"
     assert "code=killed, status=14/ALRM" in log, "no core was dumped"
 
 

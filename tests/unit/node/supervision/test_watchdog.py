@@ -42,6 +42,15 @@ async def use_up_descriptors():
         await trio.sleep(0.02)
     resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
 
+def keep_threads_busy():
+    def descend(depth):
+        return descend(depth - 1) if depth else time.sleep(0.0001)
+    def work():
+        while True:
+            descend(500)
+    for _ in range(8):
+        threading.Thread(target=work).start()
+
 def refuse_once(thread, start=threading.Thread.start):
     threading.Thread.start = start
     raise RuntimeError("can't start new thread")
@@ -121,7 +130,7 @@ def test_an_overloaded_node_feeds_the_watchdog(trouble: str, tmp_path: Path) -> 
         ("is_handing_over = True; time.sleep", signal.SIGALRM),
     ],
 )
-def test_a_node_that_hangs_falls_silent_and_the_signal_ends_it_with_its_stacks(
+def test_a_node_that_hangs_falls_silent_and_the_signal_ends_it_with_its_stack(
     hang: str, number: int, tmp_path: Path
 ) -> None:
     with supervised(f"{hang}(600)", tmp_path) as (heard, process):
@@ -131,6 +140,18 @@ def test_a_node_that_hangs_falls_silent_and_the_signal_ends_it_with_its_stacks(
             [heard.recv(100) for _ in range(200)]
         process.send_signal(number)
         assert "(most recent call first)" in process.communicate()[1]
+        assert process.returncode == -number
+
+
+@pytest.mark.parametrize("number", [signal.SIGALRM, signal.SIGABRT])
+def test_threads_that_run_meanwhile_do_not_make_the_signal_crash_the_node(
+    number: int, tmp_path: Path
+) -> None:
+    then = "keep_threads_busy(); tell_status('mark'); time.sleep(600)"
+    with supervised(then, tmp_path) as (heard, process):
+        until(MARK, heard)
+        process.send_signal(number)
+        assert "in node\n" in process.communicate()[1]
         assert process.returncode == -number
 
 
