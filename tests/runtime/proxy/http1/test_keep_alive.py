@@ -278,8 +278,8 @@ async def test_an_idle_connection_that_the_backend_closes_is_forgotten(rig: Rig)
 async def test_a_connection_is_not_used_within_a_second_of_the_end_that_its_backend_states(
     rig: Rig, unhurried, request_, stated, idle_s, is_used
 ):
-    if is_used and request_.startswith(b"POST") and b"timeout" not in stated:
-        pytest.skip("nothing is stated")
+    if request_.startswith(b"POST") and stated == b"max=1":
+        is_used = False  # Without a stated time-out, a POST takes only a recent connection.
     client, backend = await rig.asked()
     await backend.say(ok(b"1", b"Keep-Alive: " + stated))
     assert "keep-alive" not in await client.message()
