@@ -9,6 +9,7 @@ cannot await. They yield None to let other tasks run, or a `Pending`, on which t
 awaits `wait` or calls `block`. Closing a generator abandons the script.
 """
 
+import atexit
 import math
 import os
 import select
@@ -280,6 +281,10 @@ class _Process:
             else:
                 raise _EndedError
 
+    def disconnect(self) -> None:
+        """Close the socket to the process, which then exits."""
+        self._line.close()
+
     def end(self) -> int:
         """Kill the process if it still runs; return its exit code (negative for a signal)."""
         if self.has_ended:
@@ -385,6 +390,12 @@ class _Processes:
             self._give_back(process, is_done=conversation.has_ended)
         return end.get("reply"), end.get("error")
 
+    def disconnect(self) -> None:
+        """Close the sockets to the idle processes, as the node exits."""
+        while self._idle:
+            self._idle.pop().disconnect()
+            self._count -= 1
+
     def _take(self, job: Sequence[Any]) -> Steps[_Process]:
         """Return a process that has been sent `job`, once one is free."""
         while True:
@@ -445,6 +456,7 @@ class _Processes:
 
 
 _PROCESSES: Final = _Processes()
+atexit.register(_PROCESSES.disconnect)
 
 
 def _answer(call: RedisCall, words: list[bytes]) -> Any:

@@ -2,6 +2,8 @@
 
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -143,3 +145,15 @@ async def test_the_process_of_a_script_that_was_abandoned_runs_the_next_one() ->
         script = f"redis.call('lpop', 'text') return redis.call('get', {number})"
         assert (await client.ask("EVAL", script, 0)).startswith(b"-WRONGTYPE")
     assert processes() == before
+
+
+def test_a_node_that_has_run_a_script_leaves_no_socket_unclosed_at_its_exit() -> None:
+    program = (
+        "import trio\n"
+        "from meshlb.redis.scripts import library, runner\n"
+        "from meshlb.redis.turns import in_turns\n"
+        "trio.run(in_turns, runner.check(library.script_of(b'return 1')))\n"
+    )
+    argv = [sys.executable, "-W", "error", "-c", program]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
