@@ -1,11 +1,17 @@
 """Broadcasts over real sockets."""
 
+from functools import partial
+
+import pytest
+
+from meshlb.cluster.backends import override_gossip
 from meshlb.model import BackendName, BackendState, NodeName, PoolName
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import Topic
 from tests.runtime.cluster.kit import Node, cluster, until
 
 NEWS = Topic("news", Payload)
+SHORT_S = 0.2
 
 
 def listen(node: Node) -> list[tuple[NodeName, Payload]]:
@@ -38,9 +44,15 @@ async def test_a_broadcast_goes_on_where_a_stream_was_replaced_or_a_member_has_d
     assert heard == [("a", b"x")]
 
 
-async def test_an_operators_word_names_those_who_have_not_taken_it_in() -> None:
+async def test_an_operators_word_names_those_who_have_not_taken_it_in(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(override_gossip, "SAVING_S", SHORT_S)
     async with cluster("a", "b") as (nodes, _):
         a, b = nodes
+        broadcasts = a.part.dispatcher.broadcasts
+        hasty = partial(broadcasts.broadcast, timeout_s=SHORT_S)
+        monkeypatch.setattr(broadcasts, "broadcast", hasty)
         dispatcher = b.part.dispatcher
         dispatcher.broadcasts._handlers.clear()  # as in a version that knows no such topic
         order = PoolName("app"), [BackendName("s1")], BackendState.DRAINING
