@@ -2,8 +2,10 @@
 
 VENV  := .venv
 BIN   := $(VENV)/bin
-# A demo needs what a node needs; the other targets also need the tools that check and test.
+# A demo needs what a node needs, `make test` a few libraries more, and other targets all the tools.
 RUNTIME_STAMP := $(VENV)/.runtime-installed
+SAMPLE_STAMP := $(VENV)/.sample-installed
+SAMPLE_LIBRARIES := httptools hypothesis pytest pytest-trio pytest-xdist pyyaml websockets
 STAMP := $(VENV)/.installed
 # Exists while pip installs. An interruption leaves it there, and the environment is made again.
 INSTALLING := $(VENV)/.installing
@@ -35,33 +37,36 @@ BENCH_ARGS ?=
 # `https` and `deployed` run in a root of Debian 13 where the machine has another release:
 # BENCH_ROOT=folder or none. BENCH_RIVALS=installed stays on the machine, with its own rivals.
 
-# Tests at a time. The default is up to three for each core, because real processes mostly wait.
+# Tests at a time. The default is one to three for each core, because real processes mostly wait.
 JOBS ?=
-
-# meshlb declares exactly the libraries that it imports. Tests may also import those of `dev`,
-# which has tools that nothing imports (DEP002).
-CHECK_DEPENDENCIES := $(BIN)/deptry meshlb --optional-dependencies-dev-groups dev,fuzz \
-	&& $(BIN)/deptry tests protocol docker --ignore DEP002
 
 # `ANALYSE=no` leaves out mypy and clang-tidy, whose locked versions find the same on any machine.
 ANALYSE ?= yes
 
-# The fast checks: mypy keeps one core busy for a while, and tests run beside it.
-CHECK := $(BIN)/ruff check --quiet . && $(BIN)/ruff format --quiet --check . \
-	&& { test $(ANALYSE) = no || $(BIN)/mypy --no-error-summary; } \
-	&& $(BIN)/lint-imports --no-logo && $(CHECK_DEPENDENCIES) \
-	&& $(MAKE) --silent --no-print-directory $(C_CHECKED)
-
 # Extra arguments for pytest, as in `make test PYTEST_ARGS='-x tests/unit'`. Paths replace the tiers.
 PYTEST_ARGS ?=
 
+# Any word that is not an option may be a path.
+PATHS := $(filter-out -%,$(PYTEST_ARGS))
+
+# A test that takes longer has hung: pytest prints the stacks, and ends its process. This is more
+# than the harnesses wait for one thing, because their messages say more than a stack. Extended tests
+# and paths have the longer limit of pyproject.toml.
+STANDARD_TIMEOUT := $(if $(PATHS),,--override-ini=faulthandler_timeout=420)
+
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended test-alone costs coverage mutants gate check fmt demo bench sim beside twins outages sick protocols runbooks guest bugs soak model fuzz lock deb image chart archive dist clean
+.PHONY: help venv install-dependencies install-meshlb test test-standard test-all test-extended test-alone cases costs coverage mutants gate check fmt demo bench sim beside twins outages sick protocols runbooks guest bugs soak model fuzz lock deb image chart archive dist clean
 
-help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
+help:
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
+	@echo "tests/README.md has the other tests, and docker/README.md the packages."
 
-venv: $(STAMP) ## create .venv with the locked dependencies and meshlb itself
+demo: $(RUNTIME_STAMP) ## run three nodes and three backends, with a live view
+	@seconds="$(DEMO_SECONDS)"; \
+	if [ -z "$$seconds" ] && [ ! -t 1 ]; then seconds=30; fi; \
+	exec $(BIN)/meshlb demo $${seconds:+--seconds $$seconds} $(DEMO_ARGS)
+
+venv: $(STAMP) ## install meshlb and all tools in .venv
 
 # Only a part of most packages is imported, and Python compiles that part on demand.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --no-compile
@@ -78,6 +83,9 @@ install = exec 9< Makefile; flock 9; \
 $(STAMP): $(RUNTIME_STAMP)
 	@echo "Installing the tools for checks and tests in $(VENV); the first time this takes a minute" >&2
 	@$(call install,$(PIP_INSTALL) --requirement requirements-dev.lock)
+
+$(SAMPLE_STAMP): $(RUNTIME_STAMP)
+	@$(call install,$(PIP_INSTALL) --constraint requirements-dev.lock $(SAMPLE_LIBRARIES))
 
 # Two installations at once halve the wait: pip spends it on one core.
 $(RUNTIME_STAMP): requirements-dev.lock pyproject.toml setup.py $(NATIVE_FILES) $(wildcard $(INSTALLING))
@@ -97,60 +105,96 @@ install-dependencies:
 install-meshlb:
 	@$(PIP_INSTALL) --no-deps --editable .
 
-# Runs the tiers $(1) of tests/tiers.toml, with $(2) tests at a time for each core.
-# In a new checkout each process of pytest would compile all tests, so one does it first.
-pytest = test -e $(TESTS_COMPILED)-$@ || $(BIN)/python -m pytest $(1:%=--tier=%) --collect-only >/dev/null; \
-	touch $(TESTS_COMPILED)-$@; jobs=$$(($$(nproc) * $(2))); \
-	$(BIN)/python -m pytest $(1:%=--tier=%) --dist worksteal \
-		--numprocesses $(or $(JOBS),$$((jobs < 16 ? jobs : 16))) $(PYTEST_ARGS)
+# Runs the tiers $(1) of tests/tiers.toml, with $(2) tests at a time for each core, and the options $(3).
+pytest = jobs=$$(($$(nproc) * $(2))); $(BIN)/python -m pytest $(1:%=--tier=%) --dist worksteal \
+	--numprocesses $(or $(JOBS),$$((jobs < 16 ? jobs : 16))) $(3) $(PYTEST_ARGS)
 
-check_and_pytest = { $(CHECK); } & checks=$$!; $(pytest); tests=$$?; wait $$checks && exit $$tests
+# In a new checkout each process of pytest would compile all tests of the tiers $(1). Where processes
+# outnumber the cores, one does it first.
+compile_tests = $(if $(PATHS),true ||) test -e $(TESTS_COMPILED)-$@ \
+	|| { $(BIN)/python -m pytest $(1:%=--tier=%) --collect-only >/dev/null; touch $(TESTS_COMPILED)-$@; }
 
-quick: $(STAMP) ## run the checks and the fast unit tests: under a minute on two cores
-	@$(call check_and_pytest,quick,1)
+STANDARD_TIERS := sample bookkeeping standard
 
-test: $(STAMP) ## run the checks, most unit tests, and a sample of the others: 5 to 11 minutes on two cores
-	@$(call check_and_pytest,quick standard,2)
+test: $(if $(PATHS),$(STAMP),$(SAMPLE_STAMP)) ## run a sample of the tests, or PYTEST_ARGS=path
+	@$(call pytest,sample,1,$(STANDARD_TIMEOUT))
+	@$(if $(PATHS),,echo 'That was a sample of each subject. For the rest: make check test-standard')
 
-test-all: $(STAMP) ## run or continue all that a release needs: ONLY='turn 2'; SINCE=commit keeps earlier results; STATUS=1 runs nothing
-	$(if $(PYTEST_ARGS),$(error test-all takes no PYTEST_ARGS; give them to `make test`))
-	@exec $(BIN)/python -m tests.ci all --only='$(ONLY)' --since='$(SINCE)' $(if $(STATUS),--status)
+test-standard: $(STAMP) ## run the tests that CI runs for each change
+	@$(call compile_tests,$(STANDARD_TIERS))
+	@$(call pytest,$(STANDARD_TIERS),2,$(STANDARD_TIMEOUT))
 
-test-extended: $(STAMP) ## run the tests that `make test` leaves out, except those of test-alone
+test-extended: $(STAMP)
+	@$(call compile_tests,extended)
 	@$(call pytest,extended,3)
 
-test-alone: $(STAMP) ## run the few tests that need the whole machine, one at a time
+test-alone: $(STAMP)
 	@$(BIN)/python -m pytest --tier=alone --numprocesses 1 $(PYTEST_ARGS)
 
-costs: $(STAMP) ## show what the tests cost; TESTS=paths runs and records those, JOURNAL=file records an earlier run
-ifdef TESTS
-	@mkdir -p build/ci && rm -f build/ci/costs.jsonl
-	@$(BIN)/python -m pytest --numprocesses $(or $(JOBS),1) --journal=build/ci/costs.jsonl $(TESTS)
-endif
-	@$(BIN)/python -m tests.ci costs $(JOURNAL) $(if $(TESTS),build/ci/costs.jsonl)
+test-all cases: $(STAMP)
+	$(if $(PYTEST_ARGS),$(error $@ takes no PYTEST_ARGS; give them to `make test`))
+	@exec $(BIN)/python -m tests.ci $(@:test-%=%) --only='$(ONLY)' --since='$(SINCE)' $(if $(STATUS),--status)
 
-coverage: $(STAMP) ## run the tests of `make test`, and list the modules of which they miss the most
+costs: $(STAMP)
+	@$(BIN)/python -m tests.ci costs $(JOURNAL)
+
+# Run the tests of `make test-standard`, and list the modules of which they miss the most.
+coverage: $(STAMP)
 	@$(BIN)/coverage erase
-	@-$(BIN)/coverage run -m pytest --tier=quick --tier=standard --numprocesses auto $(PYTEST_ARGS)
+	@-$(BIN)/coverage run -m pytest $(STANDARD_TIERS:%=--tier=%) --numprocesses auto $(PYTEST_ARGS)
 	@$(BIN)/coverage combine --quiet && $(BIN)/coverage html --quiet && $(BIN)/coverage report
 
-mutants: $(STAMP) ## put small bugs into access, framing, agreement and the stores, and list those that no test catches: SAMPLE=100, SEED=7, ONLY=stores
+# Put small bugs into access, framing, agreement and the stores, and list those that no test
+# catches: SAMPLE=100, SEED=7, ONLY=stores.
+mutants: $(STAMP)
 	@rm -rf build/mutants
 	$(BIN)/python -m tests.mutants $(ONLY) --sample $(or $(SAMPLE),100) $(if $(SEED),--seed $(SEED))
 
-gate: $(STAMP) ## count a node's instructions and wake-ups, and fail if they exceed the last release's
+# Count a node's instructions and wake-ups, and fail if they exceed the last release's.
+gate: $(STAMP)
 	$(BIN)/python -m tests.gate $(GATE_ARGS)
 
-check: $(STAMP) ## check lint, format, types, import contracts, dependencies and the C code
-	$(CHECK)
+CHECKS := check-bookkeeping check-types check-c check-lint check-format check-imports \
+	check-dependencies check-test-dependencies
+.PHONY: $(CHECKS)
+
+# All checks run even if one fails, so that one call reports everything.
+check: $(STAMP) ## check lint, types, imports, C, the manual and all lists
+	@$(MAKE) --no-print-directory --keep-going --jobs=$$(nproc) --output-sync=target $(CHECKS)
+
+check-bookkeeping:
+	@$(BIN)/python -m pytest --tier=bookkeeping $(STANDARD_TIMEOUT)
+
+check-types:
+	@test $(ANALYSE) = no || $(BIN)/mypy --no-error-summary
+
+check-lint:
+	@$(BIN)/ruff check --quiet .
+
+check-format:
+	@$(BIN)/ruff format --quiet --check . || { echo 'Run `make fmt`' >&2; exit 1; }
+
+check-imports:
+	@$(BIN)/lint-imports --no-logo
+
+# meshlb declares exactly the libraries that it imports.
+check-dependencies:
+	@$(BIN)/deptry meshlb --optional-dependencies-dev-groups dev,fuzz
+
+# Tests may also import those of `dev`, which has tools that nothing imports (DEP002).
+check-test-dependencies:
+	@$(BIN)/deptry tests protocol docker --ignore DEP002
+
+check-c: $(C_CHECKED)
+	@:
 
 # This is slow, so it runs only after a change: for the changed `.c` files, or for all of them if
 # anything else has changed. The stamp has the time of the start.
 $(C_CHECKED): $(C_FILES) .clang-format .clang-tidy .ci/check-c requirements-dev.lock
-	touch $@.begun
-	$(BIN)/clang-format --dry-run --Werror $(C_FILES) \
+	@touch $@.begun
+	@$(BIN)/clang-format --dry-run --Werror $(C_FILES) \
 		|| { echo 'The C code is not formatted; run `make fmt`' >&2; exit 1; }
-	.ci/check-c $(if $(filter no,$(ANALYSE)),--compile-only) $(BIN) \
+	@.ci/check-c $(if $(filter no,$(ANALYSE)),--compile-only) $(BIN) \
 		$(filter $(if $(filter-out %.c,$?),%,$?),$(ANALYSED_FILES)) \
 		&& mv $@.begun $@ || test $$? -eq 77
 
@@ -160,10 +204,11 @@ fmt: $(STAMP) ## format the code, and fix what ruff can
 	$(BIN)/ruff check --fix .
 
 .PHONY: reference words
-reference: $(STAMP) ## generate the manual's reference pages and docs/openapi.json from the code
+reference: $(STAMP) ## generate the manual's reference pages from the code
 	@$(BIN)/python -m tests.manual
 
-words: ## count the words that are written by hand in the manual; COMMIT=main~9 counts that one
+# Count the words that are written by hand in the manual; COMMIT=main~9 counts that one.
+words:
 	@"$(PYTHON)" -m tests.manual.words $(COMMIT)
 
 # Only the two installations need a network. Sphinx has an environment of its own, so that
@@ -178,64 +223,84 @@ build/docs/mermaid.min.js: docs/site/get-mermaid
 
 # All pages are read each time, because a change to one page can break the links of another.
 .PHONY: docs
-docs: build/docs/venv/.installed build/docs/mermaid.min.js ## build the manual as a site with search; a broken link is an error
+docs: build/docs/venv/.installed build/docs/mermaid.min.js ## build the manual as a site with search
 	rm -rf build/docs/site
 	$(<D)/bin/sphinx-build --quiet --fail-on-warning --fresh-env --jobs auto \
 		--conf-dir docs/site --doctree-dir build/docs/doctrees . build/docs/site
 	@echo "Open build/docs/site/index.html in a browser"
 
-demo: $(RUNTIME_STAMP) ## run three nodes and three backends, with a live view
-	@seconds="$(DEMO_SECONDS)"; \
-	if [ -z "$$seconds" ] && [ ! -t 1 ]; then seconds=30; fi; \
-	exec $(BIN)/meshlb demo $${seconds:+--seconds $$seconds} $(DEMO_ARGS)
-
-bench: $(STAMP) ## compare CPU per request with HAProxy and nginx; BENCH=websocket for tunnels
+# Compare CPU per request with HAProxy and nginx; BENCH=websocket for tunnels.
+bench: $(STAMP)
 	$(BIN)/python -m tests.bench $(BENCH) $(BENCH_ARGS)
 
-sim: $(STAMP) ## simulate whole nodes in virtual time: SEED=7 NODES=5 STEPS=200, or SEEDS=20000 for a sweep; ROLL=up: mixed releases; WITNESS=1: add a witness; START=1: faults during start-up; SICK=1: a slow or half-broken member; PARTIAL=1: only the link between two sites fails
+# Simulate whole nodes in virtual time: SEED=7 NODES=5 STEPS=200, or SEEDS=20000 for a sweep;
+# ROLL=up: mixed releases; WITNESS=1: add a witness; START=1: faults during start-up; SICK=1: a slow
+# or half-broken member; PARTIAL=1: only the link between two sites fails.
+sim: $(STAMP)
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200)) \
 		$(if $(NODES),--nodes $(NODES)) $(if $(STEPS),--steps $(STEPS)) $(if $(ROLL),--roll $(ROLL)) $(if $(START),--start) $(if $(SICK),--sick) $(if $(WITNESS),--witness) $(if $(PARTIAL),--partial)
 
-beside: $(STAMP) ## compare imported configurations with HAProxy and nginx: PROXY=nginx SEED=7 SAMPLES=500; ONLY=access or routing
+# Compare imported configurations with HAProxy and nginx: PROXY=nginx SEED=7 SAMPLES=500;
+# ONLY=access or routing.
+beside: $(STAMP)
 	$(BIN)/python -m tests.peers.beside $(PROXY) $(if $(SEED),--seed $(SEED)) --samples $(or $(SAMPLES),500) $(if $(ONLY),--only $(ONLY))
 
-twins: $(STAMP) ## send the same traffic to two nodes, and reload and upgrade one: SEED=7, or SEEDS=200; WORKERS=2. COMPILED=2000: compare compiled and plain on that many configurations; SANITIZE=1
+# Send the same traffic to two nodes, and reload and upgrade one: SEED=7, or SEEDS=200; WORKERS=2.
+# COMPILED=2000: compare compiled and plain on that many configurations; SANITIZE=1.
+twins: $(STAMP)
 ifdef COMPILED
 	$(BIN)/python -m tests.peers.twins.compiled $(if $(SEED),--seed $(SEED)) --seeds $(COMPILED) $(if $(SANITIZE),--sanitize)
 else
 	$(BIN)/python -m tests.peers.twins $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) --workers $(or $(WORKERS),0)
 endif
 
-outages: $(STAMP) ## cause sixty outages, and show how soon each is reported: ONLY=tcp. HEALTHY=30: count false alarms for that many minutes
+# Cause sixty outages, and show how soon each is reported: ONLY=tcp. HEALTHY=30: count false alarms
+# for that many minutes.
+outages: $(STAMP)
 	$(BIN)/python -m tests.peers.outages $(ONLY) $(if $(HEALTHY),--healthy $(HEALTHY))
 
-sick: $(STAMP) ## make one machine fail in part, and compare with switching it off and with moving no duty; as root: ONLY=pair/disk. RELEASE='0.6.0 0.7.0': compare the checkout, or the release NEW, with these on ordinary events
+# Make one machine fail in part, and compare with switching it off and with moving no duty; as root:
+# ONLY=pair/disk. RELEASE='0.6.0 0.7.0': compare the checkout, or the release NEW, with these on
+# ordinary events.
+sick: $(STAMP)
 ifneq ($(RELEASE)$(NEW),)
 	$(BIN)/python -m tests.peers.sick.releases $(ONLY) $(if $(NEW),--new $(NEW)) --old $(RELEASE)
 else
 	$(BIN)/python -m tests.peers.sick $(ONLY)
 endif
 
-protocols: $(STAMP) ## check each feature with each protocol, in twelve variants of a node: ONLY=udp
+# Check each feature with each protocol, in twelve variants of a node: ONLY=udp.
+protocols: $(STAMP)
 	$(BIN)/python -m tests.peers.protocols '$(ONLY)'
 
-runbooks: $(STAMP) ## type the manual's runbooks on three machines under traffic, as root: SEED=7, or SEEDS=5; ONLY='theft Replace'. BY_HAND=1: type them yourself
+# Type the manual's runbooks on three machines under traffic, as root: SEED=7, or SEEDS=5;
+# ONLY='theft Replace'. BY_HAND=1: type them yourself.
+runbooks: $(STAMP)
 	@find dist/meshlb_*.deb -newer requirements-dev.lock 2>/dev/null | grep -q . || $(MAKE) deb
 	$(BIN)/python -m tests.peers.runbooks $(ONLY) --seed $(or $(SEED),0) --seeds $(or $(SEEDS),1) $(if $(BY_HAND),--by-hand)
 
-guest: $(STAMP) ## boot Debian under QEMU, then install, upgrade and reset it, as root: ONLY='boot transfers'
+# Boot Debian under QEMU, then install, upgrade and reset it, as root: ONLY='boot transfers'.
+guest: $(STAMP)
 	@tests/guest/run $(ONLY)
 
-bugs: $(STAMP) ## make functions of a busy node raise, and show what that costs; as root: FUNCTIONS=300, SEED=0, ONLY=name, WORKERS=2, SITES=5
+# Make functions of a busy node raise, and show what that costs; as root: FUNCTIONS=300, SEED=0,
+# ONLY=name, WORKERS=2, SITES=5.
+bugs: $(STAMP)
 	$(BIN)/python -m tests.peers.planted_bugs $(if $(FUNCTIONS),--functions $(FUNCTIONS)) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only '$(ONLY)') $(if $(WORKERS),--workers $(WORKERS)) $(if $(SITES),--sites $(SITES))
 
-soak: $(STAMP) ## use, reload, upgrade and kill three nodes, and check every byte; as root on bad links: MINUTES=60, SEED=0, RELEASE=0.5.0
+# Use, reload, upgrade and kill three nodes, and check every byte; as root on bad links: MINUTES=60,
+# SEED=0, RELEASE=0.5.0.
+soak: $(STAMP)
 	$(BIN)/python -m tests.peers.soak $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) $(if $(RELEASE),--release $(RELEASE))
 
-model: $(STAMP) ## check the models of the protocol with Spin
+# Check the models of the protocol with Spin.
+model: $(STAMP)
 	$(BIN)/python protocol/model/check.py
 
-fuzz: $(STAMP) ## fuzz with atheris: TARGET=codec, fast_frames, fast_http2, fast_path, http, imports, json_ids, members, names, pins, redis, scripts, sealing, soap, turns, merges, certificates, backups, tables (default: all, one on each core), SECONDS=600 each
+# Fuzz with atheris: TARGET=codec, fast_frames, fast_http2, fast_path, http, imports, json_ids,
+# members, names, pins, redis, scripts, sealing, soap, turns, merges, certificates, backups, tables
+# (default: all, one on each core), SECONDS=600 each.
+fuzz: $(STAMP)
 	@$(BIN)/python -c 'import atheris' 2>/dev/null || $(BIN)/pip install --quiet --disable-pip-version-check \
 			--only-binary=atheris 'atheris>=3' \
 		|| { echo "fuzz: nothing is fuzzed, as there is no atheris for $$($(BIN)/python --version)" >&2; exit; }; \
@@ -243,30 +308,37 @@ fuzz: $(STAMP) ## fuzz with atheris: TARGET=codec, fast_frames, fast_http2, fast
 		| xargs --max-procs=$$(nproc) -I{} sh -c '$(BIN)/python -m tests.fuzz {} --seconds $(or $(SECONDS),600) \
 			|| { echo "fuzz: found a fault in {}; its input is in tests/fuzz/found" >&2; exit 1; }'
 
-lock: $(STAMP) ## update the pinned dependencies (versions only: no hashes, no addresses)
+# Update the pinned dependencies (versions only: no hashes, no addresses).
+lock: $(STAMP)
 	$(BIN)/pip install --quiet --disable-pip-version-check pip-tools
 	$(BIN)/pip-compile --quiet --upgrade --extra dev --strip-extras --no-header --no-annotate \
 		--no-emit-index-url --no-emit-trusted-host --no-emit-find-links \
 		--output-file requirements-dev.lock pyproject.toml
 
-deb: ## build a package for this Debian release: dist/meshlb_*.deb
+# Build a package for this Debian release: dist/meshlb_*.deb.
+deb:
 	docker/debian/build
 
-image: ## build an OCI archive of the image, without Docker: dist/meshlb-image.tar
+# Build an OCI archive of the image, without Docker: dist/meshlb-image.tar.
+image:
 	docker/image
 
-chart: ## generate the plain manifests, and package the Helm chart: dist/meshlb-*.tgz
+# Generate the plain manifests, and package the Helm chart: dist/meshlb-*.tgz.
+chart:
 	docker/manifests
 	PATH="$(CURDIR)/build/kubernetes/bin:$$PATH" helm package docker/chart --destination dist
 
-archive: ## build the archive that brings its own Python: dist/meshlb-*-linux-*.tar.gz
+# Build the archive that brings its own Python: dist/meshlb-*-linux-*.tar.gz.
+archive:
 	PYTHON="$(PYTHON)" docker/wheels archive
 	PYTHON="$(PYTHON)" docker/archive/build
 
-dist: ## build all that people install, with checksums: package, image, chart, wheels, archive
+# Build all that people install, with checksums: package, image, chart, wheels, archive.
+dist:
 	PYTHON="$(PYTHON)" docker/packages
 
-clean: ## remove what make and the tests made
+# Remove what make and the tests made.
+clean:
 	rm -rf $(VENV) *.egg-info meshlb/proxy/*.so build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis \
 		.import_linter_cache .fuzz .bench tests/native/*.so tests/peers/socketio/node_modules
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -3,7 +3,7 @@
 import gc
 import stat
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, settings
 from structlog.dev import ConsoleRenderer, plain_traceback
 
 from tests import contained_bugs, tiers
-from tests.ci import costs, turns
+from tests.ci import costs
 from tests.descriptors import allow_descriptors
 from tests.failures import difference
 from tests.own_network import isolated_python
@@ -45,6 +45,9 @@ HEADLINE_CHARACTERS_MAX = 300
 COLLECT_AFTER_OBJECTS = 10_000
 """With the default of 700, the collector keeps searching objects that a test is about to drop."""
 
+LONG_S = 20
+"""The tests of a file begin first if they take longer than this on average."""
+
 HAS_FAILED = pytest.StashKey[bool]()
 
 WITH_PEERS = ("tests/browser/", "tests/peers/")
@@ -71,7 +74,7 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_setupnodes(config: pytest.Config, specs: list[Any]) -> None:
-    python = isolated_python(may_download=not chosen_tiers(config) <= tiers.OF_MAKE_TEST)
+    python = isolated_python(may_download=not chosen_tiers(config) <= tiers.OF_TEST_STANDARD)
     for spec in specs:
         spec.python = spec.python or python
 
@@ -106,7 +109,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     spread(items)
     if "extended" not in chosen:  # One process runs these few, and loads the program for them once.
         items.sort(key=lambda item: not item.nodeid.startswith(WITH_PEERS))
-    begin_with_longest(items, getattr(config, "workerinput", {}).get("workercount", 1))
+    else:
+        begin_with_longest(items, getattr(config, "workerinput", {}).get("workercount", 1))
 
 
 def begin_with_longest(items: list[pytest.Item], workers: int) -> None:
@@ -114,7 +118,13 @@ def begin_with_longest(items: list[pytest.Item], workers: int) -> None:
 
     Begun late, they would end the run alone.
     """
-    long = {test: it.total_s for test, it in costs.load().items() if it.total_s > turns.LONG_S}
+    table = costs.load()
+    counts = Counter(tiers.file_of(item.nodeid) for item in items)
+    long = {}
+    for item in items:
+        file = tiers.file_of(item.nodeid)
+        if file in table and (average_s := table[file].total_s / counts[file]) > LONG_S:
+            long[item.nodeid] = average_s
     longest = sorted((it for it in items if it.nodeid in long), key=lambda it: -long[it.nodeid])
     shares = [[] for _ in range(workers)]
     for item in longest:
@@ -130,7 +140,7 @@ def spread(items: list[pytest.Item]) -> None:
     """Spread the files that wait among those that compute, so that the CPU is always busy."""
     files = defaultdict(list)
     for item in items:
-        files[item.nodeid.partition("::")[0]].append(item)
+        files[tiers.file_of(item.nodeid)].append(item)
     places = {}
     for waits in (True, False):
         alike = [path for path in files if path.startswith(WAITING) == waits]

@@ -10,6 +10,8 @@ import pytest
 
 from tests.peers.harness.child import REPOSITORY, wait_until
 
+OF_OUTER_MAKE = ("MAKE", "MFLAGS", "PYTEST_ARGS")
+
 PYTHON = """\
 #!/bin/sh
 case "$*" in
@@ -38,13 +40,14 @@ class Installation:
 
     def start(self, shell: str, stamp_name: str = ".runtime-installed") -> subprocess.Popen[str]:
         """Install what a demo needs, or with `.installed` what tests need."""
-        venv = self.folder / "venv"
-        stamp = venv / stamp_name
-        variables = [f"VENV={venv}", f"PYTHON={self.folder / 'python'}", f"SHELL={shell}"]
+        return self.make(f"SHELL={shell}", str(self.folder / "venv" / stamp_name))
+
+    def make(self, *arguments: str) -> subprocess.Popen[str]:
+        variables = [f"VENV={self.folder / 'venv'}", f"PYTHON={self.folder / 'python'}"]
         return subprocess.Popen(
-            ["make", *variables, str(stamp)],
+            ["make", *variables, *arguments],
             cwd=REPOSITORY,
-            env={k: v for k, v in os.environ.items() if not k.startswith(("MAKE", "MFLAGS"))},
+            env={k: v for k, v in os.environ.items() if not k.startswith(OF_OUTER_MAKE)},
             start_new_session=True,
             stderr=subprocess.PIPE,
             text=True,
@@ -115,3 +118,27 @@ def test_two_calls_at_once_install_once(tmp_path: Path) -> None:
         assert ended(call) == 0
     assert installation.lines("environments") == ["made"]
     assert len(installation.lines("installed")) == 2
+
+
+@pytest.mark.parametrize(
+    ("arguments", "installs_all"),
+    [
+        (["test"], False),
+        (["test", "PYTEST_ARGS=--exitfirst -rfEs"], False),
+        (["test", "PYTEST_ARGS=-x tests/browser"], True),
+        (["test-standard"], True),
+        (["venv"], True),
+    ],
+    ids=str,
+)
+def test_only_the_sample_does_without_the_tools(
+    tmp_path: Path, arguments: list[str], installs_all: bool
+) -> None:
+    if not shutil.which("make"):
+        pytest.skip("there is no make")
+    installation = Installation(tmp_path)
+    (tmp_path / "is-quick").touch()
+    assert ended(installation.make(*arguments)) == 0
+    *_, last = installation.lines("installed")
+    assert last.endswith("--requirement requirements-dev.lock") == installs_all
+    assert ("pytest-trio" in last) != installs_all

@@ -10,17 +10,17 @@ from collections import Counter
 import pytest
 
 from tests.peers.harness.child import REPOSITORY
-from tests.tiers import ENTRIES, TIERS, enclosing, may_contain, tier_of
+from tests.tiers import ENTRIES, OF_TEST_STANDARD, TIERS, enclosing, may_contain, tier_of
 
 
 @pytest.mark.parametrize(
     ("node_id", "tier"),
     [
-        ("tests/unit/core/test_new.py::test_it[a/b::c]", "quick"),
+        ("tests/unit/core/test_new.py::test_it[a/b::c]", "sample"),
         ("tests/unit/net/test_new.py::TestClass::test_it", "standard"),
-        ("tests/unit/network/test_new.py::test_it", "quick"),
+        ("tests/unit/cores/test_new.py::test_it", "standard"),
         ("tests/new_folder/test_new.py::test_it", "standard"),
-        ("tests/sim/test_addresses.py::test_no_two_machines_have_an_address[0-None]", "standard"),
+        ("tests/sim/test_addresses.py::test_no_two_machines_have_an_address[0-None]", "sample"),
         ("tests/sim/test_addresses.py::test_no_two_machines_have_an_address[0-2]", "extended"),
     ],
 )
@@ -29,15 +29,24 @@ def test_the_most_specific_entry_decides_the_tier(node_id: str, tier: str) -> No
 
 
 def test_a_run_imports_only_the_files_that_have_tests_of_its_tiers() -> None:
-    assert not may_contain("tests/peers", {"quick"})
+    assert not may_contain("tests/browser", {"sample"})
     assert not may_contain("tests/vectors", {"extended"})
-    assert not may_contain("tests/peers/config/test_pushing.py", {"quick", "standard"})
-    assert may_contain("tests/peers/upgrade/test_handover.py", {"quick", "standard"})
+    assert not may_contain("tests/peers/config/test_pushing.py", OF_TEST_STANDARD)
+    assert may_contain("tests/peers/upgrade/test_handover.py", OF_TEST_STANDARD)
 
 
 def test_no_entry_is_listed_twice() -> None:
     listed = Counter(entry for entries in ENTRIES.values() for entry in entries)
     assert [entry for entry, count in listed.items() if count > 1] == []
+
+
+def test_the_sample_has_a_test_of_each_subject() -> None:
+    folders = {
+        file.relative_to(REPOSITORY).parts[:3]
+        for file in REPOSITORY.glob("tests/unit/*/**/test_*.py")
+    }
+    missing = [path for path in sorted(map("/".join, folders)) if not may_contain(path, {"sample"})]
+    assert missing == [], "add a quick file of each to `sample` in tests/tiers.toml"
 
 
 def collected_by(*command: str) -> list[str]:
@@ -57,7 +66,7 @@ def collected_by(*command: str) -> list[str]:
 @pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
 def test_the_targets_of_ci_collect_each_test_once_and_each_entry_names_a_test() -> None:
     everything = collected_by(sys.executable, "-m", "pytest")
-    in_ci = collected_by("make", "test", "test-alone", "test-extended", "CHECK=true", "JOBS=0")
+    in_ci = collected_by("make", "test-standard", "test-alone", "test-extended", "JOBS=0")
     # The name of a case may differ between processes, so the cases of each test are counted.
     expected, found = (
         Counter(each.partition("[")[0] for each in ids) for ids in (everything, in_ci)

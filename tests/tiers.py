@@ -13,7 +13,12 @@ ENTRIES: Final[dict[str, list[str]]] = tomllib.loads(
 TIERS: Final = {entry: tier for tier, entries in ENTRIES.items() for entry in entries}
 """The tier of each entry."""
 
-OF_MAKE_TEST: Final = frozenset({"quick", "standard"})
+OF_TEST_STANDARD: Final = frozenset({"sample", "bookkeeping", "standard"})
+"""The tiers of `make test-standard`, which CI runs for each submission."""
+
+
+def file_of(node_id: str) -> str:
+    return node_id.partition("::")[0]
 
 
 def enclosing(node_id: str) -> Iterator[str]:
@@ -30,8 +35,8 @@ def tier_of(node_id: str) -> str:
     return next((TIERS[name] for name in enclosing(node_id) if name in TIERS), "standard")
 
 
-def is_in_make_test(node_id: str) -> bool:
-    return tier_of(node_id) in OF_MAKE_TEST
+def is_in_test_standard(node_id: str) -> bool:
+    return tier_of(node_id) in OF_TEST_STANDARD
 
 
 def may_contain(path: str, tiers: Set[str]) -> bool:

@@ -92,4 +92,5 @@ def _make(root: Path) -> None:
     subprocess.run([DEBIAN, "remove", unfinished], check=True)
     if subprocess.run([DEBIAN, "make", unfinished, RELEASE], check=False).returncode:
         raise SystemExit("cannot make the root; install mmdebstrap, or set BENCH_ROOT=none")
+    subprocess.run([DEBIAN, "run", unfinished, "root", ".ci/tools"], check=True)
     unfinished.rename(root)

@@ -1,4 +1,4 @@
-"""Runs all turns and all cases, as a release needs, and continues where an earlier run stopped.
+"""Runs all turns, or all cases, as a release needs, and continues where an earlier run stopped.
 
 Each revision of the checkout has a journal. Parts, tests and cases that have passed there do not
 run again.
@@ -14,7 +14,7 @@ from tests.ci.parts import CASES, CannotRunError, Runner
 
 
 class FullRun:
-    def __init__(self, results: Path, since: str) -> None:
+    def __init__(self, results: Path, since: str, *, of_cases: bool) -> None:
         """Accept the results of this revision, and of the commits from `since` on."""
         self._results, self._revision = results, changes.revision()
         if not self._revision:
@@ -29,19 +29,32 @@ class FullRun:
         self._journals = [results / f"all-{revision}.jsonl" for revision in accepted]
         runner = self._runner = Runner(self._journals[-1])
         self._download, self._packages = cache(runner.download), cache(runner.packages)
-        folders = sorted({case.parent.name for case in CASES.glob("*/[0-9]*.*")})
-        self._parts: dict[str, Callable[[], None]] = {
+        self._command = "make cases" if of_cases else "make test-all"
+        self._parts = self._case_parts() if of_cases else self._test_parts()
+
+    def _test_parts(self) -> dict[str, Callable[[], None]]:
+        runner = self._runner
+        return {
             "make demo": runner.demo,
             "make test": lambda: runner.tests("test", without=self._passed("test")),
+            "make check": runner.check,
+            "make test-standard": lambda: runner.tests(
+                "test-standard", without=self._passed("test")
+            ),
             "make docs": runner.docs,
             "gate": runner.gate,
             "packages": self._packages,
             "cheap tests": partial(self._turn, costs.EVERY_TURN),
             **{f"turn {turn}": partial(self._turn, turn) for turn in turns.TURNS},
             "other Debian": runner.other_debian,
-            **{f"cases/{folder}": partial(self._cases, folder) for folder in folders},
             "fuzzers": runner.fuzz,
         }
+
+    def _case_parts(self) -> dict[str, Callable[[], None]]:
+        folders = sorted({case.parent.name for case in CASES.glob("*/[0-9]*.*")})
+        if not folders:
+            raise SystemExit(f"ci: there are no cases in {CASES}; they are not part of a clone")
+        return {folder: partial(self._cases, folder) for folder in folders}
 
     def run(self, only: str, *, is_dry: bool) -> bool:
         """Run the parts whose names begin with `only`, and return whether all have passed."""
@@ -70,7 +83,7 @@ class FullRun:
 
     def _turn(self, turn: int) -> None:
         table = costs.load()
-        without = self._passed("test") | {test for test in table if table[test].turn != turn}
+        without = self._passed("test") | {file for file in table if table[file].turn != turn}
         self._download()
         try:
             if any(map(turns.needs_packages, table.keys() - without)):
@@ -96,11 +109,11 @@ class FullRun:
         show("\n".join(["", *self._runner.summary, "", f"{'part':22}{'now':10}last passed at"]))
         for name in self._parts:
             show(f"{name:22}{now.get(name, 'not run'):10}{last.get(name, 'never')}")
-        if not CASES.is_dir():
-            show(f"There is no folder {CASES}, so no cases are run.")
         if skipped := [*journal.outcomes(lines, "test").values()].count("skipped"):
             show(f"Skipped tests: {skipped}. The output of pytest has the reasons.")
         left = sum(now.get(name) != "passed" for name in self._parts)
         show(
-            f"Parts left: {left}. `make test-all` continues." if left else "All parts have passed."
+            f"Parts left: {left}. `{self._command}` continues."
+            if left
+            else "All parts have passed."
         )

@@ -51,7 +51,7 @@ class Meter:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
-        line = self._line = {"test": item.nodeid, "outcome": "passed", "fixtures": {}}
+        line = self._line = {"test": item.nodeid, "outcome": "passed"}
         if time.monotonic() >= self._reference_due_s:
             line["reference_s"] = reference_s()
             self._reference_due_s = time.monotonic() + REFERENCE_INTERVAL_S
@@ -61,19 +61,6 @@ class Meter:
         line["load"] = (load + os.getloadavg()[0]) / 2 / (os.cpu_count() or 1)
         journal.append(self._journal, **line)
         return result
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_fixture_setup(
-        self, fixturedef: pytest.FixtureDef
-    ) -> Generator[None, object, object]:
-        if fixturedef.scope == "function":
-            return (yield)
-        cpu_s, wall_s = self._clock.seconds(), time.monotonic()
-        try:
-            return (yield)
-        finally:
-            spent = self._clock.seconds() - cpu_s, time.monotonic() - wall_s
-            self._line["fixtures"][fixturedef.argname] = spent
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         is_skipped = report.skipped and not hasattr(report, "wasxfail")

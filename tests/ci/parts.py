@@ -24,6 +24,9 @@ CANNOT_RUN = 77
 COMMAND_S_MAX = 25 * 60
 """A build, a download or the gate hangs if it takes longer; it must not use up the tests' time."""
 
+SINGLE_TRY = ("test", "test-standard")
+"""The tests of these targets get no second try, and CI fails if they do not finish."""
+
 SECOND_TRY_S = 8 * 60
 """Failed tests may run again for this long after the deadline."""
 
@@ -110,6 +113,9 @@ class Runner:
     def demo(self) -> None:
         self.call("make", "demo", "DEMO_SECONDS=10")
 
+    def check(self) -> None:
+        self.call("make", "check")
+
     def docs(self) -> None:
         self.call("make", "docs")
 
@@ -153,22 +159,38 @@ class Runner:
             raise CannotRunError("the archive needs micromamba")
 
     def other_debian(self) -> None:
-        """Run the README's two commands as a plain user on the other supported release."""
+        """Run the standard commands as a plain user on the other supported release.
+
+        The README's two commands come first, while the system has no other tool of the tests.
+        """
         release = "trixie" if "bookworm" in Path("/etc/os-release").read_text() else "bookworm"
         root = tempfile.mkdtemp(prefix=f"meshlb-{release}-")
+        make = (".ci/debian", "run", root, "tests", "make")
+
+        def test(target: str, on_line: Callable[[str], None] = show) -> None:
+            # The first failure ends the run, so that the deadline cannot hide it.
+            options = "PYTEST_ARGS=--exitfirst -rfEs"
+            if self.status_of(*make, target, options, on_line=on_line, limit_s=math.inf):
+                raise PartFailedError(f"see the output of `make {target}` on Debian {release}")
+
+        def note_skips(line: str) -> None:
+            show(line)
+            if line.startswith("SKIPPED"):
+                self.note_gap(f"`make test` on Debian {release}: {line.strip()}")
+
         try:
             if self.status_of(".ci/debian", "make", root, release):
                 raise CannotRunError(f"Debian {release} needs root, mmdebstrap and a mirror")
-            self.call(".ci/debian", "run", root, "tests", "make", "demo", "DEMO_SECONDS=10")
-            # The first failure ends the run, so that the deadline cannot hide it.
-            make = ("make", "test", "ANALYSE=no", "PYTEST_ARGS=--exitfirst")
-            if self.status_of(".ci/debian", "run", root, "tests", *make, limit_s=math.inf):
-                raise PartFailedError(f"see the output of `make test` on Debian {release}")
+            self.call(*make, "demo", "DEMO_SECONDS=10")
+            test("test", note_skips)
+            self.call(".ci/debian", "run", root, "root", ".ci/tools")
+            self.call(*make, "check", "ANALYSE=no")
+            test("test-standard")
         finally:
             subprocess.run([".ci/debian", "remove", root], check=False)
 
     def tests(self, *targets: str, without: Iterable[str] = ()) -> None:
-        """Run the tests of these targets of make, except the named ones."""
+        """Run the tests of these targets of make, except the named tests and files."""
         errors: list[Exception] = []
         with tempfile.NamedTemporaryFile("w") as excluded:
             print(*without, sep="\n", file=excluded, flush=True)
@@ -195,11 +217,11 @@ class Runner:
         outcomes = journal.outcomes(lines, "test")
         missing = {test for line in lines for test in line.get("planned", ())} - outcomes.keys()
         failed = [test for test, outcome in outcomes.items() if outcome in ("failed", "crashed")]
-        if status is None and target != "test" and not commands.interrupted.is_set():
+        if status is None and target not in SINGLE_TRY and not commands.interrupted.is_set():
             for test in sorted(missing) if lines else [f"all of `make {target}`"]:
                 self.note_gap(f"left out, as the time is up: {test}")
         is_aborted = "crashed" in outcomes.values() or bool(status and (missing or not failed))
-        if failed and target != "test" and not is_aborted:
+        if failed and target not in SINGLE_TRY and not is_aborted:
             failed = self._second_try(failed, options)
         for test in failed:
             self.note(f"FAILED {test}")

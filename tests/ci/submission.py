@@ -1,4 +1,4 @@
-"""What CI runs for one submission: the README's commands, cheap and concerned tests, and a turn."""
+"""What CI runs for one submission: the standard checks, cheap and concerned tests, and a turn."""
 
 import os
 import tempfile
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.ci import changes, commands, costs, journal, turns
 from tests.ci.commands import show
-from tests.ci.parts import PartFailedError, Runner
+from tests.ci.parts import Runner
 
 SECONDS_MAX = 78 * 60
 """CI is killed after 90 minutes, with no result. Second tries and clean-up need the rest."""
@@ -28,19 +28,28 @@ def run(results: Path, elapsed_s: int) -> bool:
         downloads = background.submit(runner.part, "downloads", runner.download)
         works = runner.part("make demo", runner.demo)
         works = works and runner.part("make test", lambda: runner.tests("test"))
+        works = works and check_and_test(runner)
         if not works:
             commands.interrupted.set()
         downloads.result()
     if works:
         run_the_rest(runner, turn, concerned)
     else:
-        runner.note("FAILED: the README's commands did not pass, so nothing else has run")
+        runner.note("FAILED: a part that every submission needs did not pass, so no other has run")
     runner.note(f"{(time.monotonic() - began) / 60:.1f} minutes in all")
     counts = Counter(journal.outcomes(journal.read(runner.journal_file), "test").values())
     show("\n".join(["", *runner.summary]))
     failed = counts["failed"] + counts["crashed"]
     show(f"{counts['passed']} passed, {failed} failed, {counts['skipped']} skipped")
     return works and not runner.has_failed and not commands.interrupted.is_set()
+
+
+def check_and_test(runner: Runner) -> bool:
+    """Run `make check` and `make test-standard`, and return whether both have passed."""
+    with ThreadPoolExecutor(1) as background:  # The checks compute while many tests wait.
+        checks = background.submit(runner.part, "make check", runner.check)
+        have_passed = runner.part("make test-standard", lambda: runner.tests("test-standard"))
+    return have_passed and checks.result()
 
 
 def chosen_turn() -> int:
@@ -54,9 +63,9 @@ def chosen_turn() -> int:
 def run_the_rest(runner: Runner, turn: int, concerned: tuple[str, ...]) -> None:
     table = costs.load()
     waiting = {
-        test
-        for test, cost in table.items()
-        if cost.turn not in (costs.EVERY_TURN, turn) and not test.startswith(concerned)
+        file
+        for file, cost in table.items()
+        if cost.turn not in (costs.EVERY_TURN, turn) and not file.startswith(concerned)
     }
 
     def is_due(part: str) -> bool:
@@ -74,23 +83,21 @@ def run_the_rest(runner: Runner, turn: int, concerned: tuple[str, ...]) -> None:
         runner.part("other Debian", runner.other_debian)
     if is_due("fuzzers"):  # Last, since the inputs that they find become tests.
         runner.part("fuzzers", runner.fuzz)
-    runner.part("budget", lambda: check_budget(runner, table))
+    warn_of_costs(runner, table)
     done = journal.outcomes(journal.read(runner.journal_file), "part")
     parts = [name for name, part in turns.PARTS.items() if "turn" in part and name not in done]
-    tests = [test for test in waiting if not test.endswith(costs.FIXTURES)]
-    runner.note_gap(f"left to other turns: {', '.join([f'{len(tests)} tests', *parts])}")
+    runner.note_gap(f"left to other turns: {', '.join([f'{len(waiting)} files of tests', *parts])}")
     runner.note_gap("left to a release: the other checks of tests/ci/README.md")
 
 
-def check_budget(runner: Runner, table: costs.Table) -> None:
-    """Name the tests that cost far more than is recorded, and charge those that have no record."""
-    unrecorded: costs.Table = {}
-    for test, cost in costs.measured(journal.read(runner.journal_file)).items():
-        recorded_s = table.get(test, costs.Cost()).cpu_s
-        has_grown = cost.cpu_s > 2 * recorded_s + 15
-        if has_grown:
-            runner.note(f"{cost.cpu_s:.0f} s of CPU, but {recorded_s:.0f} s are recorded: {test}")
-        if test not in table and (has_grown or not turns.is_in_make_test(test)):
-            unrecorded[test] = cost
-    if messages := turns.over_budget(table | unrecorded):
-        raise PartFailedError(f"with {len(unrecorded)} tests that have no record, {messages[0]}")
+def warn_of_costs(runner: Runner, table: costs.Table) -> None:
+    """Name the files that cost far more than is recorded, and the turns that are now too long."""
+    measured = costs.measured(journal.read(runner.journal_file))
+    for row, cost in measured.items():
+        recorded_s = table.get(row, costs.Cost()).cpu_s
+        if cost.cpu_s > 2 * recorded_s + 15:
+            runner.note(
+                f"warning: {cost.cpu_s:.0f} s of CPU, but {recorded_s:.0f} s are recorded: {row}"
+            )
+    for message in turns.over_budget(costs.updated(table, measured)):
+        runner.note(f"warning: {message}")

@@ -24,9 +24,18 @@ MAKE = """
 echo "${AS:-}$1 $(ulimit -Sn)" >> build/made
 [ "$1" != "${BROKEN:-}" ] || exit 2
 [ -z "${AS:-}" ] || exit 0
-case $1 in test) folder=unit ;; test-extended) folder=peers ;; *) exit 0 ;; esac
+case $1 in
+    test) folder=vectors ;;
+    test-standard) folder=unit ;;
+    test-extended) folder=peers ;;
+    *) exit 0 ;;
+esac
 [ -d tests/$folder ] || exit 0
 exec .venv/bin/python -m pytest -n${JOBS:-0} ${2#PYTEST_ARGS=} tests/$folder
+"""
+PYTEST_INI = """[pytest]
+addopts = -q -p xdist.plugin -p tests.ci.plugin
+faulthandler_exit_on_timeout = true
 """
 STAND_INS = {
     ".ci/tools": "",
@@ -48,6 +57,11 @@ while "make docs" not in next(pathlib.Path("build/ci").iterdir()).read_text():
     time.sleep(0.1)
 """
 HANGS_ONCE = "os.path.exists('build/hung') or (os.mkdir('build/hung'), time.sleep(900))"
+JUMPS_AT_A_HANG = (
+    "import os, runpy, time;"
+    "time.monotonic = lambda: time.time() + 9_000 * os.path.exists('build/hung');"
+    "runpy.run_module('tests.ci')"
+)
 
 
 class Project:
@@ -62,7 +76,7 @@ class Project:
         for name, text in STAND_INS.items():
             self.write(name, f"#!/bin/sh\n{text}")
         self.write("tests/ci/costs.tsv", costs.HEADING)
-        self.write("pytest.ini", "[pytest]\naddopts = -q -p xdist.plugin -p tests.ci.plugin")
+        self.write("pytest.ini", PYTEST_INI)
         self.write(".gitignore", "build\n__pycache__")
         self.take("ran")
         self.git("init")
@@ -80,7 +94,7 @@ class Project:
         self.write(file, f"import os, time\ndef test_it():\n    {notes}\n    {body}")
         if turn is not None:
             with (self.folder / "tests/ci/costs.tsv").open("a") as table:
-                print(0, 0, turn, f"{file}::test_it", sep="\t", file=table)
+                print(0, 0, turn, file, sep="\t", file=table)
         return f"{file}::test_it"
 
     def git(self, *words: str) -> str:
@@ -151,21 +165,35 @@ def test_three_commits_in_a_row_run_every_part_with_a_logins_open_files(project:
         project.run(CI_TURN="")
     made = project.take("made")
     assert made[:2] == ["demo 1024", "test 1024"]
-    assert {made.count(f"{it} 1024") for it in ("demo", "test", "docs", "gate", "test-alone")} == {
-        3
-    }
-    assert {made.count(f"{it} 1024") for it in ("tests: demo", "tests: test", "fuzz", "deb")} == {1}
+    standard = ["demo", "test", "check", "test-standard"]
+    for target in (*standard, "docs", "gate", "test-alone"):
+        assert made.count(f"{target} 1024") == 3, target
+    for target in (*(f"tests: {each}" for each in standard), "fuzz", "deb"):
+        assert made.count(f"{target} 1024") == 1, target
 
 
-@pytest.mark.parametrize("target", ["demo", "docs", "gate", "deb", "archive", "test-alone"])
+@pytest.mark.parametrize(
+    "target", ["demo", "check", "docs", "gate", "deb", "archive", "test-alone"]
+)
 def test_any_part_that_fails_fails_ci(project: Project, target: str) -> None:
     assert ": FAILED: " in project.run(status=1, BROKEN=target, CI_TURN="2")
 
 
-def test_ci_stops_when_make_test_fails_and_gives_it_no_second_try(project: Project) -> None:
-    test = project.add_test("a", FAILS_ONCE, place="unit")
+@pytest.mark.parametrize(
+    ("place", "later"), [("vectors", []), ("unit", ["check 1024", "test-standard 1024"])]
+)
+def test_ci_stops_when_a_standard_test_fails_and_gives_it_no_second_try(
+    project: Project, place: str, later: list[str]
+) -> None:
+    test = project.add_test("a", FAILS_ONCE, place=place)
     assert f"ci: FAILED {test}\n" in project.run(status=1)
-    assert project.take("made") == ["demo 1024", "test 1024"]
+    assert sorted(project.take("made")) == sorted(["demo 1024", "test 1024", *later])
+
+
+def test_ci_fails_if_the_time_is_up_before_the_standard_tests_end(project: Project) -> None:
+    project.add_test("a", HANGS_ONCE, place="unit")
+    output = project.run(f'python3 -c "{JUMPS_AT_A_HANG}" submission', status=1)
+    assert "a part that every submission needs did not pass" in output
 
 
 def test_a_failure_is_printed_while_later_tests_still_run(project: Project) -> None:
@@ -187,7 +215,7 @@ def test_the_last_lines_name_what_was_skipped_repeated_or_left_out(project: Proj
         "ci: skipped 1 in tests/peers/test_b.py: no tool",
         "ci: skipped 1 in tests/peers/test_c.py: no x",
         f"ci: passed only in the second run: {test}",
-        "ci: left to other turns: 1 tests, other Debian, packages",
+        "ci: left to other turns: 1 files of tests, other Debian, packages",
     ]
 
 
@@ -218,7 +246,7 @@ def test_a_second_run_hides_neither_a_failure_nor_an_aborted_run(project: Projec
 def test_a_test_that_hangs_is_ended_with_its_stack_and_the_others_run(project: Project) -> None:
     test = project.add_test("a", HANGS_ONCE, turn=0)
     project.add_test("b")
-    output = project.run(status=1, JOBS="1", MESHLB_TEST_LIMIT_S="3")
+    output = project.run(status=1, JOBS="1", PYTEST_ADDOPTS="-o faulthandler_timeout=3")
     assert "Timeout (0:00:03)!" in output
     assert f"ci: FAILED {test}\n" in output
     assert output.endswith("\n1 passed, 1 failed, 0 skipped\n")
@@ -226,11 +254,9 @@ def test_a_test_that_hangs_is_ended_with_its_stack_and_the_others_run(project: P
 
 def test_ci_ends_in_time_and_names_what_it_has_left_out(project: Project) -> None:
     done, slow, late = (project.add_test(name, HANGS_ONCE * (name == "b")) for name in "abc")
-    clock = "time.monotonic = lambda: time.time() + 9_000 * os.path.exists('build/hung')"
-    jumping = f"import os, runpy, time; {clock}; runpy.run_module('tests.ci')"
     # The jump must not look like a hang of the commands that run next to the tests.
     project.write("tests/peers/conftest.py", AWAITS_DOCS)
-    output = project.run(f'python3 -c "{jumping}" submission', JOBS="1")
+    output = project.run(f'python3 -c "{JUMPS_AT_A_HANG}" submission', JOBS="1")
     named = [it for it in (done, slow, late) if f"left out, as the time is up: {it}" in output]
     assert named == [slow, late]
     assert "fuzzers: left out: the time is up" in output
@@ -245,11 +271,11 @@ def test_ci_passes_and_says_so_where_no_second_debian_can_be_installed(project: 
     assert "other Debian: left out: Debian " in project.run()
 
 
-def test_ci_fails_if_a_test_without_a_record_breaks_the_budget(project: Project) -> None:
+def test_ci_warns_if_a_file_without_a_record_breaks_the_budget(project: Project) -> None:
     if not FamilyClock.is_available():
         pytest.skip("the kernel does not let this user count CPU time")
-    project.add_test("a", "time.monotonic = lambda real=time.monotonic: real() + 3_000")
-    assert "budget: FAILED: with 1 tests that have no record" in project.run(status=1)
+    project.add_test("a", "time.monotonic = lambda real=time.monotonic: real() + 30_000")
+    assert "ci: warning: turn 1 may take 45 minutes" in project.run()
 
 
 def test_the_cost_of_a_test_includes_an_orphan_that_was_killed(project: Project) -> None:
@@ -275,6 +301,7 @@ def test_a_command_is_ended_with_children_that_have_left_its_group() -> None:
 
 
 ALL = "python3 -m tests.ci all"
+CASES = "python3 -m tests.ci cases"
 
 
 def rows(output: str) -> dict[str, list[str]]:
@@ -319,19 +346,23 @@ def test_a_command_that_hangs_fails_its_part(tmp_path: Path) -> None:
 
 def test_no_result_is_kept_of_a_checkout_that_changed_meanwhile(project: Project) -> None:
     project.add_test("a", "os.system('touch new.py')", place="unit")
-    assert rows(project.run(ALL, status=1))["make test"] == ["not run", "never"]
+    assert rows(project.run(ALL, status=1))["make test-standard"] == ["not run", "never"]
 
 
-def test_a_full_run_needs_every_case_except_the_known_faults(project: Project) -> None:
+def test_the_cases_have_their_own_command_and_all_but_known_faults_must_hold(
+    project: Project,
+) -> None:
+    assert "there are no cases" in project.run(CASES, status=1)
     runner = 'for each; do echo $each >> build/ran; echo "$(cat ${0%/*}/$each)  $each: so"; done'
     project.write("../shared/cases/run", f"#!/bin/sh\n{runner}")
     for name, result in {"01": "holds", "02": "WRONG", "03": "", "09": "WRONG"}.items():
         project.write(f"../shared/cases/stores/{name}.py", result)
-    assert "FAILED: stores/02.py, stores/03.py (" in project.run(ALL, status=1)
+    project.run(ALL)
+    assert "FAILED: stores/02.py, stores/03.py (" in project.run(CASES, status=1)
     project.take("ran")
     for name in ("02", "03"):
         project.write(f"../shared/cases/stores/{name}.py", "holds")
-    project.run(ALL)
+    project.run(CASES)
     assert project.take("ran") == ["stores/02.py", "stores/03.py", "stores/09.py"]
 
 

@@ -10,10 +10,11 @@ from collections.abc import Iterable
 from itertools import chain
 from pathlib import Path
 
-from tests.ci import costs, journal
+from tests.ci import journal
 from tests.mutants.changes import Mutant, mutants_of
 from tests.mutants.reach import Reach, record_of
 from tests.mutants.sandbox import run_pytests
+from tests.tiers import file_of
 
 
 def files_in(paths: Iterable[str], pattern: str) -> list[str]:
@@ -53,7 +54,7 @@ def try_mutants(
                 "confirms": bool(options.sample),  # A sample's figure is worth three runs of each.
             }
             Path(folder, str(job)).write_text(json.dumps(plan))
-            files = {costs.file_of(test) for mutant in share for test in tests_for[mutant]}
+            files = {file_of(test) for mutant in share for test in tests_for[mutant]}
             arguments.append([f"--plan={folder}/{job}", f"--results={results}", *sorted(files)])
         run_pytests("trials", arguments, writable=[results.parent])
 

@@ -13,11 +13,11 @@ from pathlib import Path
 import coverage
 import pytest
 
-from tests.ci import costs
 from tests.mutants.changes import Mutant, functions_of
+from tests.tiers import file_of
 
-COST_S_MAX = 5
-"""Slower tests are left out, because each surviving mutant would have to wait for them."""
+TEST_S_MAX = 15
+"""A test whose recording takes longer is left out: each survivor would wait for it."""
 
 
 def record_of(folder: Path, test_file: str) -> Path:
@@ -34,12 +34,6 @@ class Recorder:
         self._coverage.set_option("run:disable_warnings", ["no-data-collected"])
         self._seconds = Counter[str]()
         self._not_passed: set[str] = set()
-
-    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        slow = {test for test, cost in costs.load().items() if cost.total_s > COST_S_MAX}
-        for item in items:
-            if item.nodeid in slow:
-                item.add_marker(pytest.mark.skip("too slow to run for each mutant"))
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtestloop(self, session: pytest.Session) -> Generator[None, object, object]:
@@ -68,7 +62,8 @@ class Recorder:
                         places[test].append(place)
         rows = defaultdict(list)
         for test in sorted(places.keys() - self._not_passed):
-            rows[costs.file_of(test)].append((test, self._seconds[test], places[test]))
+            if self._seconds[test] <= TEST_S_MAX:
+                rows[file_of(test)].append((test, self._seconds[test], places[test]))
         for file in test_files:
             record_of(self._folder, file).write_text(json.dumps(rows[file]))
 

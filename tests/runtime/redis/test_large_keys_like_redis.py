@@ -1,8 +1,8 @@
 """Drawn commands on divided keys of every type, at two nodes and at redis-server.
 
 The commands run alone, in pipelines, in transactions and in scripts, and days pass between them.
-`MESHLB_REDIS_COMMANDS=20000 MESHLB_TEST_LIMIT_S=3600` draws that many, which takes minutes, and
-`MESHLB_REDIS_SEED` draws others.
+`MESHLB_REDIS_COMMANDS=20000` draws that many, which takes minutes, so give pytest
+`-o faulthandler_timeout=0`. `MESHLB_REDIS_SEED` draws others.
 
 Time passes only at the nodes. Redis gets dates of their clock, which for it are far in the future,
 and the test deletes its keys when the nodes' clock reaches those dates.
