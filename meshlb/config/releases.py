@@ -1,9 +1,10 @@
 """The options that each release lacks, so that a configuration can be checked before a downgrade.
 
-A test compares this list with the schema of each release in it. A release lists itself, because
-newer members of its cluster ask for it.
+`tests/test_release_lists.py` compares these lists with the recorded schema of each release. A
+release lists itself, because newer members of its cluster ask for it.
 """
 
+import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -31,11 +32,14 @@ _SINCE_0_5_1: Final = (
 
 _VALUES_SINCE_0_5_1: Final = (
     ("pool.*.balance", "least-sessions"),
-    ("pool.*.old_proxy.hash", "nginx-consistent"),
     ("pool.*.sticky.*.by", "url-path"),
 )
 
-VALUES_UNKNOWN_TO: Final = dict.fromkeys(("0.4.1", "0.5.0", "0.5.1"), _VALUES_SINCE_0_5_1)
+VALUES_UNKNOWN_TO: Final[Mapping[str, tuple[tuple[str, str | int], ...]]] = {
+    "0.4.1": _VALUES_SINCE_0_5_1,
+    "0.5.0": (*_VALUES_SINCE_0_5_1, ("pool.*.old_proxy.hash", "nginx-consistent")),
+    "0.5.1": (*_VALUES_SINCE_0_5_1, ("pool.*.old_proxy.hash", "nginx-consistent")),
+}
 """Release -> the (option, value) pairs where it knows the option but refuses the value."""
 
 UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
@@ -69,7 +73,7 @@ def unknown_options(release: str, document: Document, directory: Path) -> Iterat
     for pattern, unknown in VALUES_UNKNOWN_TO.get(release, ()):
         for place, value in paths.find(document, pattern):
             if value == unknown:
-                shown = f'{paths.show(place)} = "{value}"'
+                shown = f"{paths.show(place)} = {json.dumps(value)}"
                 yield f"{shown}: meshlb {release} does not have this value; choose another one"
     if tuple(map(int, release.split("."))) <= (0, 7, 1):
         yield from _tcp_checks_of_udp_pools(release, document)

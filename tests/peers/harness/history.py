@@ -62,13 +62,14 @@ def compiled(commit: str) -> Path:
 
     The latest release also has its C part, as its users do; building that takes a minute.
     """
-    program = _with_bytecode(commit)
+    program = with_bytecode(commit)
     if commit == RELEASES[LATEST_RELEASE]:
         add_module(LATEST_RELEASE, program, program)
     return program
 
 
-def _with_bytecode(commit: str) -> Path:
+def with_bytecode(commit: str) -> Path:
+    """Return the same folder as `compiled`, without building the C part."""
     made, half = HISTORY / commit, HISTORY / "half"
     HISTORY.mkdir(parents=True, exist_ok=True)
     with (HISTORY / "lock").open("w") as one_at_a_time:
