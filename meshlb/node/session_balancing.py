@@ -59,8 +59,10 @@ class SessionBalancer:
     def claim(self, proposal: Proposal, on_done: OnClaimed) -> None:
         """Claim a pin, to the emptiest backend if the choice is free and the pool asks for that."""
         pool = self._pools().get(proposal.pool) if proposal.by_hash == ANY_BACKEND else None
-        balance = pool and pool.settings.balance
-        if balance == "least-sessions" or (proposal.is_shared and balance == "least-connections"):
+        if pool is not None and (
+            pool.settings.balance == "least-sessions"
+            or (proposal.is_shared and pool.chooser.follows_load)
+        ):
             burst = self._bursts.setdefault(proposal.pool, _Burst())
             if len(burst.waiting) < WAITING_MAX:
                 burst.waiting.append((proposal, on_done))

@@ -33,7 +33,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Container, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from meshlb.bounded import empty_if_over
 from meshlb.model import BackendName
@@ -104,6 +104,12 @@ C = TypeVar("C", bound=Candidate)
 
 class Policy(Protocol):
     """A rule that picks one of several backends."""
+
+    follows_load: ClassVar[bool]
+    """Whether a choice depends on the candidates' `load`, so that it cannot be made in advance."""
+
+    hashes_key: ClassVar[bool]
+    """Whether the key decides, so that all nodes choose the same backend for it."""
 
     def choose(self, candidates: Sequence[C], key: bytes) -> C | None:
         """Pick the backend for a new session, or for a request without one.
@@ -193,6 +199,9 @@ class RoundRobin:
     weight. A session costs the sum of all weights, so each credit is stored with that sum: when
     weights or candidates change, a backend is still owed the same part of a session.
     """
+
+    follows_load: ClassVar[bool] = False
+    hashes_key: ClassVar[bool] = False
 
     def __init__(self, find_place: FindPlace = first_place) -> None:
         """Start as many turns into the round as `find_place` returns at the first choice."""
@@ -344,6 +353,9 @@ class LeastConnections:
     backend.
     """
 
+    follows_load: ClassVar[bool] = True
+    hashes_key: ClassVar[bool] = False
+
     def __init__(self, find_place: FindPlace = first_place) -> None:
         """Let equals take turns; for `find_place`, see `RoundRobin`."""
         self._among_equals = RoundRobin(find_place)
@@ -459,6 +471,9 @@ HASH_BYTES = 8
 class Rendezvous:
     """Weighted rendezvous hashing; implements `Policy`."""
 
+    follows_load: ClassVar[bool] = False
+    hashes_key: ClassVar[bool] = True
+
     def __init__(self, find_place: FindPlace = first_place) -> None:
         """Choose in turn if there is no key; for `find_place`, see `RoundRobin`."""
         self._without_key = RoundRobin(find_place)
@@ -500,6 +515,9 @@ PLACE_BYTES: Final = 4
 
 class MultiProbe:
     """Weighted multi-probe consistent hashing; implements `Policy`."""
+
+    follows_load: ClassVar[bool] = False
+    hashes_key: ClassVar[bool] = True
 
     def __init__(self, find_place: FindPlace = first_place) -> None:
         """Choose in turn if there is no key; for `find_place`, see `RoundRobin`."""

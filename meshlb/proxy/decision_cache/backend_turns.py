@@ -60,11 +60,7 @@ class BackendTurns:
         self._choosers = {pool.connector: pool.chooser for pool in pools}
         self._table_ahead_s = table_ahead_s
         self._count = 1
-        follows_load = any(
-            pool.chooser.may_wait
-            or pool.settings.balance in ("least-connections", "least-sessions")
-            for pool in pools
-        )
+        follows_load = any(pool.chooser.may_wait or pool.chooser.follows_load for pool in pools)
         hashes = any(pool.settings.hash_by for pool in pools)
         self._count_max = 1 if follows_load or hashes else PREPARED_MAX
 

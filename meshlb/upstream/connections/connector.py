@@ -203,10 +203,9 @@ class Connector:
         self._parser = ResponseParser()
         self._counters = context.counters
         self._connect_timeout_s = settings.connect_timeout_s
+        follows_connections = chooser.follows_load and settings.balance != "least-sessions"
         # Under `max_connections`, counting a slow claim would keep out a request that has a pin.
-        self._counts_claims = (
-            settings.balance == "least-connections" and settings.max_connections is None
-        )
+        self._counts_claims = follows_connections and settings.max_connections is None
         self._throttle = LogThrottle(LOG_EVERY_S)
         self._tls = tls
         self._speed_up_tls = context.speed_up_tls
@@ -255,7 +254,7 @@ class Connector:
         )
 
     def _expect(self, proposal: Proposal) -> Backend | None:
-        """Count a connection to the proposed backend during a claim, for least-connections.
+        """Count a connection to the proposed backend during a claim, so that the policy sees it.
 
         Shared keys are exempt: the node's main process chooses their backends, and counts them.
         """

@@ -72,6 +72,9 @@ class SimBackend:
 class AnyOf:
     """A policy under which nodes seldom propose the same: the worst case for agreement."""
 
+    follows_load = False
+    hashes_key = False
+
     def __init__(self, rng: Random) -> None:
         self._rng = rng
 

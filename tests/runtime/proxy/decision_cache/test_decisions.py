@@ -1,5 +1,7 @@
 """Which requests may follow an earlier decision, and how many sessions have room for one."""
 
+import pytest
+
 from meshlb.proxy.decision_cache import decisions
 from meshlb.proxy.decision_cache.backend_turns import PREPARED_MAX, BackendTurns
 from tests.runtime.proxy.messages import get, ok
@@ -59,3 +61,13 @@ async def test_a_busy_pool_has_a_limited_number_of_decisions_prepared(rig: Rig):
         turns.prepared.clear()
         turns.prepare(0.0, False)
     assert len(turns.prepared) == PREPARED_MAX
+
+
+@pytest.mark.parametrize("balance", ["least-connections", "least-sessions"])
+async def test_a_policy_that_follows_the_load_makes_one_choice_at_a_time(tmp_path, balance):
+    async with scripted(tmp_path, pool=f'balance = "{balance}"') as rig:
+        turns = BackendTurns(rig.plane.pools["app"], lambda: 0.0)
+        for _ in range(10):
+            turns.prepared.clear()
+            turns.prepare(0.0, False)
+        assert len(turns.prepared) == 1

@@ -5,7 +5,13 @@ from collections import Counter
 
 import pytest
 
-from meshlb.core.upstream.balancing import LOOKED_AT_MAX, SKIPPED_MAX, RoundRobin, policy_named
+from meshlb.core.upstream.balancing import (
+    _POLICIES,
+    LOOKED_AT_MAX,
+    SKIPPED_MAX,
+    RoundRobin,
+    policy_named,
+)
 from meshlb.model import BackendName
 from tests.fakes.candidates import FakeCandidate, candidates
 
@@ -30,7 +36,7 @@ class Watched:
         return 0
 
 
-POLICIES = ["round-robin", "least-connections", "rendezvous"]
+POLICIES = [name for name in _POLICIES if name != "least-sessions"]  # It has no class of its own.
 KEYS = [n.to_bytes(16) for n in range(6_000)]
 
 
@@ -51,7 +57,7 @@ class TestEveryPolicy:
     def test_goes_on_as_if_choices_that_are_put_back_had_not_been_made(self, policy, dropped):
         among = candidates(a=1, b=1, c=2)
         later = [each for each in among if each.name != dropped] if dropped else among
-        for unused in range(1, 2 if policy == "least-connections" else 6):
+        for unused in range(1, 2 if policy_named(policy).follows_load else 6):
             ahead, in_time = policy_named(policy), policy_named(policy)
             assert ahead.choose(among, b"") is in_time.choose(among, b"")
             for chosen in reversed([ahead.choose(among, b"") for _ in range(unused)]):
