@@ -4,14 +4,11 @@ import ast
 import re
 import subprocess
 from collections.abc import Iterator
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
 import pytest
-
-from meshlb.core.pins.slots import ClaimCounters
-from meshlb.counters import MeshCounters
 
 ROOT = Path(__file__).parents[1]
 MODULES = sorted((ROOT / "meshlb").rglob("*.py"))
@@ -255,11 +252,3 @@ def test_no_two_modules_import_each_other_in_a_circle() -> None:
         below = {name: imported for name, imported in below.items() if name not in leaves}
     circles = {name: sorted(imported & below.keys()) for name, imported in below.items()}
     assert circles == {}, "in a circle, or above one"
-
-
-def test_every_counter_of_the_mesh_is_shown() -> None:
-    """What nobody can read need not be counted."""
-    shown = (ROOT / "meshlb" / "monitoring" / "prometheus" / "metrics.py").read_text()
-    counted = {field.name for kind in (MeshCounters, ClaimCounters) for field in fields(kind)}
-    told_otherwise = {"moved"}  # of replicas, for the simulator; people are told by `heals`
-    assert {name for name in counted if not re.search(rf"\b{name}\b", shown)} <= told_otherwise

@@ -21,7 +21,7 @@ from tests.manual.words import words_by_hand
 @pytest.mark.parametrize("name", FILES)
 def test_a_generated_file_is_current(name: str) -> None:
     is_current = (DOCS / name).read_text("utf-8") == current_text(name)  # A diff would be slow.
-    assert is_current, "run `make reference`"
+    assert is_current, f"docs/{name} is out of date; run `make reference`"
 
 
 def test_generated_words_are_not_counted() -> None:
@@ -29,7 +29,9 @@ def test_generated_words_are_not_counted() -> None:
 
 
 def test_each_example_is_for_a_table() -> None:
-    assert sorted(EXAMPLES) == sorted(each.title for each in tables() if each.path)
+    assert sorted(EXAMPLES) == sorted(each.title for each in tables() if each.path), (
+        "give each table of options one example in tests/manual/examples.txt"
+    )
 
 
 @pytest.fixture(scope="module")

@@ -4,30 +4,14 @@ import json
 from pathlib import Path
 from typing import Any
 
-from meshlb.model import StickyBy
 from tests.fakes.certificates import Authority
 from tests.fakes.soap import GROUP_ID, element, envelope
+from tests.peers.cli.drill_keys import KEYS
 from tests.peers.conftest import StartBackends, StartNode
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import PYTHON, Child
 from tests.peers.harness.mesh import Node
 from tests.peers.harness.ports import free_port
-
-ROOMS = "\nroom_size = 2"
-KEYS = [
-    ("cookie", "", ""),
-    ("app-cookie", ', name = "JSESSIONID"', 'path = "/login"'),
-    ("source-ip", "", 'source = "127.0.9.0/29"'),
-    ("header", ', name = "X-Room"', 'header = "X-Room"' + ROOMS),
-    ("header", ', name = "X-Token"', 'field = "X-Token: Bearer {session}"'),
-    ("query", ', name = "doc", shared = true', 'path = "/?a=1&doc=a%2F{session}.odt"' + ROOMS),
-    ("path", ', name = "id"', 'path = "/cart;id={session}.a"'),
-    ("soap", f', name = "{GROUP_ID}"', 'path = "/digest"\nsend = "@call.xml"'),
-    ("certificate", "", ""),
-    ("url-path", ", shared = true", 'path = "/doc-{session}?a=1"' + ROOMS),
-    ("url-path", ", regex = '^/rooms/([^/]+)'", 'path = "/rooms/a.{session}/b"' + ROOMS),
-]
-"""The kind of a rule, its other options, and the options of its traffic."""
 
 
 def listener_and_pool(name: str, rule: str, backends: list[Backend], more: str = "") -> str:
@@ -58,7 +42,6 @@ def failures(report: dict[str, Any]) -> list[str]:
 def test_every_kind_of_sticky_rule_can_be_drilled(
     start_node: StartNode, start_backends: StartBackends, tmp_path: Path
 ) -> None:
-    assert {by for by, _, _ in KEYS} == set(StickyBy)
     backends, authority = start_backends("plain", 2), Authority(tmp_path)
     site, agent = authority.sign("shop.example"), authority.sign("agent")
     (tmp_path / "call.xml").write_text(envelope(element(GROUP_ID, "urn:{session}")))

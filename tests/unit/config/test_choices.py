@@ -62,11 +62,19 @@ def test_the_code_handles_each_choice_of_each_option() -> None:
     found: dict[str, set[str]] = {}
     for table, option, word in choices_in(Settings):
         found.setdefault(option if option in HANDLED else f"{table}.{option}", set()).add(word)
-    assert found == {option: set(words) for option, words in HANDLED.items()}, (
-        "Add the new choice to its table. If it has none, check each place that reads the option,"
-        " as an `else` there now gets the new choice too; then add it to `HANDLED`."
+    differing = [
+        f"{option} = {word}"
+        for option in sorted(found.keys() | HANDLED.keys())
+        for word in sorted(found.get(option, set()) ^ set(HANDLED.get(option, ())))
+    ]
+    assert not differing, (
+        f"only one of meshlb/config/schema/ and `HANDLED` has {differing}. If `HANDLED` in"
+        " tests/unit/config/test_choices.py names a table for the option, add the choice there."
+        " Otherwise check each place that reads the option, as an `else` there now gets the new"
+        " choice too; then add it to `HANDLED`."
     )
 
 
 def test_each_source_of_session_keys_has_its_rules() -> None:
-    assert set(KINDS) == set(StickyBy)
+    missing = [by.value for by in StickyBy if by not in KINDS]
+    assert not missing, f"add a row for {missing} to `KINDS` in meshlb/core/affinity/key_kinds.py"

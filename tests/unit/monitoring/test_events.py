@@ -64,4 +64,7 @@ def test_an_upgrade_does_not_look_like_a_restart() -> None:
 
 def test_each_wording_is_for_an_event_of_the_log() -> None:
     listed = (Path(__file__).parents[2] / "log_events.txt").read_text().splitlines()
-    assert WORDINGS.keys() - set(listed) == set()
+    assert WORDINGS.keys() - set(listed) == set(), (
+        "add these events to tests/log_events.txt, or remove them from `WORDINGS` in"
+        " meshlb/monitoring/events.py"
+    )

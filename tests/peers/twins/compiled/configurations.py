@@ -224,7 +224,8 @@ def _values(option: str, field: FieldInfo) -> list[Any]:
             accepted.append(raw)
     assert accepted, (
         f"expected values for {option}, which takes {kind.allowed}, but found none; "
-        "add some to VALUES, or the option to LEFT_OUT"
+        "in tests/peers/twins/compiled/configurations.py, add some to `VALUES`, or the option to"
+        " `LEFT_OUT`"
     )
     return [raw for raw in accepted if raw != field.default] or accepted
 

@@ -57,7 +57,9 @@ def file_options(table: type[Table], seen: set[type]) -> Iterator[str]:
 
 
 def test_the_register_knows_every_option_that_names_a_file() -> None:
-    assert set(file_options(Settings, set())) == set(CONTENTS)
+    assert set(file_options(Settings, set())) == set(CONTENTS), (
+        "say in `CONTENTS` of meshlb/config/certificates/register.py what each file holds"
+    )
 
 
 def test_no_other_module_loads_certificates() -> None:

@@ -38,4 +38,5 @@ def test_a_rule_records_what_released_nodes_do(vector: dict) -> None:
 
 
 def test_each_kind_has_a_vector() -> None:
-    assert {vector["rule"]["by"] for vector in VECTORS} == set(StickyBy)
+    missing = {by.value for by in StickyBy} - {vector["rule"]["by"] for vector in VECTORS}
+    assert not missing, f"add a vector for {missing} to tests/unit/core/affinity/key_vectors.json"

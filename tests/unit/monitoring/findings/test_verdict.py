@@ -24,7 +24,9 @@ def test_each_kind_has_a_section_in_the_manual() -> None:
     for module in pkgutil.walk_packages(monitoring.__path__, "meshlb.monitoring."):
         importlib.import_module(module.name)
     page = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
-    assert sorted(re.findall(r"^### `(\w+)`$", page, re.MULTILINE)) == sorted(KINDS)
+    assert sorted(re.findall(r"^### `(\w+)`$", page, re.MULTILINE)) == sorted(KINDS), (
+        "give each kind of finding one section, ### `KIND`, in docs/troubleshooting.md"
+    )
 
 
 @pytest.mark.parametrize(

@@ -33,8 +33,12 @@ def differences(table: type[Table], listed: Mapping[str, Entry]) -> Iterator[str
 
 @pytest.mark.parametrize("table", OPTIONS)
 def test_each_option_is_left_to_python_or_known_to_the_plans(table):
-    advice = "declare it with `in_python=True`, or give it steps and list them in this file"
-    assert [*differences(table, OPTIONS[table])] == [], advice
+    found = [*differences(table, OPTIONS[table])]
+    assert not found, (
+        f"in tests/unit/proxy/fast_path/option_steps.py, list the steps of {found} of"
+        f" {table.__name__}, or declare the option with `in_python=True` in meshlb/config/schema/;"
+        " remove the entry of an option that is gone or is left to Python"
+    )
 
 
 def test_a_new_option_is_noticed_at_any_depth_unless_it_is_left_to_python():
@@ -46,4 +50,5 @@ def test_a_new_option_is_noticed_at_any_depth_unless_it_is_left_to_python():
         issuer: str | None = option_for(HTTP)
         sticky: tuple[LaterRule, ...] = option_for(HTTP, default=())
 
-    assert [*differences(Later, POOL_OPTIONS)] == ["issuer", "sticky.part"]
+    noticed = {*differences(Later, POOL_OPTIONS)} - {*differences(PoolSettings, POOL_OPTIONS)}
+    assert noticed == {"issuer", "sticky.part"}

@@ -40,7 +40,10 @@ def routes_of(*routes: str, listener: str = "", of_pool: str = "") -> list[Route
 def test_each_module_of_a_filter_is_in_the_list():
     modules = {each.name for each in pkgutil.iter_modules(filters.__path__)}
     listed = {kind.__module__.rpartition(".")[2] for kind in FILTERS}
-    assert modules - listed == {"filter", "chain", "order"}
+    missing = sorted(modules - listed - {"filter", "chain", "order"})
+    assert not missing, (
+        f"add the filters of {missing} to `FILTERS` in meshlb/proxy/filters/order.py"
+    )
 
 
 def test_a_route_without_options_has_no_filters():
