@@ -24,11 +24,11 @@ def served(node: FakeNode) -> Iterator[str]:
 
     async def run() -> None:
         door = AdminSocket(Address("127.0.0.1", 0))
+        # With the default address, it would also take the machine's socket in /run/meshlb.
+        settings = AdminSettings.model_validate({"bind": str(door.place)})
         async with trio.open_nursery() as nursery:
             await nursery.start(
-                partial(
-                    serve, AdminSettings(), build_app(node.parts()), door=door, token=lambda: None
-                )
+                partial(serve, settings, build_app(node.parts()), door=door, token=lambda: None)
             )
             bound.append(str(door.place))
             token = trio.lowlevel.current_trio_token()

@@ -27,8 +27,10 @@ from tests.tasks import running_tasks
 @asynccontextmanager
 async def served(node: FakeNode, token: str | None = None, **toml: str) -> AsyncIterator[Address]:
     """Where the admin API of `node` is bound; it ends with the block."""
-    settings, door = AdminSettings.model_validate(toml), AdminSocket(Address("127.0.0.1", 0))
+    door = AdminSocket(Address("127.0.0.1", 0))
     try:
+        # With the default address, it would also take the machine's socket in /run/meshlb.
+        settings = AdminSettings.model_validate({"bind": str(door.place), **toml})
         async with running_tasks() as nursery:
             await nursery.start(
                 partial(serve, settings, build_app(node.parts()), door=door, token=lambda: token)
@@ -184,7 +186,10 @@ async def test_without_a_token_the_default_address_is_also_served_at_a_unix_sock
     path = str(tmp_path / "own")
     monkeypatch.setattr("meshlb.net.admin_port.own_socket.places", lambda: [path])
     transport = httpx.AsyncHTTPTransport(uds=path)
-    async with served(FakeNode()), httpx.AsyncClient(transport=transport, timeout=60) as client:
+    async with (
+        served(FakeNode(), bind=str(AdminSettings().bind)),
+        httpx.AsyncClient(transport=transport, timeout=60) as client,
+    ):
         assert (await client.get("http://localhost/v1/status")).json()["node"] == "lb-1"
 
 

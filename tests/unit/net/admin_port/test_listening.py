@@ -64,7 +64,10 @@ def test_a_file_that_is_no_socket_is_left_alone(tmp_path: Path) -> None:
     assert path.read_text() == "keep me"
 
 
-def test_the_default_admin_address_also_gets_a_private_unix_socket() -> None:
+def test_the_default_admin_address_also_gets_a_private_unix_socket(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(own_socket, "_OF_SYSTEM", str(tmp_path / "run"))
     assert str(ADMIN_ADDRESS) == own_socket.USUAL
     with Network() as network, network.host().entered():
         assert open_own(Address("127.0.0.1", 7901)) is None

@@ -28,6 +28,12 @@ from tests.tasks import running_tasks
 from tests.unit.cli.setup.first_steps import NODE, made_files
 
 
+@pytest.fixture(autouse=True)
+def _no_own_socket(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep these servers, whose settings have the default address, out of /run/meshlb."""
+    monkeypatch.setattr("meshlb.net.admin_port.own_socket.places", list)
+
+
 async def test_stalled_handshakes_hold_few_descriptors_and_keep_nobody_out(tmp_path: Path) -> None:
     made_files(tmp_path)
     (tmp_path / "node.toml").write_text(f'{NODE}admin.tls.issuer_file = "issuer.pem"')
