@@ -1,4 +1,6 @@
+import os
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
@@ -8,6 +10,20 @@ from tests.fakes.admin import served
 from tests.fakes.node import FakeNode
 
 Invoke = Callable[..., Result]
+
+
+@pytest.fixture(scope="session")
+def failing_systemctl(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    program = tmp_path_factory.mktemp("programs") / "systemctl"
+    program.write_text("#!/bin/sh\nexit 1\n")
+    program.chmod(0o755)
+    return program
+
+
+@pytest.fixture(autouse=True)
+def _no_systemd(failing_systemctl: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep `init`, `join`, `restore` and `leave` from this machine's unit, whatever they decide."""
+    monkeypatch.setenv("PATH", str(failing_systemctl.parent), prepend=os.pathsep)
 
 
 @pytest.fixture
@@ -27,7 +43,7 @@ def invoke() -> Invoke:
     """Runs a command line in-process; stdout and stderr come back apart."""
 
     def run(*arguments: str, environment: dict[str, str] | None = None) -> Result:
-        return CliRunner(env={"MESHLB_ADMIN": None, **(environment or {})}).invoke(main, arguments)
+        return CliRunner(env=environment).invoke(main, arguments)
 
     return run
 

@@ -51,6 +51,13 @@ def admin() -> Iterator[str]:
         yield address
 
 
+@pytest.fixture(autouse=True)
+def _environment_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let commands read the file `environment` in `home`, and not that of this machine."""
+    find = partial(own_node.find_own_node, str(tmp_path / "meshlb/environment"))
+    monkeypatch.setattr(own_node, "find_own_node", find)
+
+
 def link(path: Path, target: Path | str) -> Path:
     path.symlink_to(target)
     os.chown(path, NODE, NODE, follow_symlinks=False)
@@ -114,12 +121,8 @@ def test_doctor_and_report_use_no_file_of_root(home: Path, secret: Path, admin: 
         assert not any(b"hush" in report.extractfile(each).read() for each in report)
 
 
-def test_no_command_sends_a_file_of_root(
-    home: Path, secret: Path, admin: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_command_sends_a_file_of_root(home: Path, secret: Path, admin: str) -> None:
     (home / "environment").write_text(f"MESHLB_ADMIN={admin}\nMESHLB_TOKEN_FILE={secret}\n")
-    find = partial(own_node.find_own_node, str(home / "environment"))
-    monkeypatch.setattr(own_node, "find_own_node", find)
     assert run("status", "--token-file", secret).exit_code == 0
     for arguments in (
         ["status"],

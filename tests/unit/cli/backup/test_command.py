@@ -8,6 +8,7 @@ from click.testing import CliRunner
 
 from meshlb.cli.backup.command import restore
 from tests.fuzz.backups import KEY
+from tests.peers.harness.ports import free_port
 
 
 @pytest.mark.parametrize(
@@ -23,6 +24,8 @@ from tests.fuzz.backups import KEY
     ],
 )
 def test_wrong_usage_says_what_to_do_and_shows_no_password(words: str, said: str) -> None:
+    # Without a port, a URL that is not refused would lead to the Redis of this machine.
+    words = words.replace("127.0.0.1", f"127.0.0.1:{free_port()}")
     done = CliRunner().invoke(restore, words.split())
     assert (done.exit_code, said in done.output, "s3cret" in done.output) == (2, True, False)
 

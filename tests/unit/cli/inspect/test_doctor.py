@@ -5,6 +5,7 @@ import tarfile
 from ipaddress import ip_interface
 from unittest.mock import patch
 
+from meshlb.cli import own_node
 from meshlb.cli.inspect.doctor import _redactor
 from meshlb.net.addresses.interfaces import InterfaceAddress, Interfaces
 from tests.unit.config.samples import MINIMAL
@@ -51,7 +52,9 @@ def test_doctor_includes_the_findings_of_the_node(ask, node, tmp_path):
     assert said.count("s1 of pool app is down") == 1
 
 
-def test_doctor_asks_the_node_of_the_file(invoke, admin, tmp_path):
+def test_doctor_asks_the_node_of_the_file(invoke, admin, tmp_path, monkeypatch):
+    monkeypatch.delenv("MESHLB_ADMIN")
+    monkeypatch.setattr(own_node, "find_own_node", lambda: None)
     config = tmp_path / "node.toml"
     config.write_text(f'{MINIMAL}[admin]\nbind = "{admin.removeprefix("http://")}"\n')
     found = json.loads(invoke("doctor", "--json", str(config)).stdout)["findings"]
