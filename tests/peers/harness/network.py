@@ -14,7 +14,7 @@ import os
 import re
 import subprocess
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from ipaddress import IPv6Interface
 from pathlib import Path
@@ -86,6 +86,19 @@ def skip_without_namespaces() -> Iterator[None]:
         yield
     except OSError as error:
         pytest.skip(f"network namespaces cannot be made here: {error.strerror}")
+
+
+@contextmanager
+def spare_network() -> Iterator[None]:
+    """Run the block in an empty namespace, in case the code under test fails to keep to its own.
+
+    A user who may make no namespace stays in the present one.
+    """
+    with ExitStack() as stack:
+        with suppress(OSError):
+            spare = stack.enter_context(closing(Namespace()))
+            stack.enter_context(spare.entered())
+        yield
 
 
 class Host(Namespace):

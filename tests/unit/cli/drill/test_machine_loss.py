@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.cli.drill.machine_loss import BACKENDS_MAX, read
+from tests.peers.harness.network import spare_network
 
 CONFIG = """
 [cluster]
@@ -31,7 +32,8 @@ backend = [
 
 def drill(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "meshlb", "drill", "machine", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    with spare_network():
+        return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
 
 
 def test_a_drill_takes_a_machine_away_and_every_session_keeps_its_backend(tmp_path: Path) -> None:

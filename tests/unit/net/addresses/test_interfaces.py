@@ -24,14 +24,15 @@ from meshlb.net.addresses.interfaces import (
 from meshlb.net.addresses.neighbours import Neighbours
 from tests.peers.harness.backends import tool
 from tests.peers.harness.child import wait_until
-from tests.peers.harness.network import Host, Network
+from tests.peers.harness.network import Host, Network, spare_network
 
 FLOATING = [ip_interface("10.77.0.101/24"), ip_interface("2001:db8::101/64")]
 
 
 @pytest.fixture
 def network() -> Iterator[Network]:
-    with Network() as made:
+    # Tests change addresses from outside a host, through a socket that has to stay inside it.
+    with spare_network(), Network() as made:
         yield made
 
 
