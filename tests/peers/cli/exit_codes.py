@@ -1,6 +1,7 @@
 """The ways in which each command can fail, with the exit code that it must have."""
 
 import json
+import os
 import resource
 import shlex
 import subprocess
@@ -107,6 +108,15 @@ def edited(name: str, old: str, new: str, site: InstalledNode) -> Iterator[None]
 
 
 @contextmanager
+def pipe(site: InstalledNode) -> Iterator[None]:
+    """Make `top/pipe`, with a reader, so that a command which writes to it does not hang."""
+    os.mkfifo(path := site.top / "pipe")
+    with open(path, "rb+", buffering=0):
+        yield
+    path.unlink()
+
+
+@contextmanager
 def full_disk(site: InstalledNode, room_bytes: int = 0) -> Iterator[None]:
     before = resource.prlimit(site.node.pid, resource.RLIMIT_FSIZE)
     resource.prlimit(site.node.pid, resource.RLIMIT_FSIZE, (room_bytes, before[1]))
@@ -163,7 +173,7 @@ FAILURES = [
     Row("join --renumber --folder {etc} 127.0.0.1=192.0.2.1", 1, "Nothing was", keeps_files=True),
     Row("keygen --output {top}/absent/key", 1, "nothing was written", keeps_files=True),
     Row("make-ca --folder {top}", 1, "another CA", keeps_files=True),
-    Row("import {top}/haproxy.cfg --force --output /dev/null", 2, "next to it", keeps_files=True),
+    Row("import {top}/haproxy.cfg --force --output {top}/pipe", 2, "next to it", pipe, True),
     Row("report {etc}/node.toml --output {top}/absent/report @", 2, "No such file"),
     Row("webhook test @", 1, "refused"),
     Row("forget lb-9 @", 1, "lb-9"),

@@ -97,6 +97,10 @@ def test_the_playbook_of_the_manual_changes_nothing_the_second_time(site: Instal
     play = play.replace("/etc/meshlb", str(site.etc)).replace(
         "group: meshlb", f'group: "{os.getgid()}"'
     )
+    paths = re.findall(r"(?<=\s)/\S+", play)
+    assert all(Path(each).is_relative_to(site.top) for each in paths), (
+        "it would change this machine"
+    )
     (site.top / "play.yml").write_text(play.replace(": meshlb ", f": {PYTHON} -m meshlb "))
     (site.top / "hosts").write_text(
         "[balancers]\nlb-1 ansible_connection=local ansible_become=false"

@@ -55,7 +55,7 @@ async def probed(
         ok(b"well"),
         ok_chunked(b"well"),
         head(b"HTTP/1.1 204 No Content"),
-        head(b"HTTP/1.1 302 Found", b"Location: http://192.0.2.1/"),
+        head(b"HTTP/1.1 302 Found", b"Location: /elsewhere"),
         head(b"HTTP/1.1 399 Fine", b"Content-Length: 1000000000") + b"x" * 100_000,
     ],
 )

@@ -32,7 +32,7 @@ from tests.tasks import running_tasks
         (" " * SCRIPT_BYTES_MAX + "return 1", "at most 262,144 bytes"),
         ("local a = {1} for i = 1, 30 do a = {a, a} end return a", "result is too large"),
         ("local a = {1} for i = 1, 99 do a = {a} end return cjson.encode(a)", "at most 40 levels"),
-        ("return io.open('/etc/passwd')", "nonexistent global variable 'io'"),
+        ("return io.open('/nowhere/file')", "nonexistent global variable 'io'"),
         ("getmetatable(_G).__index = {}", "readonly table"),
     ],
 )
