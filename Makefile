@@ -46,8 +46,8 @@ ANALYSE ?= yes
 # Extra arguments for pytest, as in `make test PYTEST_ARGS='-x tests/unit'`. Paths replace the tiers.
 PYTEST_ARGS ?=
 
-# Any word that is not an option may be a path.
-PATHS := $(filter-out -%,$(PYTEST_ARGS))
+# The files and folders among them, also in quotes or before `::`.
+PATHS := $(wildcard $(subst ::, ,$(subst ', ,$(subst ", ,$(filter-out -%,$(PYTEST_ARGS))))))
 
 # A test that takes longer has hung: pytest prints the stacks, and ends its process. This is more
 # than the harnesses wait for one thing, because their messages say more than a stack. Extended tests
@@ -84,7 +84,7 @@ $(STAMP): $(RUNTIME_STAMP)
 	@echo "Installing the tools for checks and tests in $(VENV); the first time this takes a minute" >&2
 	@$(call install,$(PIP_INSTALL) --requirement requirements-dev.lock)
 
-$(SAMPLE_STAMP): $(RUNTIME_STAMP)
+$(SAMPLE_STAMP): $(RUNTIME_STAMP) Makefile
 	@$(call install,$(PIP_INSTALL) --constraint requirements-dev.lock $(SAMPLE_LIBRARIES))
 
 # Two installations at once halve the wait: pip spends it on one core.

@@ -1,7 +1,7 @@
-"""The names that release 0.8.1 shows to users, stores or sends are still there.
+"""The names that the last release shows to users, stores or sends are still there.
 
-`data_names.txt` lists them, and `data_names.py` explains its rows. New names need no row. Neither
-does code that moves to another file; after the rename of a class, change the rows that it owns.
+`data_names.txt` lists them, and `data_names.py` explains its rows. New names need no row until a
+release. After a class is renamed or code has moved, correct the owner or the file of its rows.
 """
 
 import gc
@@ -51,8 +51,8 @@ def fault_of(listed: Row, found: dict[tuple[str, str], list[Row]]) -> str | None
     kind = "record" if listed.kind in RECORDS else listed.kind
     candidates = found[kind, "*" if kind == "class" else listed.owner]
     in_same_file = [each for each in candidates if each.file == listed.file]
-    if kind == "record":
-        # Several classes may have one name, so look elsewhere only if this one has moved.
+    if kind != "class":
+        # Other files may use the same names, so look elsewhere only if this one has no candidate.
         candidates = in_same_file or candidates
     if any(is_kept(listed, each.names) for each in candidates):
         return None
@@ -75,8 +75,9 @@ def test_no_released_name_is_gone_and_no_field_has_moved() -> None:
         advice = (
             "Users, files or other releases depend on these names, so restore them and their order."
             " Add a field to a packed record at its end. If only the owner has another name now,"
-            f" change the second column of tests/{LIST.name}. If you have checked that a name"
-            " never leaves the program, correct its row, and say why in the commit."
+            f" change the second column of tests/{LIST.name}; if the code has moved, the last."
+            " If you have checked that a name never leaves the program, correct its row, and say"
+            " why in the commit."
         )
         pytest.fail("\n".join((*faults, advice)), pytrace=False)
 

@@ -124,7 +124,8 @@ def test_two_calls_at_once_install_once(tmp_path: Path) -> None:
     ("arguments", "installs_all"),
     [
         (["test"], False),
-        (["test", "PYTEST_ARGS=--exitfirst -rfEs"], False),
+        (["test", "PYTEST_ARGS=--exitfirst -k sticky"], False),
+        (["test", "PYTEST_ARGS='tests/test_docs.py::test_it[a]'"], True),
         (["test", "PYTEST_ARGS=-x tests/browser"], True),
         (["test-standard"], True),
         (["venv"], True),

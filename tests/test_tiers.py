@@ -40,6 +40,16 @@ def test_no_entry_is_listed_twice() -> None:
     assert [entry for entry, count in listed.items() if count > 1] == []
 
 
+def test_each_entry_names_a_file_and_a_function_that_exist() -> None:
+    gone = []
+    for entry in TIERS:
+        path, _, function = entry.partition("[")[0].partition("::")
+        file = REPOSITORY / path
+        if not file.exists() or (function and f"def {function}(" not in file.read_text()):
+            gone.append(entry)
+    assert gone == [], "correct these entries of tests/tiers.toml"
+
+
 def test_the_sample_has_a_test_of_each_subject() -> None:
     folders = {
         file.relative_to(REPOSITORY).parts[:3]

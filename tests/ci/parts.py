@@ -15,6 +15,7 @@ from pathlib import Path
 from tests.ci import commands, journal
 from tests.ci.commands import OutOfTimeError, show
 from tests.ci.turns import SETTINGS
+from tests.tiers import file_of
 
 PYTHON = ".venv/bin/python"
 CASES = Path("../shared/cases")
@@ -45,7 +46,7 @@ def _skips(lines: list[journal.Line]) -> Iterator[str]:
     for test, line in {line["test"]: line for line in lines if "test" in line}.items():
         if line["outcome"] == "skipped":
             reason = line.get("reason", "no reason").partition("\n")[0]
-            files.setdefault(reason, []).append(test.partition("::")[0])
+            files.setdefault(reason, []).append(file_of(test))
     for reason, names in sorted(files.items()):
         yield f"skipped {len(names)} in {', '.join(sorted(set(names)))}: {reason}"
 

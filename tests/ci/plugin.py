@@ -1,5 +1,8 @@
 """A plugin of pytest that leaves tests out, keeps a journal, and reports failures at once."""
 
+import faulthandler
+import os
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -8,6 +11,22 @@ import pytest
 from tests.ci import journal
 from tests.ci.meter import Meter
 from tests.tiers import file_of
+
+
+class CleanUpTimeout:
+    """Applies `faulthandler_timeout` to the clean-up of a failed test too.
+
+    At a failure pytest stops that timer for a debugger, and does not start it again.
+    """
+
+    def __init__(self) -> None:
+        self._errors = os.dup(sys.__stderr__.fileno())
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_exception_interact(self, node: pytest.Item | pytest.Collector) -> None:
+        timeout_s = float(node.config.getini("faulthandler_timeout") or 0)
+        if timeout_s and isinstance(node, pytest.Item):
+            faulthandler.dump_traceback_later(timeout_s, file=self._errors, exit=True)
 
 
 class Reporter:
@@ -51,6 +70,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(CleanUpTimeout())
     if not hasattr(config, "workerinput"):
         config.pluginmanager.register(Reporter(config))
 

@@ -252,6 +252,13 @@ def test_a_test_that_hangs_is_ended_with_its_stack_and_the_others_run(project: P
     assert output.endswith("\n1 passed, 1 failed, 0 skipped\n")
 
 
+def test_a_hang_in_the_clean_up_of_a_failed_test_is_ended_too(project: Project) -> None:
+    body = "request.addfinalizer(lambda: time.sleep(900)); assert False"
+    project.write("tests/peers/test_a.py", f"import time\ndef test_it(request): {body}")
+    output = project.run(status=1, JOBS="1", PYTEST_ADDOPTS="-o faulthandler_timeout=3")
+    assert "Timeout (0:00:03)!" in output
+
+
 def test_ci_ends_in_time_and_names_what_it_has_left_out(project: Project) -> None:
     done, slow, late = (project.add_test(name, HANGS_ONCE * (name == "b")) for name in "abc")
     # The jump must not look like a hang of the commands that run next to the tests.

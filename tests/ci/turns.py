@@ -63,9 +63,10 @@ def assigned(table: Table) -> Table:
     result: Table = {}
     new: Table = {}
     for row, cost in table.items():
+        is_cheap = cost.cpu_s <= CHEAP.cpu_s and cost.wait_s <= CHEAP.wait_s
         if needs_packages(row):
             result[row] = replace(cost, turn=PARTS["packages"]["turn"])
-        elif row == STANDARD or (cost.cpu_s <= CHEAP.cpu_s and cost.wait_s <= CHEAP.wait_s):
+        elif is_cheap or row in (STANDARD, *SETTINGS["every_turn"]):
             result[row] = replace(cost, turn=EVERY_TURN)
         elif cost.turn != EVERY_TURN:
             result[row] = cost

@@ -20,7 +20,7 @@ def refusing_admin() -> Iterator[str]:
 def _no_local_node(refusing_admin: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a command without `--admin` from the node, token and files of this machine.
 
-    With this variable, it uses neither the default address nor /etc/meshlb/environment.
+    With this variable, it asks neither the default address nor that of /etc/meshlb/environment.
     """
     for name in (*own_node.PLACES, own_node.CA):
         monkeypatch.delenv(name, raising=False)

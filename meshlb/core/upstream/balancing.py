@@ -106,7 +106,11 @@ class Policy(Protocol):
     """A rule that picks one of several backends."""
 
     follows_load: ClassVar[bool]
-    """Whether a choice depends on the candidates' `load`, so that it cannot be made in advance."""
+    """Whether a choice depends on the candidates' `load`, so that it cannot be made in advance.
+
+    For a key that clients share, `SessionBalancer` then replaces the choice by the backend with the
+    least load in the whole cluster.
+    """
 
     hashes_key: ClassVar[bool]
     """Whether the key decides, so that all nodes choose the same backend for it."""

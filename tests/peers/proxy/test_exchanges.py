@@ -2,7 +2,8 @@
 
 MESHLB_EXCHANGES makes it more of them, MESHLB_SEED others:
 
-    MESHLB_EXCHANGES=100000 make test PYTEST_ARGS='-s tests/peers/proxy/test_exchanges.py'
+    MESHLB_EXCHANGES=100000 make test \\
+        PYTEST_ARGS='-s -o faulthandler_timeout=0 tests/peers/proxy/test_exchanges.py'
 """
 
 import asyncio

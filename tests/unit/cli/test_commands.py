@@ -146,7 +146,9 @@ def test_each_command_only_reads_or_is_made_to_fail_in_test_exit_codes() -> None
     known = {*names(main)}
     lines = [row.line for row in FAILURES if row.code]
     tried = {max((it for it in known if line.startswith(f"{it} ")), key=len) for line in lines}
-    assert known - tried == READS_ONLY
+    assert known - tried == READS_ONLY, (
+        "add a new command to `READS_ONLY` or `FAILURES` in tests/peers/cli/exit_codes.py"
+    )
     page = (REPOSITORY / "docs/commands.md").read_text().partition("## When 0 leaves")[2]
     documented = re.findall(r"(?m)^\| .*`.* \| (.*) \|$", page.partition("\n## ")[0])
     assert all(row.startswith(start) for row, start in zip(documented, EXCEPTIONS, strict=True))
