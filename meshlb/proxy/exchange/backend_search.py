@@ -20,6 +20,7 @@ from meshlb.errors import NoQuorumError, SharedKeyError, UpstreamError
 from meshlb.model import SessionKey
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.claims_in_c import AwaitedClaim
 from meshlb.proxy.exchange.connection_search import (
     ConnectingExchange,
@@ -119,7 +120,7 @@ class BackendSearch:
             error = await pool.connector.inquire(inquiry)
             if error is not None and not self._exchange.closed:
                 self._context.reactor.catch_up()
-                self._state.log_failure(error)
+                reporting.log_failure(self._state, error)
                 self._exchange.refuse(error.status)
                 return False
         self._context.reactor.catch_up()

@@ -14,6 +14,7 @@ from meshlb.outcomes import Reason
 from meshlb.proxy.buffers.memory_and_disk_limits import BODY_LIMIT, Overflow
 from meshlb.proxy.buffers.spool import Spool
 from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.client_connection import ClientConnection
 from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.upstream.connections.http1 import Upstream
@@ -144,7 +145,7 @@ class BufferedResponse:
 
     def on_spool_lost(self, reason: str) -> None:
         """Break the response off, because a part of it is gone."""
-        self._state.log_failure(UpstreamError(503, reason, outcome=Reason.BUFFER_FULL))
+        reporting.log_failure(self._state, UpstreamError(503, reason, outcome=Reason.BUFFER_FULL))
         self.abort()
 
     def abort(self) -> None:

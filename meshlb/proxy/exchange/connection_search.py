@@ -5,6 +5,7 @@ full, the request waits in its queue. If connecting needs a handshake or a retry
 """
 
 from copy import copy
+from functools import partial
 from typing import Protocol
 
 import trio
@@ -17,6 +18,7 @@ from meshlb.core.protocols.http.framing import NONE
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import UpstreamError
 from meshlb.outcomes import Reason
+from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.interface import RunningExchange
 from meshlb.proxy.exchange.private_backend_connection import PrivateBackendConnection
@@ -255,7 +257,7 @@ class ConnectionSearch:
 
     def _refuse_as_late(self, outcome: Reason) -> None:
         reason = "the route's `timeout` passed before a backend was connected"
-        self._state.log_failure(UpstreamError(504, reason, outcome=outcome))
+        reporting.log_failure(self._state, UpstreamError(504, reason, outcome=outcome))
         self._exchange.refuse(504)
 
     async def _obtain(self, *, fresh: bool, waited_s: float, turn: QueuedRequest | None) -> None:
@@ -274,7 +276,7 @@ class ConnectionSearch:
             ends=state.connector.ends_of(connection.fd, connection.ends),
             waited_s=waited_s,
             turn=turn,
-            on_failed=state.note_unreachable,
+            on_failed=partial(reporting.count_unreachable, state),
             waits=state.waits,
             host=state.backend_host(request) if state.connector.names_hosts else "",
         )

@@ -55,7 +55,7 @@ from meshlb.net.containment import run_for
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import Decisions, KnownSession
-from meshlb.proxy.exchange import timeouts
+from meshlb.proxy.exchange import reporting, response_editing, session_samples, timeouts
 from meshlb.proxy.exchange.backend_search import BackendSearch
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.buffered_response import BufferedResponse
@@ -275,7 +275,7 @@ class Exchange(ResponseReceiver):
     def fail_unserved(self, error: UpstreamError, request: RequestHead) -> None:
         """Report that no backend is available."""
         pool = self.state.route.pool
-        self.state.log_failure(error)
+        reporting.log_failure(self.state, error)
         self.refuse((pool.settings.refusal_status if pool else None) or error.status)
 
     def give_back(self) -> bool:
@@ -330,7 +330,7 @@ class Exchange(ResponseReceiver):
                 # The backend had closed the connection, and has received nothing of the request.
                 self._detach_upstream()
                 self._release(upstream, UNUSED, reusable=False)
-                state.count_retry(upstream.backend)
+                reporting.count_retry(state, upstream.backend)
                 ConnectionSearch(self).connect_in_task(fresh=True)
                 return
         if upstream.connect_s:  # Still connecting.
@@ -561,7 +561,7 @@ class Exchange(ResponseReceiver):
             return False
         state.retries = state.retries or Retries()
         state.retries.discarded, state.decision, self._decisions = tried, decision, None
-        state.count_discarded(upstream.backend, response.status)
+        reporting.count_discarded(state, upstream.backend, response.status)
         # Only a server's last response counts for its health, or one request could take it down.
         changes_address = backend.spreads and decision.key is None
         stays = decision.backend is backend and not changes_address
@@ -585,15 +585,15 @@ class Exchange(ResponseReceiver):
         """Send the client the head of `response` and the first part of its body; see `send`."""
         state, upstream, original = self.state, self.upstream, response
         if state.request is not None and state.request.websocket and response.status < 500:
-            state.ending = Reason.UPGRADE_REFUSED
+            state.outcome = Reason.UPGRADE_REFUSED
         elif upstream is not None and upstream.talks_at_once:  # Full duplex (HTTP/2): maybe gRPC.
             state.judge_head(response)
         if self._changed_body is not None:
             response, body = self._changed_body.begin(response, body)
-        response, added = state.head_for_client(response, body, upstream)
+        response, added = response_editing.head_for_client(state, response, body, upstream)
         state.answer_begins(response.status, len(body))
         if state.decision is not None and state.answered_at >= state.connector.meter.sample_at:
-            state.take_sample(response.status, response.forward + added)
+            session_samples.take_sample(state, response.status, response.forward + added)
         is_flowing = self.connection.write_head(response, added, body)
         if len(body) == response.body.length:
             return is_flowing
@@ -662,9 +662,9 @@ class Exchange(ResponseReceiver):
         if self.download is not None and self._await_download(
             partial(_end_response, connection, b"" if self.takes_chunks else upstream.trailers)
         ):
-            self._release(upstream, self.state.outcome(), reusable=reusable)
+            self._release(upstream, self.state.backend_outcome(), reusable=reusable)
             return
-        outcome = self.state.finish(upstream.backend)
+        outcome = reporting.finish(self.state, upstream.backend)
         if not self.takes_chunks and (trailers := upstream.trailers):
             connection.write_trailers(trailers)
         self._release(upstream, outcome, reusable=reusable)
@@ -697,12 +697,12 @@ class Exchange(ResponseReceiver):
         if request is None or not protocol:
             raise UpstreamError(502, "the backend switched to a protocol that was not requested")
         assert decision is not None
-        state.finish_at_once(101, switched=upstream.backend)
+        reporting.finish_at_once(state, 101, switched=upstream.backend)
         self.context.recorder.switched += not request.websocket or request.minor != 1
         self._detach_upstream()
-        response = state.with_old_cookie(response, upstream.backend)
+        response = response_editing.with_old_cookie(state, response, upstream.backend)
         response = state.route.filters.switching_head(request, response, upstream.backend.address)
-        added = without_replacing(state.cookie_lines(), response.forward)
+        added = without_replacing(response_editing.cookie_lines(state), response.forward)
         added += state.known_variables.response_lines
         early = self.connection.switch_protocols(response, added, protocol, rest)
         state.sent_bytes = len(rest)
@@ -753,19 +753,19 @@ class Exchange(ResponseReceiver):
                     error, state.request, state.received_bytes, unanswered=unanswered and reused
                 )
         if not (repeats or self.closed):
-            state.log_failure(error, upstream.backend.name)
+            reporting.log_failure(state, error, upstream.backend.name)
         if answering and not self._await_download(break_off):
-            state.finish(upstream.backend)
+            reporting.finish(state, upstream.backend)
         self._release(upstream, UNUSED if repeats else FAILED, reusable=False)
         if self.closed or state.phase is AWAITING_DOWNLOAD:
             return
         if answering:
             break_off()
         elif repeats:
-            state.count_retry(upstream.backend)
+            reporting.count_retry(state, upstream.backend)
             ConnectionSearch(self).connect_in_task(fresh=True)
         elif error.code and self.connection.reset(error.code):
-            state.finish_at_once(error.status, failed=upstream.backend)
+            reporting.finish_at_once(state, error.status, failed=upstream.backend)
         else:
             self.refuse(error.status, failed=upstream.backend)
 
@@ -799,7 +799,7 @@ class Exchange(ResponseReceiver):
             download.close()
             if self.state.phase is AWAITING_DOWNLOAD:
                 self.state.enter(IDLE)
-                self.state.finish(download.backend)
+                reporting.finish(self.state, download.backend)
 
     # In any phase: a task waits
 
@@ -844,7 +844,7 @@ class Exchange(ResponseReceiver):
     def reject(self, error: DownstreamError) -> None:
         """Answer a malformed request, and treat nothing that follows it as another request."""
         self.context.listener_counters.malformed += 1
-        self.state.log_failure(error)
+        reporting.log_failure(self.state, error)
         self.refuse_or_abort(error.status)
 
     def reject_head(self, error: DownstreamError) -> None:
@@ -867,10 +867,10 @@ class Exchange(ResponseReceiver):
     def withdraw(self) -> None:
         """Drop the backend of an unanswered request that the node cuts; the caller finishes it."""
         self.drop_upstream()
-        self.state.ending = Reason.NODE_STOPPED
+        self.state.outcome = Reason.NODE_STOPPED
         if self.state.may_have_been_seen:
             self.state.note_end(Cause.ABORTED)
-            self.state.reason = "the node cut the request, which a backend may have carried out"
+            self.state.message = "the node cut the request, which a backend may have carried out"
 
     def is_answering(self) -> bool:
         """Return whether a backend's response has begun and is not complete."""
@@ -892,7 +892,7 @@ class Exchange(ResponseReceiver):
                 self.state.note_end(Cause.ABORTED)
             elif not upstream.connect_s:  # Until it is connected, the backend has got nothing.
                 self.state.note_seen()
-            said = self.state.finish(upstream.backend) if upstream.answering else UNUSED
+            said = reporting.finish(self.state, upstream.backend) if upstream.answering else UNUSED
             self._release(upstream, outcome or said, reusable=False)
 
     def _release(self, upstream: Upstream, outcome: VisitOutcome, *, reusable: bool) -> None:

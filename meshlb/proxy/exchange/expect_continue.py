@@ -7,6 +7,7 @@ from typing import Protocol
 
 from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead, without_expectation
 from meshlb.core.protocols.http.response import CONTINUE, ResponseHead
+from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.connection_search import ConnectingExchange, ConnectionSearch
 from meshlb.proxy.exchange.retries import Retries
 from meshlb.proxy.exchange.unasked_body import UnaskedBody
@@ -71,6 +72,6 @@ class ExpectContinue:
         state.request = without_expectation(state.request)
         state.retries = state.retries or Retries()
         state.retries.body = [body]
-        state.count_retry(self._upstream.backend)
+        reporting.count_retry(state, self._upstream.backend)
         self._exchange.drop_upstream()
         ConnectionSearch(self._exchange).connect_in_task(fresh=True)

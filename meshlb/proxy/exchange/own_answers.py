@@ -6,6 +6,7 @@ sends it. The `Exchange` must have dropped its backend connection first.
 
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.client_connection import ClientConnection
 from meshlb.proxy.exchange.request_state import IDLE, RequestState
 from meshlb.proxy.route_parts.own_answer import OwnAnswer
@@ -28,7 +29,7 @@ def answer(
     status, added_fields = own.status, state.known_variables.lines_for(own.status)
     render = state.route.render(own, state.request, state.variables, added_fields)
     rendered = render(close=False) if context.recorder.measures_answers else b""
-    state.finish_at_once(status, failed=failed, said=rendered)
+    reporting.finish_at_once(state, status, failed=failed, rendered=rendered)
     connection.write_answer(status, render, goes_on=own.goes_on and state.phase is IDLE)
 
 

@@ -13,6 +13,7 @@ from meshlb.core.protocols.http.framing import NONE
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import Cause, DownstreamError
 from meshlb.outcomes import Reason
+from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.buffered_request import BufferedRequest
 from meshlb.proxy.exchange.interface import RunningExchange
 from meshlb.proxy.exchange.own_answers import answer
@@ -158,8 +159,8 @@ class RequestAdmission:
     def buffer_failed(self, error: DownstreamError) -> None:
         """End a request whose body has no room, or cannot be read back."""
         self._state.note_end(Cause.OVERLOADED if error.status == 503 else Cause.DENIED)
-        self._state.ending = Reason.BUFFER_FULL if error.status >= 500 else Reason.BODY_LIMIT
-        self._state.log_failure(error)
+        self._state.outcome = Reason.BUFFER_FULL if error.status >= 500 else Reason.BODY_LIMIT
+        reporting.log_failure(self._state, error)
         self._exchange.refuse_or_abort(error.status)
 
     def resume_upload(self) -> None:

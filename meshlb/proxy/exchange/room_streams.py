@@ -20,6 +20,7 @@ from meshlb.errors import UpstreamError
 from meshlb.net.containment import Abortable, run_for
 from meshlb.outcomes import Reason
 from meshlb.proxy.buffers.never_buffered import is_conversation
+from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.timeouts import TimedExchange
 from meshlb.tunnel.room_register import REROUTED, RoomPlace
 from meshlb.upstream.connections.http1 import Upstream
@@ -152,7 +153,7 @@ def _end_write_if_late(exchange: RoomExchange, upstream: Upstream) -> None:
     if now >= writes[exchange]:
         reason = "the room has moved, and its old backend did not answer within `finish_time`"
         error = UpstreamError(504, reason, outcome=Reason.BACKEND_TIMEOUT)
-        state.log_failure(error, upstream.backend.name)
+        reporting.log_failure(state, error, upstream.backend.name)
         exchange.refuse_or_abort(504)
 
 

@@ -13,6 +13,7 @@ from meshlb.outcomes import SILENT_S, WAITED_S, Reason
 from meshlb.proxy.buffers.never_buffered import expects_stream
 from meshlb.proxy.context.listener_context import ListenerContext, recheck_s_of
 from meshlb.proxy.decision_cache.decisions import KnownSession
+from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.buffered_response import BufferedResponse
 from meshlb.proxy.exchange.interface import RunningExchange
 from meshlb.proxy.exchange.request_state import (
@@ -79,7 +80,9 @@ def _end_at_limit(exchange: TimedExchange, upstream: Upstream) -> None:
     outcome = Reason.BODY_STALLED if is_answering else Reason.BACKEND_TIMEOUT
     if exchange.connection.owes_body() and not upstream.backlog:
         outcome = Reason.CLIENT_SLOW
-    exchange.state.log_failure(UpstreamError(504, reason, outcome=outcome), upstream.backend.name)
+    reporting.log_failure(
+        exchange.state, UpstreamError(504, reason, outcome=outcome), upstream.backend.name
+    )
     exchange.drop_upstream()
     if is_answering:
         exchange.connection.abort()
@@ -123,7 +126,7 @@ def time_out(exchange: TimedExchange) -> None:
         option = "stream_timeout" if has_own else "timeouts.idle"
         reason = f"the backend sent nothing for `{option}` in the middle of its response"
         error = UpstreamError(504, reason, outcome=Reason.BODY_STALLED)
-        exchange.state.log_failure(error, upstream.backend.name)
+        reporting.log_failure(exchange.state, error, upstream.backend.name)
         exchange.drop_upstream(FAILED)
         connection.abort()
     elif connection.owes_body() and not (upstream.backlog or upstream.talks_at_once):
@@ -147,7 +150,9 @@ def keep_up(exchange: TimedExchange, now: float) -> None:
             upstream.prepare()  # Without keepalive, a firewall would forget a silent response.
     if _kept_waiting_s(exchange, now) >= SILENT_S:
         reason = Reason.BODY_STALLED if exchange.is_answering() else Reason.STILL_WAITING
-        exchange.state.count_overdue(reason, None if upstream is None else upstream.backend)
+        reporting.count_overdue(
+            exchange.state, reason, None if upstream is None else upstream.backend
+        )
 
 
 def renew_in_flight(
@@ -187,9 +192,11 @@ def client_left(exchange: TimedExchange) -> None:
     is_waiting = phase in DECIDING or phase is AWAITING_BODY
     if is_waiting or (upstream is not None and not upstream.answering):
         reason = _reason_to_give_up(exchange) if waited_s >= WAITED_S else Reason.CLIENT_LEFT
-        exchange.state.finish_unanswered(None if upstream is None else upstream.backend, reason)
-    elif waited_s >= WAITED_S and exchange.state.ending is None:
-        exchange.state.ending = Reason.BODY_STALLED
+        reporting.finish_unanswered(
+            exchange.state, None if upstream is None else upstream.backend, reason
+        )
+    elif waited_s >= WAITED_S and exchange.state.outcome is None:
+        exchange.state.outcome = Reason.BODY_STALLED
 
 
 def _kept_waiting_s(exchange: TimedExchange, now: float) -> float:

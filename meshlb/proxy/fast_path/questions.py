@@ -24,6 +24,7 @@ from meshlb.proxy.decision_cache.repeated_answers import (
     render,
     shows_request_id,
 )
+from meshlb.proxy.exchange import reporting, response_editing, session_samples
 from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.proxy.logs.request_counts import Latest
 from meshlb.proxy.plans.facts import (
@@ -208,7 +209,7 @@ def response_head(
         response = response.in_chunks
     if is_whole and (changed := route.filters.changed_body(request, backend.address)) is not None:
         response, body = changed.begin(response, body)
-    response, added = state.head_for_client(response, body, session)
+    response, added = response_editing.head_for_client(state, response, body, session)
     return response.status, response.line + response.forward + added, body
 
 
@@ -231,7 +232,7 @@ def take_sample(
         state.take_over(context.heads.parser.parse(head), route, request_id=b"", user=b"")
         state.take_over_record(session, b"", Waits())
         state.connector = session.connector
-        state.add_sample(status, lines, at)
+        session_samples.add_sample(state, status, lines, at)
 
     if context.cache.decisions.has_proxies:  # The listener learns from the order of their requests.
         add()
@@ -272,4 +273,4 @@ def end_sampled(
     state.asked_at = context.reactor.now - total_s
     state.answered_at = state.asked_at + first_byte_s
     state.status, state.sent_bytes = status, sent_bytes
-    state.record(None if session is None else session.backend)
+    reporting.record(state, None if session is None else session.backend)

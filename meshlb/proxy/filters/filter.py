@@ -21,6 +21,7 @@ from meshlb.errors import DownstreamError, UpstreamError
 from meshlb.model import Address
 from meshlb.net.reactor import Reactor
 from meshlb.outcomes import Reason
+from meshlb.proxy.logs.failure_log import FailureLog
 from meshlb.proxy.rewriting.body_changes import ChangedBody
 from meshlb.proxy.route_parts.own_answer import OwnAnswer, Page
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
@@ -38,6 +39,7 @@ class FilteredRequest(Protocol):
     """The part of a `RequestState` that filters use; that class describes the members."""
 
     known_variables: RequestVariables
+    peer: bytes
     received_bytes: int
     trace: TraceParent | None
 
@@ -51,6 +53,9 @@ class FilteredRequest(Protocol):
     def tracer(self) -> Tracer | None: ...
 
     @property
+    def failure_log(self) -> FailureLog: ...
+
+    @property
     def destination(self) -> Pool | Split[Pool] | None: ...
 
     def client_of(self, request: RequestHead) -> ClientFacts: ...
@@ -59,9 +64,9 @@ class FilteredRequest(Protocol):
 
     def variables(self) -> RequestVariables: ...
 
-    def note_failure(self, reason: Reason) -> None: ...
+    def note_failure(self, outcome: Reason) -> None: ...
 
-    def log_failure(self, error: DownstreamError | UpstreamError) -> None: ...
+    def note_error(self, error: DownstreamError | UpstreamError) -> None: ...
 
 
 class WaitingClient(NamedTuple):

@@ -137,7 +137,8 @@ def _apply(decision: LoginDecision, state: FilteredRequest) -> OwnAnswer | None:
     if isinstance(decision.error, UpstreamError):
         state.note_failure(Reason.LOGIN_UNAVAILABLE)
     if decision.error is not None:
-        state.log_failure(decision.error)
+        state.note_error(decision.error)
+        state.failure_log.about_request(decision.error, state.peer, "", now=state.now)
     if not decision.status:
         return None
     return OwnAnswer(decision.status, location=decision.location, goes_on=False)

@@ -51,6 +51,7 @@ from meshlb.net.stream import (
 from meshlb.net.tls.to_clients import client_at
 from meshlb.proxy.admission.client_guards import Admission, Farewell, Guards, admission_of
 from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.exchange import reporting, soap_header
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
 from meshlb.proxy.exchange.exchange import Exchange
@@ -432,7 +433,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         Args:
             begun: all received bytes, from the start of this request's head.
         """
-        envelope = self.exchange.state.needed_envelope(request)
+        envelope = soap_header.needed_envelope(self.exchange.state, request)
         if envelope is None:
             return False
         body = self._buffer
@@ -706,7 +707,9 @@ class Http1Connection(ReactorStream, ClientConnection):
             route=self.exchange.state.route.name,
             has_answered=self.exchange.state.sent_bytes > 0,
             is_websocket=is_websocket,
-            line=self.exchange.state.tunnel_line(upstream.backend, is_websocket=is_websocket),
+            line=reporting.tunnel_line(
+                self.exchange.state, upstream.backend, is_websocket=is_websocket
+            ),
         )
         del self.exchange
 
@@ -818,7 +821,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         else:
             # After a 502 or 503, `curl --retry` sends even a POST again, and a browser does not
             # reopen its event stream.
-            exchange.state.finish_at_once(502)
+            reporting.finish_at_once(exchange.state, 502)
             self.abort()
 
     def _would_repeat_unsafely(self) -> bool:

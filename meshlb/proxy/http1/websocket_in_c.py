@@ -14,6 +14,7 @@ from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.to_clients import proof_of
 from meshlb.proxy.admission.client_guards import Admission
 from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.proxy.logs.request_counts import place_of
 from meshlb.proxy.routing.route import Route
@@ -57,7 +58,7 @@ class OpenedWebSocket(NamedTuple):
         state.take_over(request, route, request_id=self.request_id, user=self.user)
         state.decision, state.asked_at = self.decision, self.asked_at
         state.sent_bytes = self.early_bytes
-        return admission, state.tunnel_line(self.backend, is_websocket=True)
+        return admission, reporting.tunnel_line(state, self.backend, is_websocket=True)
 
 
 class WebSocketPlan(TunnelPlan):

@@ -32,6 +32,7 @@ from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
 from meshlb.proxy.admission.client_guards import Admission, Guards
 from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.exchange import reporting, soap_header
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
 from meshlb.proxy.exchange.exchange import Exchange
@@ -211,7 +212,7 @@ class Http2Stream(RequestStream, ClientConnection):
 
     def _waits_for_envelope(self, request: RequestHead) -> bool:
         """Read the SOAP Header first if it may have the session key; return whether it may."""
-        envelope = self.exchange.state.needed_envelope(request)
+        envelope = soap_header.needed_envelope(self.exchange.state, request)
         if envelope is None:
             return False
         connection = self._connection
@@ -526,7 +527,7 @@ class Http2Stream(RequestStream, ClientConnection):
             has_answered=state.sent_bytes > 0,
             is_websocket=is_websocket,
             carrier=self._connection,
-            line=state.tunnel_line(upstream.backend, is_websocket=is_websocket),
+            line=reporting.tunnel_line(state, upstream.backend, is_websocket=is_websocket),
         )
 
     # Changes of the access rules
@@ -574,7 +575,9 @@ class Http2Stream(RequestStream, ClientConnection):
         is_counted = self.closed or self._is_complete or exchange.state.is_over
         if not (is_counted or exchange.is_answering()):
             exchange.withdraw()
-            exchange.state.finish_at_once(502 if exchange.state.may_have_been_seen else 503)
+            reporting.finish_at_once(
+                exchange.state, 502 if exchange.state.may_have_been_seen else 503
+            )
         self.abort()
 
     def _reset(self, code: ErrorCode) -> None:

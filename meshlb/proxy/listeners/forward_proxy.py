@@ -25,7 +25,6 @@ from meshlb.config.schema import ListenerSettings
 from meshlb.core.access.destinations import destination_of
 from meshlb.core.access.forward_access import Clearance
 from meshlb.core.affinity.backend_chooser import Decision
-from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.core.protocols.http.connect_repair import with_crlf
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import VIA_SERVER, ResponseHead, date_line
@@ -38,7 +37,7 @@ from meshlb.net.stream import SocketChannel
 from meshlb.outcomes import Blame, Reason
 from meshlb.proxy.actions.pool import ToPool
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.exchange import timeouts
+from meshlb.proxy.exchange import reporting, timeouts
 from meshlb.proxy.exchange.connection_search import ConnectionSearch, find_connection
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.own_answers import answer
@@ -54,7 +53,6 @@ from meshlb.proxy.listeners.forward_rights import ForwardRights, check_addresses
 from meshlb.proxy.logins.password_check import ANONYMOUS, PasswordCheck, Users, users_in
 from meshlb.proxy.logins.route_login import Proof
 from meshlb.proxy.logs.access_line import AccessLine
-from meshlb.proxy.logs.connection_log import line_after
 from meshlb.proxy.routing.route import NOWHERE, Route
 from meshlb.proxy.routing.route_matching import RouteTable
 from meshlb.upstream.backend import Backend, Endpoint
@@ -163,12 +161,12 @@ class ForwardedRequest(RequestState):
 
     Attributes:
         clearance: where the request may be sent; None: it has not been allowed.
-        login_proof: see `RequestState`.
+        login_proof, reusable_line: see `RequestState`.
         parent: the parent proxy that has the request; None: it goes to its destination.
         user: the name of the authenticated user.
     """
 
-    __slots__ = ("_line", "clearance", "login_proof", "parent", "user")
+    __slots__ = ("clearance", "login_proof", "parent", "reusable_line", "user")
 
     login_proof: Proof
 
@@ -176,7 +174,7 @@ class ForwardedRequest(RequestState):
         """Begin with the next request."""
         super().reset(request, asked_at)
         self.user = ANONYMOUS
-        self._line: AccessLine | None = None
+        self.reusable_line = None
         self.login_proof = ()
         self.parent: Parent | None = None
         self.clearance: Clearance | None = None
@@ -185,45 +183,35 @@ class ForwardedRequest(RequestState):
         """Return the route to the hop that has been chosen for `request`, if any."""
         return self.route if request is self.request else NOWHERE
 
-    def _count(self, reason: Reason, backend: Backend | None) -> None:
-        """Count the outcome; the service is not to blame for a destination that a client chose."""
+    def counted_as(self, outcome: Reason) -> Reason:
+        """Return the label to count; the service is not to blame for a client's destination."""
         has_parent = self.parent is not None
-        is_ours = reason in (Reason.OVERLOADED, Reason.LOGIN_UNAVAILABLE, Reason.NODE_STOPPED)
-        if reason is Reason.DENIED:
-            reason = Reason.NOT_ALLOWED
-        elif reason.blame is Blame.SERVICE and not is_ours:
+        is_ours = outcome in (Reason.OVERLOADED, Reason.LOGIN_UNAVAILABLE, Reason.NODE_STOPPED)
+        if outcome is Reason.DENIED:
+            return Reason.NOT_ALLOWED
+        if outcome.blame is Blame.SERVICE and not is_ours:
             if not has_parent:
-                reason = Reason.DESTINATION_FAILED
-            elif self.error in (None, Cause.BACKEND_TIMEOUT) or reason is Reason.BACKEND_CLOSED:
-                reason = Reason.PARENT_REFUSED
-            else:
-                reason = Reason.PARENT_FAILED
-        elif has_parent and reason is Reason.STATUS_403:
-            reason = Reason.PARENT_REFUSED
-        super()._count(reason, backend)
+                return Reason.DESTINATION_FAILED
+            if self.cause in (None, Cause.BACKEND_TIMEOUT) or outcome is Reason.BACKEND_CLOSED:
+                return Reason.PARENT_REFUSED
+            return Reason.PARENT_FAILED
+        if has_parent and outcome is Reason.STATUS_403:
+            return Reason.PARENT_REFUSED
+        return outcome
 
-    def access_line(self, backend: Backend | None) -> AccessLine:
-        """Return the line for the access log, with what only this proxy knows."""
-        line, request, reached = super().access_line(backend), self.request, None
-        target = line.target
+    def amend_line(self, line: AccessLine, backend: Backend | None) -> None:
+        """Add what only a forward proxy knows to `line`, and keep the line for a tunnel."""
+        request = self.request
         if request is not None and request.method != CONNECT:
-            target = b"http://%b%b" % (request.host, target)
+            line.target = b"http://%b%b" % (request.host, line.target)
         if backend is not None:
             address = backend.address
             ip = address.ip if isinstance(address, ResolvedAddress) else address.host
-            reached = str(Address(ip, address.port))
-        line.target, line.backend, line.user = target, reached, self.user
+            line.backend = str(Address(ip, address.port))
+        line.user = self.user
         if self.parent is None or self.parent.settings.pool is None:
             line.key, line.pin, line.moved_from = None, None, ""  # `explain` takes no key.
-        self._line = line
-        return line
-
-    def tunnel_line(self, backend: Backend, *, is_websocket: bool) -> ConnectionLine | None:
-        """Return the tunnel's log line, reusing the request's line if there is one already."""
-        if self._line is None or self._context.recorder.access_log is None:
-            return super().tunnel_line(backend, is_websocket=is_websocket)
-        line = line_after(self._line, is_websocket=is_websocket, received_bytes=self.received_bytes)
-        return line._replace(sent_bytes=self.sent_bytes) if self.sent_bytes else line
+        self.reusable_line = line
 
 
 class ForwardExchange(Exchange):
@@ -409,7 +397,7 @@ class ForwardExchange(Exchange):
         """Refuse the request and log why. A 403 becomes a 407 if the client could still log in."""
         if error.status == 403 and self._routes.users is not None and not self.state.user:
             error = DownstreamError(407, NO_LOGIN)
-        self.state.log_failure(error)
+        reporting.log_failure(self.state, error)
         self.refuse(error.status)
 
     def _fail(self, error: DownstreamError | UpstreamError) -> None:
@@ -464,7 +452,7 @@ class ForwardExchange(Exchange):
             else:
                 parent.note_failure(str(error))
             if len(self._hops) > 1 and (request.method == CONNECT or request.is_repeatable):
-                self.state.count_retry(upstream.backend)
+                reporting.count_retry(self.state, upstream.backend)
                 self.drop_upstream(FAILED)
                 self._try_next_parent()
                 return
@@ -528,7 +516,7 @@ class ForwardExchange(Exchange):
         connection, decision = self.connection, self.state.decision
         assert isinstance(connection, ForwardConnection)
         assert decision is not None
-        self.state.finish_at_once(200, switched=upstream.backend)
+        reporting.finish_at_once(self.state, 200, switched=upstream.backend)
         self.state.sent_bytes = len(received)
         self._detach_upstream()
         self._become_tunnel(upstream, decision, connection.establish(received), is_websocket=False)
@@ -549,7 +537,7 @@ class ForwardExchange(Exchange):
             for parent in self._silent:
                 parent.note_failure("it does not answer")
         elif self.method == CONNECT and len(self._hops) > 1:
-            self.state.count_discarded(upstream.backend, response.status)
+            reporting.count_discarded(self.state, upstream.backend, response.status)
             self.drop_upstream(UNUSED)
             self._try_next_parent()
             return True

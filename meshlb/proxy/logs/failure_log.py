@@ -12,6 +12,7 @@ from typing import Any
 import structlog
 
 from meshlb.core.protocols.tls.client_identity import read_identity
+from meshlb.errors import DownstreamError, UpstreamError
 from meshlb.logs.throttle import LogThrottle
 
 LOG_EVERY_S = 60.0
@@ -70,6 +71,15 @@ class FailureLog:
         """Log why a PROXY header was refused, unless another one was refused just before."""
         if self._handshakes.due(now, "PROXY"):
             log.info("missing or invalid PROXY header", listener=self._listener, reason=reason)
+
+    def about_request(
+        self, error: DownstreamError | UpstreamError, client: bytes, backend: str, *, now: float
+    ) -> None:
+        """Log a request that fails with `error`, under the party that is at fault."""
+        if isinstance(error, UpstreamError):
+            self.about_backend(backend, str(error), status=error.status, now=now)
+        else:
+            self.about_client(client.decode(), str(error), status=error.status, now=now)
 
     def about_client(
         self, client: str, reason: str, *, status: int, now: float, times: int = 1

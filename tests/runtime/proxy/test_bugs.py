@@ -6,6 +6,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
+from meshlb.proxy.exchange import reporting, response_editing
 from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.tunnel.tunnel import Tunnel
 from tests.runtime.proxy.messages import get, head, ok
@@ -182,12 +183,12 @@ async def test_a_backend_whose_connection_cannot_be_registered_is_not_counted(ri
 UPGRADE = b"Connection: upgrade", b"Upgrade: edit"
 SWITCHED = head(b"HTTP/1.1 101 OK", *UPGRADE)
 ENDINGS = {
-    "a whole response": (RequestState, "finish", get(), ok()),
-    "half a response": (RequestState, "finish", get(), ok(b"page")[:-1]),
-    "no response": (RequestState, "log_failure", get(), b"nonsense\r\n\r\n"),
+    "a whole response": (reporting, "finish", get(), ok()),
+    "half a response": (reporting, "finish", get(), ok(b"page")[:-1]),
+    "no response": (reporting, "log_failure", get(), b"nonsense\r\n\r\n"),
     "leaving the fast path": (RequestState, "take_over", get(), ok(b"page")[:-1]),
-    "an upgrade": (RequestState, "cookie_lines", get(b"/", *UPGRADE), SWITCHED),
-    "the start of a tunnel": (RequestState, "tunnel_line", get(b"/", *UPGRADE), SWITCHED),
+    "an upgrade": (response_editing, "cookie_lines", get(b"/", *UPGRADE), SWITCHED),
+    "the start of a tunnel": (reporting, "tunnel_line", get(b"/", *UPGRADE), SWITCHED),
     "the end of a tunnel": (Tunnel, "count_bytes", get(b"/", *UPGRADE), SWITCHED),
 }
 

@@ -89,8 +89,7 @@ count_under(PyObject *by_key, PyObject *key)
     return result;
 }
 
-/* Counts the outcome of a complete response, as `RequestState.finish` does; -1 with an exception.
- */
+/* Counts the outcome of a complete response, as `reporting.finish` does; -1 with an exception. */
 static int
 count_outcome(const Exchange *exchange, PyObject *counts)
 {
@@ -102,7 +101,7 @@ count_outcome(const Exchange *exchange, PyObject *counts)
     return count_under(by_key, key);
 }
 
-/* Does as `RequestState._offer_sample`; -1 with an exception. */
+/* Does as `reporting._offer_example`; -1 with an exception. */
 static int
 offer_sample(const Exchange *exchange, PyObject *counts)
 {

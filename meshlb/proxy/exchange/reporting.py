@@ -1,0 +1,299 @@
+"""Counts and logs requests, from what their `RequestState` holds.
+
+A request ends with one of three functions, which count it and write its line in the access log:
+
+    finish              the response has ended, or has broken off
+    finish_at_once      the response has no body to forward: it is this node's own, or a 101
+    finish_unanswered   the client has left before the response began
+
+If the request fails, `log_failure` comes first. The C code counts and logs the requests that it
+serves alone in the same way; see `native/backend/responses.c`.
+"""
+
+import time
+from typing import Final
+
+from meshlb.core.monitoring.connection_line import ConnectionLine
+from meshlb.errors import DownstreamError, LongResponseHeadError, UpstreamError
+from meshlb.model import BackendName
+from meshlb.outcomes import PROVOKABLE, Blame, Reason
+from meshlb.proxy.context.request_recorder import reason_of_answer
+from meshlb.proxy.exchange.request_state import RequestState
+from meshlb.proxy.filters.tracing import caller_of
+from meshlb.proxy.logs import reasons
+from meshlb.proxy.logs.access_line import CLIENT_CLOSED_REQUEST, PROTOCOLS, AccessLine, PinResult
+from meshlb.proxy.logs.connection_log import line_after
+from meshlb.proxy.logs.request_counts import CANDIDATES_MAX, Latest, place_of
+from meshlb.upstream.backend import Backend
+from meshlb.upstream.outcome import VisitOutcome
+from meshlb.upstream.pool import FILES
+
+_SUCCESSES: Final = frozenset(range(200, 400))
+_NO_WAITS: Final = (0.0, 0.0, 0.0)
+_LEFT_ITS_BACKEND: Final = (PinResult.MOVED, PinResult.BYPASSED)
+
+
+# The end of a request
+
+
+def finish(
+    state: RequestState, backend: Backend | None, *, failed: Backend | None = None
+) -> VisitOutcome:
+    """Count and log the request, which is finished.
+
+    Args:
+        backend: the backend that has responded, at least in part; None: this node has.
+        failed: the backend in whose place this node has responded.
+
+    Returns:
+        The outcome, for the backend that the request leaves.
+    """
+    context = state.context
+    backend_outcome = state.backend_outcome()
+    if state.buffered is not None:
+        state.free_body()
+    route = state.route
+    if state.status in _SUCCESSES and state.cause is None and state.outcome is None:
+        # The usual case takes one call: with the route's name, `add` also counts it as served.
+        latest = context.recorder.requests.add(
+            route.pool, backend or failed, backend_outcome, route.name
+        )
+        if len(latest.some_served) < CANDIDATES_MAX:
+            _offer_example(state, latest, Reason.SERVED)
+    else:
+        latest = context.recorder.requests.add(route.pool, backend or failed, backend_outcome)
+        if state.status != 101:  # After an upgrade, the tunnel counts the outcome.
+            outcome = state.outcome or _outcome_by_status(state, backend)
+            _count(state, outcome, backend or failed)
+            _offer_example(state, latest, outcome)
+    if context.recorder.access_log is not None or state.trace is not None:
+        record(state, backend)
+    return backend_outcome
+
+
+def finish_at_once(
+    state: RequestState,
+    status: int,
+    *,
+    failed: Backend | None = None,
+    switched: Backend | None = None,
+    rendered: bytes = b"",
+) -> None:
+    """Count and log a request whose response has no body to forward.
+
+    Args:
+        failed: the backend in whose place this node responds.
+        switched: the backend that has responded, and speaks another protocol from now on.
+        rendered: this node's own response with its head, from which the body's size is taken.
+    """
+    state.answer_begins(status, len(rendered.partition(b"\r\n\r\n")[2]))
+    finish(state, switched, failed=failed)
+
+
+def finish_unanswered(state: RequestState, backend: Backend | None, outcome: Reason) -> None:
+    """Count and log a request whose client has left; `backend` would have answered."""
+    state.context.listener_counters.aborted += 1
+    _count(state, outcome, backend)
+    state.status = CLIENT_CLOSED_REQUEST
+    state.answered_at = state.context.reactor.now
+    state.sent_bytes = 0
+    record(state, backend)
+
+
+# Counters
+
+
+def _outcome_by_status(state: RequestState, backend: Backend | None) -> Reason:
+    """Return the outcome of a response from `backend`; None: it is this node's own."""
+    pool = state.route.pool
+    if backend is None:
+        return reason_of_answer(state.route, state.status)
+    if pool is not None and pool.name == FILES:  # Static files are served by this node.
+        return reasons.of_own_status(state.status)
+    return reasons.of_status(state.status)
+
+
+def _count(state: RequestState, outcome: Reason, backend: Backend | None) -> None:
+    """Count `outcome` at `backend` or, without one, at the backend that has failed last."""
+    pool = state.route.pool
+    if backend is None and pool is not None:
+        backend = pool.backends.get(BackendName(state.failed_backend))
+    labels = place_of(pool, backend, state.route.name)
+    state.context.listener_counters.count(state.counted_as(outcome), labels)
+
+
+def _offer_example(state: RequestState, latest: Latest, outcome: Reason) -> None:
+    """Offer the request as an example of its outcome, if that may depend on the requested page."""
+    examples = latest.some_served if outcome is Reason.SERVED else latest.some_refused
+    request = state.request
+    if len(examples) >= CANDIDATES_MAX or request is None or outcome is Reason.BODY_STALLED:
+        return
+    may_depend_on_page = outcome.blame is not Blame.SERVICE or outcome.label in PROVOKABLE
+    if may_depend_on_page and not request.upgrade and request.method != b"CONNECT":
+        took_s = max(0.0, state.answered_at - max(state.asked_at, state.received_at))
+        head = request.line + request.forward
+        examples.append(
+            (
+                state.route.name,
+                outcome,
+                state.status,
+                took_s,
+                state.received_bytes,
+                head,
+                state.peer,
+            )
+        )
+
+
+def count_overdue(state: RequestState, outcome: Reason, backend: Backend | None) -> None:
+    """Count, once, that the client is kept waiting; the request's end is counted as well."""
+    if not state.is_overdue:
+        state.is_overdue = True
+        _count(state, outcome, backend)
+
+
+def count_retry(state: RequestState, backend: Backend) -> None:
+    """Count a retry of a request that `backend` has not begun to process."""
+    state.context.counters.retries += 1
+    state.note_tried(backend.name)
+    state.context.recorder.requests.add_retry(state.route.pool, backend)
+
+
+def count_discarded(state: RequestState, backend: Backend, status: int) -> None:
+    """Count that the request is sent again, because `backend` has responded with `status`."""
+    state.note_tried(backend.name)
+    state.context.recorder.requests.add_discarded(state.route.pool, backend, status)
+
+
+def count_unreachable(state: RequestState, backend: Backend) -> None:
+    """Count that `backend` has not accepted a connection, so that another one is tried."""
+    state.failed_backend = backend.name
+    state.note_tried(backend.name)
+    state.context.recorder.requests.add_retry(state.route.pool, backend)
+
+
+# Logs and spans
+
+
+def log_failure(
+    state: RequestState, error: DownstreamError | UpstreamError, backend: str = ""
+) -> None:
+    """Log why the request fails, and keep that for the access log; call it before `finish`."""
+    context = state.context
+    state.note_error(error, backend)
+    if isinstance(error, LongResponseHeadError):
+        context.counters.response_heads_refused += 1
+    context.failure_log.about_request(error, state.peer, backend, now=context.reactor.now)
+
+
+def record(state: RequestState, backend: Backend | None) -> None:
+    """Log the request and export its span, as far as the settings ask for either."""
+    context = state.context
+    recorder = context.recorder
+    line = None
+    # The log may be limited to errors and slow requests.
+    if recorder.access_log is not None and (
+        _shown_status(state) >= recorder.logs_from_status
+        or state.cause is not None
+        or context.reactor.now - state.asked_at > recorder.logs_beyond_s
+    ):
+        line = access_line(state, backend)
+        recorder.access_log.note_later(recorder.access_line, line)
+
+    request = state.request
+    trace = state.trace
+    export = None if recorder.tracer is None else recorder.tracer.export
+    if trace is not None and trace.is_sampled and export is not None and request is not None:
+        line = line or access_line(state, backend)
+        export.add(line, trace, caller_of(request), request.field(b"tracestate"))
+
+
+def access_line(state: RequestState, backend: Backend | None) -> AccessLine:
+    """Return the line for the access log; `backend` has answered, or would have."""
+    context = state.context
+    request = state.request
+    decision = state.decision
+    trace = state.trace
+    now = context.reactor.now
+    variables = state.variables()
+    client = None if request is None else state.client_of(request)
+    pin_s, queue_s, connect_s = _NO_WAITS if state.waits is None else state.wait_for(None).took_s
+    pin = _pin_result(state)
+    tried = state.tried
+    if tried and backend is not None and tried[-1] != backend.name:
+        tried += (backend.name,)
+    line = AccessLine(
+        at=time.time() - (now - state.answered_at),
+        listener=context.clients.name,
+        client=variables.client.decode(),
+        host=variables.host,
+        request_id=variables.request_id,
+        method=b"" if request is None else request.method,
+        target=b"" if request is None else request.target,
+        protocol="" if request is None else PROTOCOLS[request.minor],
+        route=state.route.name,
+        status=_shown_status(state),
+        first_byte_s=state.answered_at - state.asked_at,
+        duration_s=now - state.asked_at,
+        sent_bytes=state.sent_bytes,
+        pool=state.pool_name or None,
+        backend=None if backend is None else backend.name,
+        key=None if decision is None or decision.key is None else decision.key.hex(),
+        referer=None if request is None else request.field(b"referer"),
+        user_agent=None if request is None else request.field(b"user-agent"),
+        user=variables.user.decode(),
+        failed_backend=state.failed_backend,
+        reason=state.message,
+        error=state.cause,
+        tried=tried,
+        pin_s=pin_s,
+        queue_s=queue_s,
+        connect_s=connect_s,
+        pin=pin,
+        moved_from=state.pinned_to if pin in _LEFT_ITS_BACKEND else "",
+        trace_id=trace.trace_id.decode() if trace is not None and trace.is_sampled else "",
+        is_secure=client is not None and client.secure,
+        peer=state.peer,
+        client_lines=b"" if client is None else client.lines,
+    )
+    state.amend_line(line, backend)
+    return line
+
+
+def tunnel_line(
+    state: RequestState, backend: Backend, *, is_websocket: bool
+) -> ConnectionLine | None:
+    """Return the line of the tunnel that this request begins; None: there is no access log."""
+    if state.context.recorder.access_log is None:
+        return None
+    earlier = state.reusable_line
+    request_line = access_line(state, backend) if earlier is None else earlier
+    line = line_after(request_line, is_websocket=is_websocket, received_bytes=state.received_bytes)
+    if earlier is not None and state.sent_bytes:  # These bytes were noted after that line was made.
+        return line._replace(sent_bytes=state.sent_bytes)
+    return line
+
+
+def _shown_status(state: RequestState) -> int:
+    """Return the status that the client has got; see `Http2Stream._would_look_open`.
+
+    `state.status` stays the backend's own, or any client could make a backend look unhealthy.
+    """
+    request = state.request
+    if request is not None and request.upgrade and 200 <= state.status < 300:
+        return 502 if request.minor == 2 else state.status  # `minor` is 2 for HTTP/2.
+    return state.status
+
+
+def _pin_result(state: RequestState) -> PinResult | None:
+    """Return what happened to the session's pin, for the access log; None without a pin."""
+    decision = state.decision
+    if decision is None or decision.key is None:
+        return None
+    serving = "" if decision.backend is None else decision.backend.name
+    pinned = serving if decision.pin is None else decision.pin.backend
+    if not state.pinned_to:
+        return PinResult.NEW if pinned else None
+    if pinned not in ("", state.pinned_to):
+        return PinResult.MOVED
+    return PinResult.KEPT if serving in ("", pinned) else PinResult.BYPASSED
