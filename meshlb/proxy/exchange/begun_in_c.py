@@ -1,13 +1,32 @@
-"""Describes an exchange that the fast path has begun, and that Python takes over."""
+"""Takes over an exchange that the fast path has begun.
+
+The C code describes how far it has got in a `BegunExchange`. The client's connection takes its own
+part from that, and calls `resume`, which puts its `Exchange` into the matching phase:
+
+    the request                                  `upstream`   continues in phase
+    waits for the cluster's pin (`claim`)        None         5, pin
+    waits in the queue of its backend (`turn`)   None         6, connection
+    has a connection, but nothing is sent yet    set          7, response, by being sent
+    has been sent, at least in part              set          7, response
+"""
 
 from typing import NamedTuple
 
+from meshlb.core.affinity.issued_session_ids import rest_of_event_stream
+from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.decision_cache.decisions import KnownSession
+from meshlb.proxy.exchange.backend_search import BackendSearch
 from meshlb.proxy.exchange.claims_in_c import AwaitedClaim
+from meshlb.proxy.exchange.connection_search import ConnectionSearch
+from meshlb.proxy.exchange.exchange import Exchange
+from meshlb.proxy.exchange.request_state import AWAITING_RESPONSE
+from meshlb.proxy.exchange.retries import Retries
+from meshlb.proxy.exchange.room_streams import join_if_stream
 from meshlb.proxy.rewriting.body_changes import ChangedBody
 from meshlb.proxy.routing.route import Route
 from meshlb.upstream.connections.http1 import BegunResponse, Upstream
 from meshlb.upstream.queueing import QueuedRequest
+from meshlb.upstream.waits import Wait, Waits
 
 
 class BegunExchange(NamedTuple):
@@ -61,3 +80,81 @@ class BegunExchange(NamedTuple):
     """Whether `unsent` has been waiting for the socket to become writable."""
     compressor: ChangedBody | None
     """The compressor for the rest of a response that has begun."""
+
+
+def resume(exchange: Exchange, request: RequestHead, begun: BegunExchange) -> None:
+    """Let `exchange` continue with `request`, which the fast path has usually sent to a backend.
+
+    The caller has set `exchange.unreleased` before it parsed the request, so that the backend
+    connection is released even if that raises.
+    """
+    state = exchange.state
+    state.reset(request, begun.asked_at)
+    state.received_bytes = begun.body_bytes
+    state.is_overdue = begun.is_overdue
+    state.take_over(request, begun.route, request_id=begun.request_id, user=begun.user)
+    waits = Waits(pin_s=begun.pin_s, queue_s=begun.queue_s, connect_s=begun.connect_s)
+    state.take_over_record(begun.session, begun.traceparent, waits)
+    exchange.context.recorder.resumed += 1
+    exchange.method = request.method
+    exchange.takes_chunks = request.minor == 1
+    state.forwarded_at = begun.asked_at + begun.pin_s + begun.queue_s
+    state.connector = begun.session.connector
+    exchange.decision_cache = None
+    if begun.response is None and begun.kept_body:  # The request may have to be sent again.
+        state.retries = Retries()
+        state.retries.body.append(bytes(begun.kept_body))
+
+    upstream = begun.upstream
+    if upstream is None and begun.claim is not None:
+        BackendSearch(exchange, request, state.client_of(request).address).resume(begun.claim)
+        return
+    if upstream is None or not begun.is_sent:
+        wait = Wait.QUEUE if upstream is None else Wait.CONNECTION
+        waits.change_to(wait, state.forwarded_at)
+        ConnectionSearch(exchange).resume(request, upstream, begun.turn)
+        return
+
+    state.enter(AWAITING_RESPONSE)
+    exchange.learns = state.connector.learns or bool(state.route.filters.wants_retry)
+    exchange.upstream = upstream
+    exchange.changed_body = None
+    exchange.wants_plain_body = not exchange.takes_chunks
+    if begun.response is None and state.route.filters.change_body:
+        exchange.prepare_body_changes(request, upstream)
+    upstream.resume(exchange, begun_in=begun.batch)
+    _resume_learning(exchange, begun, upstream)
+    if begun.response is not None:
+        _resume_response(exchange, begun, begun.response, upstream)
+    elif begun.unsent and not upstream.send(begun.unsent):
+        exchange.connection.watch_reading(False)
+    join_if_stream(exchange)
+
+
+def _resume_learning(exchange: Exchange, begun: BegunExchange, upstream: Upstream) -> None:
+    """Take over the fast path's wait for a response's pin, or for an event with its id."""
+    if (claim := begun.claim) is not None:
+        assert claim.response is not None
+        exchange.state.wait_for(None).change_to(Wait.PIN, claim.began_at)
+        upstream.hold_until_claimed(*claim.response())
+        claim.successor = upstream
+    elif begun.awaits_first_event and begun.response is not None:
+        upstream.watch_for(*rest_of_event_stream())
+
+
+def _resume_response(
+    exchange: Exchange, begun: BegunExchange, response: BegunResponse, upstream: Upstream
+) -> None:
+    """Continue with a response that the fast path has begun, and perhaps read to its end."""
+    exchange.changed_body = None if response.is_over else begun.compressor
+    exchange.wants_plain_body |= exchange.changed_body is not None
+    exchange.state.answer_has_begun(response)
+    upstream.resume_response(response, wants_plain_body=exchange.wants_plain_body)
+    is_flowing = exchange.connection.send(begun.unsent) if begun.unsent else not begun.is_stalled
+    if response.is_over:
+        exchange.on_response_end(upstream, reusable=response.keep_alive)
+        return
+    if not response.is_events:
+        is_flowing = exchange.read_ahead(None, is_flowing=is_flowing)
+    if not (is_flowing or exchange.closed):
+        upstream.pause()

@@ -51,7 +51,7 @@ class ClientConnection(Protocol):
         """Return whether the client owes more of the body, without waiting for a 100 Continue."""
 
     def read_body(self) -> None:
-        """Pass the body to `Exchange.send_body` as it arrives, because a backend has the head."""
+        """Pass the body to `Exchange.on_request_body` as it arrives: a backend has the head."""
 
     def trailers_after_length(self) -> bytes | None:
         """Return the trailers behind a body with a stated length; None until the request ends."""
@@ -86,7 +86,7 @@ class ClientConnection(Protocol):
             goes_on: further requests may follow on this connection; otherwise it ends.
         """
 
-    def challenged(self, request: RequestHead) -> None:
+    def on_auth_challenge(self, request: RequestHead) -> None:
         """Note that the backend authenticates the connection, which takes several requests."""
 
     def switch_protocols(

@@ -19,7 +19,6 @@ from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import UpstreamError
 from meshlb.outcomes import Reason
 from meshlb.proxy.exchange import reporting
-from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.interface import RunningExchange
 from meshlb.proxy.exchange.private_backend_connection import PrivateBackendConnection
 from meshlb.proxy.exchange.request_state import (
@@ -122,14 +121,15 @@ class ConnectionSearch:
                 dispatch.fail(backend.capacity.refusal(has_waited=False))
             self._exchange.leave_pool(dispatch, request)
 
-    def resume(self, request: RequestHead, begun: BegunExchange) -> None:
-        """Continue to wait in the queue of the backend, or for the connection to it."""
+    def resume(
+        self, request: RequestHead, upstream: Upstream | None, turn: QueuedRequest | None
+    ) -> None:
+        """Continue a wait of the fast path: for `upstream` to connect, or else in the queue."""
         if self._exchange.connection.uploading:
             self._exchange.connection.watch_reading(False)
-        if begun.upstream is not None:
-            self._exchange.await_response(begun.upstream, request)
+        if upstream is not None:
+            self._exchange.await_response(upstream, request)
             return
-        turn = begun.turn
         assert turn is not None
         turn.on_end, turn.owner, self._state.turn = self._after_queue, self._exchange, turn
         self._state.enter(AWAITING_CONNECTION)

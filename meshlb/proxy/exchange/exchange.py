@@ -19,15 +19,33 @@ all phases. After a wait or a failure before phase 7, a `Dispatch` decides how t
 
 An `Exchange` belongs to one client connection, which reuses it for each request. The connection
 owns the client's wire protocol; the exchange only uses the interface `ClientConnection`. The facts
-about the current request, and its phase, are in its `RequestState`.
+about the current request, and its phase, are in its `RequestState`. The client's connection and the
+backend's report what they receive through the methods `on_…`, and a failure of the backend's
+through `upstream_failed`.
 
-The *fast path* is the C code that serves ordinary requests alone; `resume` takes one over from it
-midway. A *split* divides a route's sessions among pools. A *room* is all clients of one shared
+Three attributes can hold a backend connection. This table shows who has to release or close it:
+
+    when                                   owner           `unreleased`  `upstream`  `kept`
+    idle, for any client                   its `Backend`
+    phase 6: it is being opened            the task or `PendingConnection` that opens it
+    just taken over from the fast path     the exchange    set
+    phases 7 and 8                         the exchange    set           set
+    the response has ended or failed       the exchange    set
+    idle, and its client is logged in      the exchange                              set
+    idle, after its PROXY header           the client's connection, in `announced`
+    after an upgrade                       the tunnel
+
+So `upstream` says where the request is, and `unreleased` says what `close` must release, even if a
+bug has interrupted a step. `_release` ends that duty. It calls `reuse.release`, which closes the
+connection, gives it to its backend, or returns it through `on_private_upstream_idle`.
+
+The *fast path* is the C code that serves ordinary requests alone; `begun_in_c` takes one over from
+it midway. A *split* divides a route's sessions among pools. A *room* is all clients of one shared
 session key. To *learn* is to pin a session id that a backend issues in a response. A client *logs
 in* on a backend connection by NTLM or Negotiate, which reserves that connection for it.
 
-A request's *turn* is its place in the queue of a full backend. A backend with several IP addresses
-has an endpoint for each; `backend.whole` is always the configured backend, which pins refer to.
+A backend with several IP addresses has an endpoint for each; `backend.whole` is always the
+configured backend, which pins refer to.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -43,7 +61,7 @@ from meshlb.core.affinity.dispatch import (
     START_OVER,
     Dispatch,
 )
-from meshlb.core.affinity.issued_session_ids import has_id_place, rest_of_event_stream, rule_out_id
+from meshlb.core.affinity.issued_session_ids import has_id_place, rule_out_id
 from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead
@@ -57,7 +75,6 @@ from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import Decisions, KnownSession
 from meshlb.proxy.exchange import reporting, response_editing, session_samples, timeouts
 from meshlb.proxy.exchange.backend_search import BackendSearch
-from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.buffered_response import BufferedResponse
 from meshlb.proxy.exchange.client_connection import ClientConnection
 from meshlb.proxy.exchange.connection_search import ConnectionSearch, find_connection
@@ -81,7 +98,7 @@ from meshlb.proxy.rewriting.body_changes import ChangedBody
 from meshlb.proxy.route_parts.own_answer import OwnAnswer
 from meshlb.proxy.routing.route import Route
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.connections.http1 import BegunResponse, ResponseReceiver, Upstream
+from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
 from meshlb.upstream.connections.pending import PendingConnection
 from meshlb.upstream.connections.reuse import (
     ANNOUNCED_MAX,
@@ -89,7 +106,7 @@ from meshlb.upstream.connections.reuse import (
 )
 from meshlb.upstream.outcome import FAILED, UNUSED, VisitOutcome
 from meshlb.upstream.pool import Pool
-from meshlb.upstream.waits import Wait, Waits
+from meshlb.upstream.waits import Wait
 
 RETRY_AFTER_S: Final = 1
 """The `Retry-After` that clients get when no backend is available."""
@@ -100,10 +117,9 @@ class Exchange(ResponseReceiver):
 
     Attributes:
         takes_chunks: the client speaks HTTP/1.1.
-        kept: the backend connection on which this client has logged in, between its requests.
-        upstream: the connection that has the request, in the phases 7 and 8.
-        unreleased: the connection that counts as in use at its backend until `_release`. It is
-            set before `upstream` and outlasts it, so that `close` finds it after a bug.
+        upstream, unreleased, kept: backend connections; see the table in the module's docstring.
+        decision_cache: the cache that gets the request's routing decision; None: it is not cached.
+        changed_body: changes the body of the response, as by compressing it; None: it is unchanged.
         download: the response, if it is read ahead of the client.
         is_in_room: whether it is in the `RoomRegister`; see `room_streams`.
     """
@@ -111,15 +127,15 @@ class Exchange(ResponseReceiver):
     kept: PrivateBackendConnection | None
 
     __slots__ = (
-        "_changed_body",
-        "_decisions",
         "_expectation",
         "_scope",
         "_sent_head",
         "_sent_request",
         "_session_key",
+        "changed_body",
         "connection",
         "context",
+        "decision_cache",
         "download",
         "is_in_room",
         "kept",
@@ -133,20 +149,20 @@ class Exchange(ResponseReceiver):
         self,
         context: ListenerContext,
         connection: ClientConnection,
-        kind: type[RequestState] = RequestState,
+        state_class: type[RequestState] = RequestState,
     ) -> None:
-        """Serve the requests of `connection` in sequence; `kind` is the class for their state."""
+        """Serve the requests of `connection` in sequence, with one instance of `state_class`."""
         self.context = context
         self.connection = connection
-        self.state = kind(context, connection.client, secure=connection.secure)
+        self.state = state_class(context, connection.client, secure=connection.secure)
         self.closed = False
         # Set in phase 1.
         self.method = b""
         self.takes_chunks = True
         # Set in phase 5.
-        self._decisions: Decisions | None = None
+        self.decision_cache: Decisions | None = None
         self._session_key = b""
-        """The cache (None: do not cache) and the key for this request's routing decision."""
+        """The key for this request in `decision_cache`."""
         # Set while a task waits.
         self._scope: trio.CancelScope | PendingConnection | None = None
         # Used in the phases 7 and 8.
@@ -154,12 +170,13 @@ class Exchange(ResponseReceiver):
         self.unreleased: Upstream | None = None
         self.learns = self.wants_plain_body = self.is_in_room = False
         self._expectation: ExpectContinue | None = None
-        self._changed_body: ChangedBody | None = None
+        self.changed_body: ChangedBody | None = None
         self.download: BufferedResponse | None = None
         # Kept for the next request.
         self.kept = None
         self._sent_head = b""
         self._sent_request: RequestHead | None = None
+        """The request for which `_sent_head` may be sent again, without being rendered again."""
 
     # 1 to 4. A request arrives, and is admitted
 
@@ -188,7 +205,7 @@ class Exchange(ResponseReceiver):
         self.state.enter(AWAITING_RESPONSE)
         self.upstream = upstream
         # The route's changes to responses are meant for its own backends.
-        self._changed_body = None
+        self.changed_body = None
         self.state.route = self.state.route.answered_by(pool)
         self.stop_upload()
 
@@ -206,7 +223,7 @@ class Exchange(ResponseReceiver):
             answer_by_route(context, self.connection, state, request)
             return
         client = state.client_of(request).address if request.forwarded else self.connection.client
-        self._decisions = None
+        self.decision_cache = None
         if route.pools[0].rules and (known := self._recall(route, request, client)) is not None:
             context.counters.pins_hit += 1
             known.meter.known += 1
@@ -236,14 +253,14 @@ class Exchange(ResponseReceiver):
         if not key or request.upgrade or self.kept:
             return None
         if self.state.dispatch is not None and self.state.dispatch.failed_pools:
-            return None
+            return None  # The cached session may be in a pool that has just failed this request.
         # A request with a session id that a backend has issued bypasses the cache. The first two
         # tests are shortcuts: a remembered result for this head, and a quick search.
         if not (request.is_without_id or rule_out_id(request)) and _has_issued_id(route, request):
             return None
         if session := decisions.recall(key, self.context.reactor.now):
             return session
-        self._decisions, self._session_key = decisions, key
+        self.decision_cache, self._session_key = decisions, key
         return None
 
     # 6. Awaiting a connection
@@ -267,25 +284,26 @@ class Exchange(ResponseReceiver):
         assert route.split is not None
         if route.filters.admit == state.route.filters.admit:
             state.route = route
-            state.decision = self._decisions = None
+            state.decision = self.decision_cache = None
             BackendSearch(self, request, state.client_of(request).address).choose_pool(route.split)
         else:  # A change of sites keeps the pools, but may have added a login.
             RequestAdmission(self, receiver=self).change_route(route, request)
 
     def fail_unserved(self, error: UpstreamError, request: RequestHead) -> None:
-        """Report that no backend is available."""
+        """Log that no backend is available, and refuse the request."""
         pool = self.state.route.pool
         reporting.log_failure(self.state, error)
         self.refuse((pool.settings.refusal_status if pool else None) or error.status)
 
     def give_back(self) -> bool:
         """Drop a waiting request if a new process can start it over; return whether it can."""
-        state, is_waiting = self.state, self._scope is not None or self.state.turn is not None
+        state = self.state
+        is_waiting = self._scope is not None or state.turn is not None
         decision = state.decision
         if decision is None or decision.proposal or not is_waiting or state.received_bytes:
             return False  # The cluster is deciding, or a part of the body has been read.
         if state.buffered is not None:
-            return False
+            return False  # The body is in this process's buffer.
         if not all(each.may_admit_again for each in state.route.filters.admit):
             return False
         state.decision = None
@@ -305,7 +323,7 @@ class Exchange(ResponseReceiver):
         if request is not self._sent_request or state.route.filters.edits_requests:
             self._write_head(request)
             if request.is_noteworthy:  # It logs in, or asks for an upgrade that is dropped.
-                self._note_unusual(request, upstream)
+                self._note_login_or_dropped_upgrade(request, upstream)
         if request.expect_continue:
             self._expectation = ExpectContinue(self, request, upstream)
         decision = state.decision
@@ -315,16 +333,17 @@ class Exchange(ResponseReceiver):
         if context.has_hurried_pools or state.route.time_limit:
             timeouts.plan_check(self, state.forwarded_at)
         # A reload replaces the cache; a decision made under the old settings must not enter it.
-        if self._decisions is context.cache.decisions and decision and state.route.pool:
+        if self.decision_cache is context.cache.decisions and decision and state.route.pool:
             context.remember(self._session_key, state.route.pool, decision, upstream.backend)
         join_if_stream(self)
-        self._changed_body = None
+        self.changed_body = None
         self.wants_plain_body = not self.takes_chunks
         if state.route.filters.change_body:
-            self._change_body(request, upstream)
+            self.prepare_body_changes(request, upstream)
+        # With neither success nor a backlog, the write has failed.
         if not (upstream.send_request(self, self._sent_head) or upstream.backlog):
             if upstream.connect_s:  # Still connecting: this time-out becomes 0 once connected.
-                self.unconnected(upstream, 0.0)
+                self.on_connect_failed(upstream, 0.0)
                 return
             if upstream.reused:
                 # The backend had closed the connection, and has received nothing of the request.
@@ -349,7 +368,7 @@ class Exchange(ResponseReceiver):
         # If the route has changed the head, the next request needs a new one.
         self._sent_request = None if state.route.filters.edits_requests else request
 
-    def _note_unusual(self, request: RequestHead, upstream: Upstream) -> None:
+    def _note_login_or_dropped_upgrade(self, request: RequestHead, upstream: Upstream) -> None:
         """Reserve `upstream` for a client that logs in on it; log an upgrade that is dropped."""
         if request.logs_in:
             upstream.log_in()
@@ -359,91 +378,21 @@ class Exchange(ResponseReceiver):
                 self.connection.client.decode(), request.upgrade_fault, now=self.context.reactor.now
             )
 
-    def _change_body(self, request: RequestHead, upstream: Upstream) -> None:
+    def prepare_body_changes(self, request: RequestHead, upstream: Upstream) -> None:
         """Prepare the route's changes to the body of the response that `upstream` will send."""
-        self._changed_body = self.state.route.filters.changed_body(
-            request, upstream.backend.address
-        )
-        self.wants_plain_body |= self._changed_body is not None
+        self.changed_body = self.state.route.filters.changed_body(request, upstream.backend.address)
+        self.wants_plain_body |= self.changed_body is not None
 
-    def unconnected(self, upstream: Upstream, waited_s: float) -> None:
-        """Retry in a task, here and then at other backends: `upstream` has failed to connect."""
+    def on_connect_failed(self, upstream: Upstream, waited_s: float) -> None:
+        """Release `upstream`, and let a task try its backend again, and then other backends."""
         self._detach_upstream()
         self._release(upstream, UNUSED, reusable=False)
         if not self.closed:
             ConnectionSearch(self).connect_in_task(fresh=True, waited_s=waited_s)
 
-    def resume(self, request: RequestHead, begun: BegunExchange) -> None:
-        """Take over `request` from the fast path, which has usually sent it to a backend.
-
-        The caller has set `unreleased` before it parsed the request.
-        """
-        state, session, upstream = self.state, begun.session, begun.upstream
-        state.reset(request, begun.asked_at)
-        state.received_bytes, state.is_overdue = begun.body_bytes, begun.is_overdue
-        state.take_over(request, begun.route, request_id=begun.request_id, user=begun.user)
-        waits = Waits(pin_s=begun.pin_s, queue_s=begun.queue_s, connect_s=begun.connect_s)
-        state.take_over_record(session, begun.traceparent, waits)
-        self.context.recorder.resumed += 1
-        self.method = request.method
-        self.takes_chunks = request.minor == 1
-        state.forwarded_at = begun.asked_at + begun.pin_s + begun.queue_s
-        state.connector, self._decisions = session.connector, None
-        if begun.response is None and begun.kept_body:
-            state.retries = Retries()
-            state.retries.body.append(bytes(begun.kept_body))
-        if upstream is None and begun.claim is not None:
-            BackendSearch(self, request, state.client_of(request).address).resume(begun.claim)
-            return
-        if upstream is None or not begun.is_sent:
-            wait = Wait.QUEUE if upstream is None else Wait.CONNECTION
-            waits.change_to(wait, begun.asked_at + begun.pin_s + begun.queue_s)
-            ConnectionSearch(self).resume(request, begun)
-            return
-        state.enter(AWAITING_RESPONSE)
-        self.learns = state.connector.learns or bool(state.route.filters.wants_retry)
-        self.upstream = upstream
-        self._changed_body, self.wants_plain_body = None, not self.takes_chunks
-        if begun.response is None and state.route.filters.change_body:
-            self._change_body(request, upstream)
-        upstream.resume(self, begun_in=begun.batch)
-        self._resume_learning(begun, upstream)
-        if begun.response is not None:
-            self._resume_response(begun, begun.response, upstream)
-        elif begun.unsent and not upstream.send(begun.unsent):
-            self.connection.watch_reading(False)
-        join_if_stream(self)
-
-    def _resume_response(
-        self, begun: BegunExchange, response: BegunResponse, upstream: Upstream
-    ) -> None:
-        """Continue with a response that the fast path has begun, and perhaps read to its end."""
-        self._changed_body = None if response.is_over else begun.compressor
-        self.wants_plain_body |= self._changed_body is not None
-        self.state.answer_has_begun(response)
-        upstream.resume_response(response, wants_plain_body=self.wants_plain_body)
-        is_flowing = self.connection.send(begun.unsent) if begun.unsent else not begun.is_stalled
-        if response.is_over:
-            self.response_ended(upstream, reusable=response.keep_alive)
-            return
-        if not response.is_events:
-            is_flowing = self._read_ahead(None, is_flowing=is_flowing)
-        if not (is_flowing or self.closed):
-            upstream.pause()
-
-    def _resume_learning(self, begun: BegunExchange, upstream: Upstream) -> None:
-        """Take over the fast path's wait for a response's pin, or for an event with its id."""
-        if (claim := begun.claim) is not None:
-            assert claim.response is not None
-            self.state.wait_for(None).change_to(Wait.PIN, claim.began_at)
-            upstream.hold_until_claimed(*claim.response())
-            claim.successor = upstream
-        elif begun.awaits_first_event and begun.response is not None:
-            upstream.watch_for(*rest_of_event_stream())
-
     # 7 and 8. The body of the request follows
 
-    def takes_body(self, size_bytes: int) -> bool:
+    def accepts_body(self, size_bytes: int) -> bool:
         """Return whether the body may grow by this much; if not, the request has been refused."""
         state = self.state
         for each in state.route.filters.admit_body:
@@ -452,7 +401,7 @@ class Exchange(ResponseReceiver):
                 return False
         return True
 
-    def send_body(self, chunk: bytes) -> bool:
+    def on_request_body(self, chunk: bytes) -> bool:
         """Forward a piece of the request's body. Return False to pause the client."""
         upstream, state = self.upstream, self.state
         state.received_bytes += len(chunk)
@@ -466,7 +415,7 @@ class Exchange(ResponseReceiver):
             state.retries.keep(chunk, 0 if upstream.connect_s else state.received_bytes)
         return (self._expectation or upstream).send(chunk)
 
-    def end_request(self) -> None:
+    def on_request_end(self) -> None:
         """Pass on the end of the request, which in HTTP/2 may come after its last byte."""
         if self.state.buffered is not None:
             self.state.buffered.look_for_end()
@@ -496,17 +445,17 @@ class Exchange(ResponseReceiver):
         elif self.connection.uploading:
             self.connection.give_up_body()
         if self.state.phase is AWAITING_UPLOAD and self.upstream is not None:
-            self.response_ended(self.upstream, reusable=False)
+            self.on_response_end(self.upstream, reusable=False)
 
     def end_after_body(self) -> None:
         """Finish an exchange whose upload outlasted the response, once the body has been sent."""
         upstream = self.upstream
         if upstream is not None and not upstream.backlog:
-            self.response_ended(upstream, reusable=True)
+            self.on_response_end(upstream, reusable=True)
 
     # 7. Awaiting the response: it comes in
 
-    def interim(self, response: ResponseHead) -> None:
+    def on_interim_response(self, response: ResponseHead) -> None:
         """Forward a 1xx response."""
         if self.state.connector.learns and self.upstream is not None:
             self.state.connector.learn_early(response, self.upstream.backend)
@@ -521,7 +470,7 @@ class Exchange(ResponseReceiver):
         request retried, or held until the session that it begins is pinned.
         """
         state = self.state
-        if state.route.filters.wants_retry and self._retry(response, upstream):
+        if state.route.filters.wants_retry and self._retry_by_filter(response, upstream):
             return True
         connector = state.connector
         located = (
@@ -543,7 +492,7 @@ class Exchange(ResponseReceiver):
             response.status, response.forward, request.target
         )
 
-    def _retry(self, response: ResponseHead, upstream: Upstream) -> bool:
+    def _retry_by_filter(self, response: ResponseHead, upstream: Upstream) -> bool:
         """Send the request again if that is safe and a filter asks for it; return whether it is."""
         state = self.state
         assert state.request is not None
@@ -560,12 +509,14 @@ class Exchange(ResponseReceiver):
         if (decision := state.connector.decide_retry(state.decision, tried)) is None:
             return False
         state.retries = state.retries or Retries()
-        state.retries.discarded, state.decision, self._decisions = tried, decision, None
+        state.retries.discarded = tried
+        state.decision = decision
+        self.decision_cache = None
         reporting.count_discarded(state, upstream.backend, response.status)
         # Only a server's last response counts for its health, or one request could take it down.
         changes_address = backend.spreads and decision.key is None
-        stays = decision.backend is backend and not changes_address
-        self.drop_upstream(UNUSED if stays else VisitOutcome(response.status))
+        is_same_server = decision.backend is backend and not changes_address
+        self.drop_upstream(UNUSED if is_same_server else VisitOutcome(response.status))
         delay_s = max(each.retry_delay_s() for each in state.route.filters.wants_retry)
         ConnectionSearch(self).connect_in_task(fresh=False, delay_s=delay_s)
         return True
@@ -576,31 +527,33 @@ class Exchange(ResponseReceiver):
         new_ids = {**envelope.found, **self._keys_in_location(response, upstream)}
         return self.state.connector.learn(response.forward, upstream.backend, upstream, new_ids)
 
-    def challenged(self) -> None:
+    def on_auth_challenge(self) -> None:
         """Note that the backend authenticates the connection, which takes several requests."""
         if self.state.request is not None:
-            self.connection.challenged(self.state.request)
+            self.connection.on_auth_challenge(self.state.request)
 
-    def begin_response(self, response: ResponseHead, body: bytes) -> bool:
-        """Send the client the head of `response` and the first part of its body; see `send`."""
-        state, upstream, original = self.state, self.upstream, response
+    def on_response_head(self, response: ResponseHead, body: bytes) -> bool:
+        """Send the client the head and the start of the body. Return False to pause the backend."""
+        state = self.state
+        upstream = self.upstream
+        original = response
         if state.request is not None and state.request.websocket and response.status < 500:
             state.outcome = Reason.UPGRADE_REFUSED
         elif upstream is not None and upstream.talks_at_once:  # Full duplex (HTTP/2): maybe gRPC.
             state.judge_head(response)
-        if self._changed_body is not None:
-            response, body = self._changed_body.begin(response, body)
+        if self.changed_body is not None:
+            response, body = self.changed_body.begin(response, body)
         response, added = response_editing.head_for_client(state, response, body, upstream)
         state.answer_begins(response.status, len(body))
         if state.decision is not None and state.answered_at >= state.connector.meter.sample_at:
             session_samples.take_sample(state, response.status, response.forward + added)
         is_flowing = self.connection.write_head(response, added, body)
-        if len(body) == response.body.length:
+        if len(body) == response.body.length:  # The whole body has come with the head.
             return is_flowing
         join_if_stream(self)
-        return self._read_ahead(original, is_flowing=is_flowing)
+        return self.read_ahead(original, is_flowing=is_flowing)
 
-    def _read_ahead(self, response: ResponseHead | None, *, is_flowing: bool) -> bool:
+    def read_ahead(self, response: ResponseHead | None, *, is_flowing: bool) -> bool:
         """Read ahead of the client, if a filter asks for that. Return False to pause the backend.
 
         Args:
@@ -618,28 +571,28 @@ class Exchange(ResponseReceiver):
                 return True
         return is_flowing
 
-    def send(self, chunk: bytes) -> bool:
+    def on_response_body(self, chunk: bytes) -> bool:
         """Forward a piece of the response's body. Return False to pause the backend."""
-        if self._changed_body is not None and not (chunk := self._changed_body.feed(chunk)):
-            return True
+        if self.changed_body is not None and not (chunk := self.changed_body.feed(chunk)):
+            return True  # The change has produced no output yet.
         if self.download is not None:
             return self.download.send(chunk)
         self.state.sent_bytes += len(chunk)
         return self.connection.send(chunk)
 
-    def drained(self) -> None:
+    def on_client_drained(self) -> None:
         """Resume the response, because the client has taken everything."""
         if self.download is not None:
             self.download.drained()
         elif self.upstream is not None:
             self.upstream.watch_reading(True)
 
-    def response_ended(self, upstream: Upstream, *, reusable: bool) -> None:
+    def on_response_end(self, upstream: Upstream, *, reusable: bool) -> None:
         """Finish the response; continue with the next request if both connections allow it."""
-        if self._changed_body is not None:
-            changed, self._changed_body = self._changed_body, None
+        if self.changed_body is not None:
+            changed, self.changed_body = self.changed_body, None
             if not self.closed and (rest := changed.rest(upstream.trailers)):
-                self.send(rest)
+                self.on_response_body(rest)
         if self.closed:  # The last write closed it, which released the upstream.
             return
         connection, buffered = self.connection, self.state.buffered
@@ -670,12 +623,13 @@ class Exchange(ResponseReceiver):
         self._release(upstream, outcome, reusable=reusable)
         connection.end_response()
 
-    def keep(self, upstream: Upstream) -> None:
+    def on_private_upstream_idle(self, upstream: Upstream) -> None:
         """Keep an upstream that is reserved for this client until its next request."""
         if self.kept is not None:
             self.kept.upstream.close()
             self.kept = None
-        announced, request = self.connection.announced, self.state.request
+        announced = self.connection.announced
+        request = self.state.request
         if self.closed or len(announced) >= ANNOUNCED_MAX:
             upstream.close()
         elif upstream.logs_in and request is not None and request.minor == 2:
@@ -688,12 +642,13 @@ class Exchange(ResponseReceiver):
 
     # 7. Awaiting the response: it switches protocols, or fails
 
-    def switch(self, upstream: Upstream, response: ResponseHead, rest: bytes) -> None:
+    def on_upgrade(self, upstream: Upstream, response: ResponseHead, rest: bytes) -> None:
         """Turn the connections into a tunnel, because the backend has accepted the upgrade."""
         state = self.state
-        request, decision = state.request, state.decision
-        asked = b"" if request is None else request.upgrade
-        protocol = agreed_protocols(asked, response.field(b"upgrade"))
+        request = state.request
+        decision = state.decision
+        requested = b"" if request is None else request.upgrade
+        protocol = agreed_protocols(requested, response.field(b"upgrade"))
         if request is None or not protocol:
             raise UpstreamError(502, "the backend switched to a protocol that was not requested")
         assert decision is not None
@@ -730,41 +685,83 @@ class Exchange(ResponseReceiver):
     def upstream_failed(
         self, upstream: Upstream, error: UpstreamError, *, unanswered: bool = False
     ) -> None:
-        """Retry, answer or break off, because the backend broke off, sent nonsense or timed out."""
-        state, answering, reused = self.state, upstream.answering, upstream.reused
-        # `states_end`: the response has a length or is chunked, so an HTTP/1.1 client notices the
-        # truncation without a reset.
-        break_off = partial(
-            _break_off, self.connection, error, upstream.states_end and self.takes_chunks
+        """Handle a backend connection that has broken, timed out or sent an invalid response.
+
+        If the client already has the start of a response, that response is truncated. Otherwise the
+        request is retried if that is safe. If it is not, the client gets an error such as 502.
+
+        Args:
+            unanswered: the backend closed the connection without responding to this request.
+        """
+        if upstream.answering:
+            self._truncate_response(upstream, error)
+        else:
+            self._retry_or_send_error(upstream, error, unanswered=unanswered)
+
+    def _truncate_response(self, upstream: Upstream, error: UpstreamError) -> None:
+        """End a response that has begun, so that the client can tell that it is incomplete."""
+        # An HTTP/1.1 client notices by itself that a Content-Length was not reached, or that the
+        # last chunk is missing. Any other client needs a reset.
+        client_sees_truncation = upstream.states_end and self.takes_chunks
+        disconnect_client = partial(
+            _disconnect_truncated, self.connection, error, client_sees_truncation
         )
-        buffered = state.buffered
-        has_body = buffered is not None and buffered.is_sent and not upstream.backlog
+
         self._detach_upstream()
-        repeats = False
-        if not (answering or self.closed) and state.request is not None:
+        if not self.closed:
+            reporting.log_failure(self.state, error, upstream.backend.name)
+
+        # If bytes are still buffered for a slow client, it gets those first. The request is then
+        # finished, and the client disconnected, when that download ends.
+        if not self._await_download(disconnect_client):
+            reporting.finish(self.state, upstream.backend)
+        self._release(upstream, FAILED, reusable=False)
+        if not self.closed and self.state.phase is not AWAITING_DOWNLOAD:
+            disconnect_client()
+
+    def _retry_or_send_error(
+        self, upstream: Upstream, error: UpstreamError, *, unanswered: bool
+    ) -> None:
+        """Handle a failure of which the client has seen nothing yet."""
+        state = self.state
+        # Detaching resets the progress of the upload, so read that first.
+        upload = state.buffered
+        upload_complete = upload is not None and upload.is_sent and not upstream.backlog
+        self._detach_upstream()
+
+        will_retry = False
+        if not self.closed and state.request is not None:
             state.retries = state.retries or Retries()
             if not error.is_untouched:
                 state.note_seen()
-            if buffered is not None:
-                is_cut_short = unanswered and not has_body
-                repeats = state.retries.may_follow_buffered(error, is_cut_short=is_cut_short)
-            else:
-                repeats = state.retries.may_follow(
-                    error, state.request, state.received_bytes, unanswered=unanswered and reused
+            if upload is not None:
+                # A backend without the whole body is taken not to have acted on the request.
+                closed_during_upload = unanswered and not upload_complete
+                will_retry = state.retries.may_follow_buffered(
+                    error, is_cut_short=closed_during_upload
                 )
-        if not (repeats or self.closed):
-            reporting.log_failure(state, error, upstream.backend.name)
-        if answering and not self._await_download(break_off):
-            reporting.finish(state, upstream.backend)
-        self._release(upstream, UNUSED if repeats else FAILED, reusable=False)
-        if self.closed or state.phase is AWAITING_DOWNLOAD:
+            else:
+                # The keep-alive race: the backend closed an idle connection just as we reused it.
+                lost_keep_alive_race = unanswered and upstream.reused
+                will_retry = state.retries.may_follow(
+                    error, state.request, state.received_bytes, unanswered=lost_keep_alive_race
+                )
+
+        if will_retry:
+            # A failure that the client never sees does not count against the backend's health.
+            self._release(upstream, UNUSED, reusable=False)
+            if not self.closed:
+                reporting.count_retry(state, upstream.backend)
+                ConnectionSearch(self).connect_in_task(fresh=True)
             return
-        if answering:
-            break_off()
-        elif repeats:
-            reporting.count_retry(state, upstream.backend)
-            ConnectionSearch(self).connect_in_task(fresh=True)
-        elif error.code and self.connection.reset(error.code):
+
+        if not self.closed:
+            reporting.log_failure(state, error, upstream.backend.name)
+        self._release(upstream, FAILED, reusable=False)
+        if self.closed:
+            return
+        # If an HTTP/2 backend has reset the stream, an HTTP/2 client gets the same error code.
+        if error.code and self.connection.reset(error.code):
             reporting.finish_at_once(state, error.status, failed=upstream.backend)
         else:
             self.refuse(error.status, failed=upstream.backend)
@@ -776,7 +773,8 @@ class Exchange(ResponseReceiver):
 
         If so, finish the request and call `on_end` once those bytes have been sent.
         """
-        download, state = self.download, self.state
+        download = self.download
+        state = self.state
         if download is None or not download.is_behind:
             self._drop_download()
             return False
@@ -794,6 +792,7 @@ class Exchange(ResponseReceiver):
         return True
 
     def _drop_download(self) -> None:
+        """Free the buffered response, and finish the request if it has waited only for that."""
         download, self.download = self.download, None
         if download is not None:
             download.close()
@@ -817,6 +816,7 @@ class Exchange(ResponseReceiver):
             self._scope = None
 
     def _stop_waiting(self) -> None:
+        """Cancel the request's task or connection attempt, and leave the queue of its backend."""
         if self._scope is not None:
             self._scope.cancel()
         if self.state.turn is not None:
@@ -848,7 +848,7 @@ class Exchange(ResponseReceiver):
         self.refuse_or_abort(error.status)
 
     def reject_head(self, error: DownstreamError) -> None:
-        """Do as `reject`, for a request whose head could not be parsed."""
+        """Answer a request whose head could not be parsed; see `reject`."""
         self.method = b""
         self.state.reset_unread()
         self.reject(error)
@@ -892,15 +892,19 @@ class Exchange(ResponseReceiver):
                 self.state.note_end(Cause.ABORTED)
             elif not upstream.connect_s:  # Until it is connected, the backend has got nothing.
                 self.state.note_seen()
-            said = reporting.finish(self.state, upstream.backend) if upstream.answering else UNUSED
-            self._release(upstream, outcome or said, reusable=False)
+            so_far = (
+                reporting.finish(self.state, upstream.backend) if upstream.answering else UNUSED
+            )
+            self._release(upstream, outcome or so_far, reusable=False)
 
     def _release(self, upstream: Upstream, outcome: VisitOutcome, *, reusable: bool) -> None:
+        """Report `outcome` to the backend and give `upstream` away, unless that has been done."""
         if self.unreleased is upstream:  # A failed write to the client may have called `close`.
             self.unreleased = None
             release(upstream, outcome, reusable=reusable)
 
     def _detach_upstream(self) -> None:
+        """Take the request off its backend connection, which the caller still has to release."""
         self.state.enter(IDLE)
         if self._expectation is not None:
             self._expectation.close()
@@ -917,7 +921,7 @@ class Exchange(ResponseReceiver):
     def close(self) -> None:
         """Release everything that the exchange holds, because the client's connection has ended."""
         self.closed = True
-        self.state.dispatch = None  # It refers to the state.
+        self.state.dispatch = None  # It refers to the state, which would be a reference cycle.
         try:
             self.drop_upstream()
         except Exception:  # The connection is closed already, so no `abort` would do the rest.
@@ -943,9 +947,11 @@ def _end_response(connection: ClientConnection, trailers: bytes) -> None:
     connection.end_response()
 
 
-def _break_off(connection: ClientConnection, error: UpstreamError, end_is_stated: bool) -> None:
+def _disconnect_truncated(
+    connection: ClientConnection, error: UpstreamError, client_sees_truncation: bool
+) -> None:
     """End the client's connection so that it sees that the response is incomplete."""
-    if end_is_stated:
+    if client_sees_truncation:
         connection.linger()
     elif not (error.code and connection.reset(error.code)):
         connection.abort()  # Only a reset tells this client.

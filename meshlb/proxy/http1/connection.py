@@ -51,7 +51,7 @@ from meshlb.net.stream import (
 from meshlb.net.tls.to_clients import client_at
 from meshlb.proxy.admission.client_guards import Admission, Farewell, Guards, admission_of
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.exchange import reporting, soap_header
+from meshlb.proxy.exchange import begun_in_c, reporting, soap_header
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
 from meshlb.proxy.exchange.exchange import Exchange
@@ -169,7 +169,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     def on_drained(self) -> None:
         """Resume the response, or take up the next request: the client has taken everything."""
         if self.phase is EXCHANGE:
-            self.exchange.drained()
+            self.exchange.on_client_drained()
         elif self.phase is HEAD:
             self._next_request()
         else:
@@ -254,7 +254,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             (self if begun.response else begun.upstream).begin_backlog(begun.unsent)
             self.watch_reading(begun.response is not None)
             begun = begun._replace(unsent=b"")
-        self.exchange.resume(request, begun)
+        begun_in_c.resume(self.exchange, request, begun)
 
     def send_rest(self, rest: bytes) -> None:
         """Keep `rest`, which the client has not taken yet, and stop reading until it has."""
@@ -500,10 +500,10 @@ class Http1Connection(ReactorStream, ClientConnection):
         except BodyError as error:
             self.exchange.reject(DownstreamError(400, str(error)))
             return
-        if not self.exchange.takes_body(consumed):
+        if not self.exchange.accepts_body(consumed):
             return
         self._buffer = chunk[consumed:]
-        flowing = self.exchange.send_body(chunk[:consumed] if self._buffer else chunk)
+        flowing = self.exchange.on_request_body(chunk[:consumed] if self._buffer else chunk)
         if self.phase is LINGER:
             return  # The backend has broken off, and the rest of the body has to be discarded.
         if not self._ended:
@@ -621,7 +621,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._make_exchange()
         self.exchange.reject_head(error)
 
-    def challenged(self, request: RequestHead) -> None:
+    def on_auth_challenge(self, request: RequestHead) -> None:
         """Keep the connection, because the backend authenticates it over several requests."""
         if request.upgrade and not self._buffer:
             self._keep_alive = request.keep_alive

@@ -32,7 +32,7 @@ from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
 from meshlb.proxy.admission.client_guards import Admission, Guards
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.exchange import reporting, soap_header
+from meshlb.proxy.exchange import begun_in_c, reporting, soap_header
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
 from meshlb.proxy.exchange.exchange import Exchange
@@ -246,7 +246,9 @@ class Http2Stream(RequestStream, ClientConnection):
         self._is_chunked = begun.is_chunked
         if not begun.is_chunked:
             self.stated_bytes = begun.left_bytes
-        self.exchange.resume(self._connection.context.heads.http2_parser.parse(begun.head), begun)
+        begun_in_c.resume(
+            self.exchange, self._connection.context.heads.http2_parser.parse(begun.head), begun
+        )
 
     def on_data(self, content: bytes, size_bytes: int) -> None:
         """Handle a piece of the body, which takes up `size_bytes` of the window."""
@@ -288,7 +290,7 @@ class Http2Stream(RequestStream, ClientConnection):
         elif self._leftover is None:
             if self._flowing:
                 self.read_body()
-            self.exchange.end_request()
+            self.exchange.on_request_end()
 
     def on_reset(self, code: int, fault: str = "") -> None:
         """End the request, because the client has cancelled it or violated the protocol."""
@@ -313,8 +315,8 @@ class Http2Stream(RequestStream, ClientConnection):
         self.uploading = not self.has_received_end
         if self._is_chunked and not self.uploading and self._leftover is None:
             content += b"0\r\n%b\r\n" % self._passed_trailers()
-        if content and self.exchange.takes_body(len(content)):
-            self._flowing = self.exchange.send_body(content)
+        if content and self.exchange.accepts_body(len(content)):
+            self._flowing = self.exchange.on_request_body(content)
         self.acknowledge(size_bytes)
 
     def trailers_after_length(self) -> bytes | None:
@@ -450,7 +452,7 @@ class Http2Stream(RequestStream, ClientConnection):
         elif size and self._pipe is not None:
             self._pipe.watch_reading(True)
         elif size:
-            self.exchange.drained()
+            self.exchange.on_client_drained()
         return written
 
     def _finish(self) -> None:
@@ -494,7 +496,7 @@ class Http2Stream(RequestStream, ClientConnection):
         else:
             time_out(self.exchange)
 
-    def challenged(self, request: RequestHead) -> None:
+    def on_auth_challenge(self, request: RequestHead) -> None:
         """Make the client retry with HTTP/1.1, since the backend authenticates the connection."""
         self._reset(ErrorCode.HTTP_1_1_REQUIRED)
 

@@ -543,18 +543,18 @@ class ForwardExchange(Exchange):
             return True
         return False
 
-    def begin_response(self, response: ResponseHead, body: bytes) -> bool:
-        """Send the client the head of `response` and the first part of its body; see `send`."""
+    def on_response_head(self, response: ResponseHead, body: bytes) -> bool:
+        """Send the client the head and the start of the body. Return False to pause the backend."""
         self.state.answer_begins(response.status, len(body))
         added = b"" if response.is_dated else date_line(int(time.time()))
         return self.connection.write_head(response, added + VIA % response.minor, body)
 
-    def switch(self, upstream: Upstream, response: ResponseHead, rest: bytes) -> None:
+    def on_upgrade(self, upstream: Upstream, response: ResponseHead, rest: bytes) -> None:
         """Begin a tunnel: the parent proxy has connected, or the destination accepts an upgrade."""
         if self.method == CONNECT:
             self._begin_tunnel(upstream, rest)
         else:
-            super().switch(upstream, response, rest)
+            super().on_upgrade(upstream, response, rest)
 
 
 class ForwardConnection(Http1Connection):

@@ -374,7 +374,7 @@ class AuthRequest(ResponseReceiver):
 
     # The service's response
 
-    def begin_response(self, response: ResponseHead, body: bytes) -> bool:
+    def on_response_head(self, response: ResponseHead, body: bytes) -> bool:
         """Keep a response that admits the request; forward any other one to the client."""
         upstream, exchange = self._upstream, self._login.asker
         is_for_node = response.status < 300 or (response.status == 401 and not self.passes_401)
@@ -387,11 +387,13 @@ class AuthRequest(ResponseReceiver):
         if cookie := self.cookie_lines():
             response = response.carrying(cookie + response.forward)
         self._login.hand_over(upstream, self.pool)
-        is_flowing = exchange.begin_response(response, b"" if exchange.method == b"HEAD" else body)
+        is_flowing = exchange.on_response_head(
+            response, b"" if exchange.method == b"HEAD" else body
+        )
         self.closed = exchange.closed
         return is_flowing
 
-    def send(self, chunk: bytes) -> bool:
+    def on_response_body(self, chunk: bytes) -> bool:
         """Forward a piece of the body, unless the client (unlike this request) used HEAD."""
         exchange = self._login.asker
         if not self.is_forwarded:
@@ -400,15 +402,15 @@ class AuthRequest(ResponseReceiver):
             return True
         if exchange.method == b"HEAD":
             return True
-        is_flowing = exchange.send(chunk)
+        is_flowing = exchange.on_response_body(chunk)
         self.closed = exchange.closed
         return is_flowing
 
-    def response_ended(self, upstream: Upstream, *, reusable: bool) -> None:
+    def on_response_end(self, upstream: Upstream, *, reusable: bool) -> None:
         """Finish the response, which is complete."""
         if self.is_forwarded:
             exchange = self._login.asker
-            exchange.response_ended(upstream, reusable=reusable and not upstream.logs_in)
+            exchange.on_response_end(upstream, reusable=reusable and not upstream.logs_in)
             return
         assert self.response is not None
         self._upstream = None
@@ -438,15 +440,15 @@ class AuthRequest(ResponseReceiver):
         """Return False, because no response is held for its body."""
         return False
 
-    def switch(self, upstream: Upstream, response: ResponseHead, rest: bytes) -> None:
+    def on_upgrade(self, upstream: Upstream, response: ResponseHead, rest: bytes) -> None:
         """Fail, because no upgrade was requested."""
         raise UpstreamError(502, "it switched to a protocol that was not requested")
 
-    def unconnected(self, upstream: Upstream, waited_s: float) -> None:
+    def on_connect_failed(self, upstream: Upstream, waited_s: float) -> None:
         """Fail, because the service has not accepted the connection."""
         self.upstream_failed(upstream, UpstreamError(502, "it did not accept the connection"))
 
-    def keep(self, upstream: Upstream) -> None:
+    def on_private_upstream_idle(self, upstream: Upstream) -> None:
         """Close the connection, because no client can log in on a connection to the service."""
         upstream.close()
 
@@ -459,10 +461,10 @@ class AuthRequest(ResponseReceiver):
                 self._upstream, UpstreamError(502, "internal error while asking it")
             )
 
-    def interim(self, response: ResponseHead) -> None:
+    def on_interim_response(self, response: ResponseHead) -> None:
         """Ignore 1xx responses."""
 
-    def challenged(self) -> None:
+    def on_auth_challenge(self) -> None:
         """Do nothing: connection-based authentication does not work here."""
 
     def resume_upload(self) -> None:

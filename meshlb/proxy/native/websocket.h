@@ -1,6 +1,6 @@
 /* Forwards the 101 that accepts a WebSocket of HTTP/1.1, and lets Python begin the tunnel.
  *
- * This is the ordinary case of Python's `Exchange.switch`. For the results of functions, see
+ * This is the ordinary case of Python's `Exchange.on_upgrade`. For the results of functions, see
  * `exchange.h`.
  */
 

@@ -108,7 +108,7 @@ class ResponseReceiver(ABC):
     wants_plain_body: bool
 
     @abstractmethod
-    def unconnected(self, upstream: "Upstream", waited_s: float) -> None:
+    def on_connect_failed(self, upstream: "Upstream", waited_s: float) -> None:
         """Release `upstream`, which has not connected within `waited_s` and has sent nothing."""
 
     @abstractmethod
@@ -124,11 +124,11 @@ class ResponseReceiver(ABC):
         return b""
 
     @abstractmethod
-    def challenged(self) -> None:
+    def on_auth_challenge(self) -> None:
         """Note that the backend asks for a login, which takes several requests."""
 
     @abstractmethod
-    def interim(self, response: ResponseHead) -> None:
+    def on_interim_response(self, response: ResponseHead) -> None:
         """Pass on a 1xx head."""
 
     @abstractmethod
@@ -143,15 +143,15 @@ class ResponseReceiver(ABC):
         """Do the same as `learn`, once the `envelope` in the body has been read."""
 
     @abstractmethod
-    def begin_response(self, response: ResponseHead, body: bytes) -> bool:
-        """Begin the response, with the first part of its body; for the result see `send`."""
+    def on_response_head(self, response: ResponseHead, body: bytes) -> bool:
+        """Take the head and the first part of the body; return False to pause the backend."""
 
     @abstractmethod
-    def send(self, chunk: bytes) -> bool:
+    def on_response_body(self, chunk: bytes) -> bool:
         """Take a piece of the body; return False to pause reading from the backend."""
 
     @abstractmethod
-    def response_ended(self, upstream: "Upstream", *, reusable: bool) -> None:
+    def on_response_end(self, upstream: "Upstream", *, reusable: bool) -> None:
         """Finish the response, which is complete, and release `upstream`."""
 
     @abstractmethod
@@ -168,11 +168,11 @@ class ResponseReceiver(ABC):
         """
 
     @abstractmethod
-    def switch(self, upstream: "Upstream", response: ResponseHead, rest: bytes) -> None:
+    def on_upgrade(self, upstream: "Upstream", response: ResponseHead, rest: bytes) -> None:
         """Begin a tunnel: the backend accepted an upgrade or a CONNECT, and sent `rest` since."""
 
     @abstractmethod
-    def keep(self, upstream: "Upstream") -> None:
+    def on_private_upstream_idle(self, upstream: "Upstream") -> None:
         """Keep a released `upstream` that serves only this client, for its next request."""
 
     @abstractmethod
@@ -326,7 +326,7 @@ class Upstream(ReactorStream):
         if self.connect_s and self.client is None and not self.closed:
             self._reactor.leave_fast_path(self.fd)
         if self.connect_s and self.client is not None:
-            self.client.unconnected(self, self.connect_s)
+            self.client.on_connect_failed(self, self.connect_s)
 
     def resume(self, client: ResponseReceiver, *, begun_in: int) -> None:
         """Receive the response to a request that was sent in the reactor's batch `begun_in`."""
@@ -391,7 +391,7 @@ class Upstream(ReactorStream):
         if self.client is None:
             return
         if self.connect_s:
-            self.client.unconnected(self, 0.0)
+            self.client.on_connect_failed(self, 0.0)
         else:
             self.client.stop_upload()
 
@@ -489,8 +489,8 @@ class Upstream(ReactorStream):
             self.watch_reading(False)
         elif self.answering and self._kind is CLOSE and not was_cut(self._sock):
             if not client.wants_plain_body:
-                client.send(b"0\r\n\r\n")
-            client.response_ended(self, reusable=False)
+                client.on_response_body(b"0\r\n\r\n")
+            client.on_response_end(self, reusable=False)
         else:
             raise UpstreamError(
                 502,
@@ -537,7 +537,7 @@ class Upstream(ReactorStream):
             self._interim_count = interim_count = interim_count + 1
             if interim_count > INTERIM_RESPONSES_MAX:
                 raise UpstreamError(502, "too many interim responses")
-            client.interim(response)
+            client.on_interim_response(response)
             if client.closed or self.closed:
                 return
             chunk = rest
@@ -626,17 +626,17 @@ class Upstream(ReactorStream):
         # One flag covers both rare cases: a tunnel, and a login that is bound to the connection.
         if response.is_noteworthy:
             if response.begins_tunnel:
-                client.switch(self, response, rest)
+                client.on_upgrade(self, response, rest)
                 return
             self.log_in()
-            client.challenged()
+            client.on_auth_challenge()
         body = response.body
         self._kind = kind = body.kind
         self.idle_s_max = response.idle_s
         if len(rest) == body.length:
             self.answering = True
-            client.begin_response(response, rest)
-            client.response_ended(self, reusable=response.keep_alive)
+            client.on_response_head(response, rest)
+            client.on_response_end(self, reusable=response.keep_alive)
             return
         self._reusable = response.keep_alive
         self._left_bytes = body.length
@@ -686,11 +686,11 @@ class Upstream(ReactorStream):
             chunk = b"%x\r\n%b\r\n" % (len(chunk), chunk) if chunk else b""
         if response is not None:
             self.answering = True
-            flowing = client.begin_response(response, chunk)
+            flowing = client.on_response_head(response, chunk)
         else:
-            flowing = not chunk or client.send(chunk)
+            flowing = not chunk or client.on_response_body(chunk)
         if ended:
-            client.response_ended(self, reusable=self._reusable)
+            client.on_response_end(self, reusable=self._reusable)
         elif not flowing and not client.closed:
             self.pause()
 
@@ -706,8 +706,8 @@ class Upstream(ReactorStream):
         if not client.wants_plain_body:
             if chunks is not None and not chunks.is_between_chunks:
                 return
-            client.send(b"0\r\n\r\n")
-        client.response_ended(self, reusable=False)
+            client.on_response_body(b"0\r\n\r\n")
+        client.on_response_end(self, reusable=False)
 
     def pause(self) -> None:
         """Stop reading until the client has taken what it was sent."""

@@ -97,7 +97,7 @@ def release(upstream: Upstream, outcome: VisitOutcome, *, reusable: bool) -> Non
     elif not upstream.is_private:
         backend.idle.append(upstream)
     elif client is not None:
-        client.keep(upstream)
+        client.on_private_upstream_idle(upstream)
     else:
         upstream.close()
 

@@ -57,7 +57,7 @@ class OneStream:
     def write_answer(self, status: int, say: RenderAnswer, *, goes_on: bool) -> None:
         self.told.append(("own answer", status))
 
-    def challenged(self, request: object) -> None: ...
+    def on_auth_challenge(self, request: object) -> None: ...
 
     def switch_protocols(self, *_: object) -> bytes:
         return b""
