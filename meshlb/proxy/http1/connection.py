@@ -19,21 +19,33 @@ If a rule reads SOAP Headers, all bytes of a request stay in the buffer until it
 complete, as if its head had not ended yet: time-outs, and another process that takes over the
 connection, treat it that way.
 
-A connection is *spent* once a tunnel or an `Http2Connection` has taken its socket. In an upgrade it
-is *parked*: it reads no further request, so that it can move to the new process. The *envelope* is
-the reader of a SOAP Header.
+A connection is *spent* once a tunnel or an `Http2Connection` has taken its socket.
+
+When the node is upgraded, a connection moves to the new process between two requests. Until then it
+is *parked*: it reads no further request. The modules of `proxy.upgrade` call, in this order:
+
+    1. The old process pauses             `handover.pause`: `park`, then `give_back_request`
+    2. It sends each connection           `handover.next_load`: `may_move`, `detach`, and
+       that can move                      `partial_request` for the message
+    3. The new process adopts it          `ProtocolChoice.adopt`: `resume_after_handover`
+    4. The old process lets go of it,     `HandoverLoad.left`: `abandon`
+       or has got no confirmation         `HandoverLoad.put_back`: `attach`
+    5. It serves those that have stayed,  `StayingConnections`: `unpark`, and later `dismiss`
+       or the upgrade has failed          `handover.resume`: `unpark`
+
+`StayingConnections` reads `is_between_requests`, `partial_request` and `login_backend` to choose
+whom to dismiss, and `last_exchange` to keep sessions alive.
 """
 
 import enum
 from typing import Final
 
 from meshlb.core.affinity.backend_chooser import Decision
-from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.fields import find_head_end
 from meshlb.core.protocols.http.framing import CHUNKED, CLOSE, NONE, BodyError, ChunkedReader
 from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead, without_expectation
 from meshlb.core.protocols.http.response import CHUNKED_LINE, CONTINUE, ResponseHead
-from meshlb.core.protocols.http.soap import GO_ON, with_soap_header
+from meshlb.core.protocols.http.soap import GO_ON
 from meshlb.core.protocols.http2.translation import PREFACE_HEAD
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
@@ -51,12 +63,13 @@ from meshlb.net.stream import (
 from meshlb.net.tls.to_clients import client_at
 from meshlb.proxy.admission.client_guards import Admission, Farewell, Guards, admission_of
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.exchange import begun_in_c, reporting, soap_header
+from meshlb.proxy.exchange import begun_in_c, reporting
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.request_state import AWAITING_UPLOAD, DECIDING
 from meshlb.proxy.exchange.room_streams import follow_route
+from meshlb.proxy.exchange.soap_header import HeldSoapRequest, needed_envelope
 from meshlb.proxy.exchange.timeouts import client_left, due_at, keep_up, time_out
 from meshlb.proxy.exchange.unread_body_limits import PARTING_S, UnreadBodyLimits
 from meshlb.proxy.http1.websocket_in_c import OpenedWebSocket
@@ -94,22 +107,46 @@ class Http1Connection(ReactorStream, ClientConnection):
         exchange: handles the current request. It is made when Python first needs it, because the
             fast path may carry all requests, and deleted when the connection has ended.
         phase: see the module's docstring.
+
+    The rest of the state refines the phase. In every phase:
+        _ended: the client will send no more: it has sent a FIN, or its last request.
+        _is_new: no response has ended and no lone empty line has come; C clears this too.
+        _has_exchange: `exchange` has been made.
+
+    In HEAD:
+        _buffer: the start of the next request.
+        _phase_since: when the first byte of that request was taken up.
+        _held_soap: the request in `_buffer`, while it waits for the rest of its SOAP Header.
+
+    In EXCHANGE:
+        _buffer: bytes that cannot be passed on yet: a part of the body, or a pipelined request.
+        _keep_alive: another request may follow the response.
+        _waiting_head: the raw head of a request that waits for a backend; see `give_back_request`.
+        uploading: the body is not complete. Only then do the next three apply.
+        _awaits_continue: the client may hold its body back until it gets a 100 Continue.
+        _left_bytes: how much of a body with a Content-Length is still to come.
+        _chunks: the reader of a chunked body; None: the body has a Content-Length.
+
+    In LINGER, and in EXCHANGE after `give_up_body`:
+        _discard_limits: the limits on discarding the client's remaining bytes; None while they are
+            wanted, or if none can come.
+        _phase_since: when LINGER began.
     """
 
     __slots__ = (
-        "_asked",
         "_awaits_continue",
         "_buffer",
         "_chunks",
         "_context",
+        "_discard_limits",
         "_ended",
-        "_enveloped",
         "_has_exchange",
+        "_held_soap",
         "_is_new",
         "_keep_alive",
         "_left_bytes",
-        "_leftover",
         "_phase_since",
+        "_waiting_head",
         "announced",
         "client",
         "ends",
@@ -139,30 +176,25 @@ class Http1Connection(ReactorStream, ClientConnection):
         self.secure = context.has_tls or (ends is not None and ends.secure)
         self.uploading = False
         self._context = context
-        self._asked = b""
-        """The raw head of a request that waits for a backend, kept for `give_back_request`."""
-        self._awaits_continue = False
-        self._buffer = b""
-        self._chunks: ChunkedReader | None = None
         self._ended = False
-        """Whether the client will send no more: it has sent a FIN, or its last request."""
-        self._enveloped: tuple[RequestHead, int, Envelope] | None = None
-        """A request head with its length, until the SOAP Header behind it is complete."""
-        self._keep_alive = True
-        self._left_bytes = 0
-        """How much of a body with a Content-Length is still to come."""
-        self._leftover: UnreadBodyLimits | None = None
-        """The limits on discarding the client's remaining bytes; None while they are wanted."""
-        self._phase_since = self.progress_at
-        self._has_exchange = False
         self._is_new = True
-        """Whether no response has ended and no lone empty line has come; C clears this too."""
+        self._has_exchange = False
+        self._buffer = b""
+        self._phase_since = self.progress_at
+        self._held_soap: HeldSoapRequest | None = None
+        self._keep_alive = True
+        self._waiting_head = b""
+        self._awaits_continue = False
+        self._left_bytes = 0
+        self._chunks: ChunkedReader | None = None
+        self._discard_limits: UnreadBodyLimits | None = None
         self.check_at(self.progress_at + context.recheck_s)
         self.open()
 
     def _make_exchange(self) -> None:
         if not self._has_exchange:
-            self.exchange, self._has_exchange = Exchange(self._context, self), True
+            self.exchange = Exchange(self._context, self)
+            self._has_exchange = True
 
     # Events from the reactor
 
@@ -180,7 +212,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         self.cancel_check()
         if self.phase is FAST:
             again_at = self._reactor.check_fast_path(self.fd, now)
-            if self.phase is FAST:
+            if self.phase is FAST:  # The check may have left the request to Python.
                 self.check_by(again_at)
                 return None
         if not self.closed:
@@ -198,6 +230,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self._expire()
 
     def _due_at(self) -> float:
+        """Return when the time-out of the current phase passes."""
         if self.phase is EXCHANGE:
             return due_at(self.exchange)
         timeouts = self._context.settings.timeouts
@@ -205,11 +238,12 @@ class Http1Connection(ReactorStream, ClientConnection):
             if self.backlog or not self._buffer:
                 return self.progress_at + timeouts.idle_s
             return self._phase_since + timeouts.head_s
+        # The phase is LINGER.
         if self.backlog is not None:
             return max(self.progress_at, self._phase_since) + timeouts.idle_s
-        if self._leftover is None:
+        if self._discard_limits is None:
             return self._phase_since + PARTING_S
-        return self._leftover.due_at(self.progress_at)
+        return self._discard_limits.due_at(self.progress_at)
 
     def _expire(self) -> None:
         if self.phase is EXCHANGE:
@@ -237,7 +271,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         request = self._context.heads.parser.parse(begun.head)
         self._keep_alive = request.keep_alive and not request.upgrade
         if begun.is_sent:
-            self._asked = b""
+            self._waiting_head = b""
             self.uploading = begun.is_uploading
             self._left_bytes = begun.left_bytes
             self._chunks = None
@@ -246,12 +280,14 @@ class Http1Connection(ReactorStream, ClientConnection):
                 self._chunks.resume(begun.left_bytes)
         else:
             # The body goes back to the buffer, so that another process can take the request over.
-            self._asked, self._buffer = begun.head, bytes(begun.kept_body or b"")
+            self._waiting_head = begun.head
+            self._buffer = bytes(begun.kept_body or b"")
             self._expect_body(request)
             begun = begun._replace(body_bytes=0, kept_body=None)
         if begun.is_stalled and begun.upstream is not None:
             # Only queue the bytes. If the kernel took them, a time-out would blame the wrong side.
-            (self if begun.response else begun.upstream).begin_backlog(begun.unsent)
+            receiver = self if begun.response else begun.upstream
+            receiver.begin_backlog(begun.unsent)
             self.watch_reading(begun.response is not None)
             begun = begun._replace(unsent=b"")
         begun_in_c.resume(self.exchange, request, begun)
@@ -309,14 +345,14 @@ class Http1Connection(ReactorStream, ClientConnection):
         """Resume or pause reading. A disconnect during a request is noticed either way."""
         if wanted:
             interest = (self._interest | READ) & ~HUNG_UP
-        elif self._ends_with_stream() and not self._ended:
+        elif self._aborts_on_fin() and not self._ended:
             interest = (self._interest | HUNG_UP) & ~READ
         else:
             interest = self._interest & ~(READ | HUNG_UP)
         if interest != self._interest:
             self._watch(interest)
 
-    def _ends_with_stream(self) -> bool:
+    def _aborts_on_fin(self) -> bool:
         """Return whether a FIN from the client aborts the current request (`abort_on_close`)."""
         return self.phase is EXCHANGE and self._context.settings.abort_on_close
 
@@ -334,27 +370,28 @@ class Http1Connection(ReactorStream, ClientConnection):
     def received(self, chunk: bytes) -> None:
         """Process received bytes, or the end of the client's stream."""
         if not chunk:
-            self._end()
+            self._on_fin()
             return
         self.progress_at = self._reactor.now
         if self.phase is HEAD:
             self._collect_head(chunk)
-        elif self._leftover is not None:
-            if self._leftover.receive(len(chunk), self.progress_at):
+        elif self._discard_limits is not None:
+            if self._discard_limits.receive(len(chunk), self.progress_at):
                 return
+            # The client has gone beyond the limits on discarding.
             if self.phase is LINGER:
                 self.close()
             else:
                 self.watch_reading(False)
         elif self.uploading and self.exchange.state.phase not in DECIDING:
             self._pass_body(chunk)
-        else:
+        else:  # This is a pipelined request, or a body that has no backend yet.
             self._buffer += chunk
             self.watch_reading(False)
 
-    def _end(self) -> None:
+    def _on_fin(self) -> None:
         """Handle a FIN of the client, which may still read."""
-        if self._ends_with_stream():
+        if self._aborts_on_fin():
             self.on_broken()
             return
         self._ended = True
@@ -363,32 +400,35 @@ class Http1Connection(ReactorStream, ClientConnection):
             return
         self.watch_reading(False)
         # While a backend is being chosen, the buffer may already have the complete body.
-        may_be_whole = self.is_deciding and self._buffer
-        if self.uploading and self.phase is not LINGER and not may_be_whole:
+        may_have_whole_body = self.is_deciding and self._buffer
+        if self.uploading and self.phase is not LINGER and not may_have_whole_body:
             self.on_broken()
 
     def on_hung_up(self) -> None:
         """Handle the end of the client's stream, which may have unread bytes before it."""
-        if self._ends_with_stream():
+        if self._aborts_on_fin():
             self.on_broken()
         else:
             self.watch_reading(False)
 
     def _collect_head(self, chunk: bytes) -> None:
+        """Add `chunk` to the start of a request, and begin the exchange if the head is complete."""
         if not self._has_exchange:
             self._make_exchange()
         heads = self._context.heads
         scanned = len(self._buffer)
         if scanned:
             chunk = self._buffer + chunk
-            if self._enveloped is not None:
+            if self._held_soap is not None:
                 self._buffer = chunk
-                self._read_envelope(chunk[scanned:])
+                self._feed_soap_header(chunk[scanned:])
                 return
         else:
             self._phase_since = self._reactor.now
         try:
-            head, request = chunk, None if scanned else heads.parser.remembered(chunk)
+            head = chunk
+            # The parser may know this very head from an earlier request.
+            request = None if scanned else heads.parser.remembered(chunk)
             if request is None:
                 end = find_head_end(chunk, limit=heads.bytes_max, scanned=scanned)
                 if end < 0:
@@ -396,20 +436,20 @@ class Http1Connection(ReactorStream, ClientConnection):
                     self._buffer = b"" if chunk == b"\r\n" else chunk
                     self._is_new &= bool(self._buffer)
                     return
-                if chunk.startswith(PREFACE_HEAD) and self._speaks_http2(chunk):
+                if chunk.startswith(PREFACE_HEAD) and self._switch_to_http2(chunk):
                     return
                 self._buffer = rest = chunk[end:]
                 head = chunk[:end] if rest else chunk
                 request = heads.parser.parse(head)
-            if not (heads.reads_soap and self._waits_for_envelope(request, chunk)):
+            if not (heads.reads_soap and self._hold_for_soap_header(request, chunk)):
                 exchange = self.exchange  # Closing the connection deletes the attribute.
                 self._begin_exchange(request)
                 if exchange.upstream is None and self.is_deciding:
-                    self._asked = head
+                    self._waiting_head = head
         except DownstreamError as error:
             self.reject(error)
 
-    def _speaks_http2(self, begun: bytes) -> bool:
+    def _switch_to_http2(self, received: bytes) -> bool:
         """Switch a client that opens with HTTP/2 (RFC 9113 3.3); return False if not allowed."""
         context = self._context
         if not (self._is_new and context.settings.http2):
@@ -420,43 +460,43 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._reactor.unregister(self.fd)
         self.spend()
         self._end_exchange()
-        successor = Http2Connection(context, self._sock, self.client.decode(), self.ends, begun)
+        successor = Http2Connection(context, self._sock, self.client.decode(), self.ends, received)
         if not successor.closed:  # What has arrived may have closed it already.
             context.clients.enter(successor)
             if context.clients.draining:
                 successor.drain()
         return True
 
-    def _waits_for_envelope(self, request: RequestHead, begun: bytes) -> bool:
+    def _hold_for_soap_header(self, request: RequestHead, received: bytes) -> bool:
         """Read the SOAP Header first if it may have the session key. Return whether this applies.
 
         Args:
-            begun: all received bytes, from the start of this request's head.
+            received: all received bytes, from the start of this request's head.
         """
-        envelope = soap_header.needed_envelope(self.exchange.state, request)
+        envelope = needed_envelope(self.exchange.state, request)
         if envelope is None:
             return False
         body = self._buffer
-        self._enveloped = request, len(begun) - len(body), envelope
-        self._buffer = begun
+        self._held_soap = HeldSoapRequest(request, envelope, head_bytes=len(received) - len(body))
+        self._buffer = received
         if request.expect_continue and not body:
-            self.send(GO_ON)
+            self.send(GO_ON)  # No backend can ask for the body before the Header has been read.
         if not self.closed:
-            self._read_envelope(body)
+            self._feed_soap_header(body)
         return True
 
-    def _read_envelope(self, piece: bytes) -> None:
+    def _feed_soap_header(self, piece: bytes) -> None:
         """Read `piece`, the end of the buffer, and begin once the SOAP Header is complete."""
-        assert self._enveloped is not None
-        request, head_bytes, envelope = self._enveloped
-        if envelope.feed(piece):
-            self._enveloped = None
-            self._buffer = self._buffer[head_bytes:]
-            self._begin_exchange(with_soap_header(request, envelope.found))
+        held = self._held_soap
+        assert held is not None
+        if (request := held.feed(piece)) is not None:
+            self._held_soap = None
+            self._buffer = self._buffer[held.head_bytes :]
+            self._begin_exchange(request)
 
     def _begin_exchange(self, request: RequestHead) -> None:
         self.phase = EXCHANGE
-        self._asked = b""
+        self._waiting_head = b""
         if request.expect_continue and self._buffer:
             request = without_expectation(request)  # The client has not waited; see `UnaskedBody`.
         # Bytes after an upgrade request belong to the upgrade: they are not a request if it is
@@ -480,7 +520,7 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     def read_body(self) -> None:
         """Pass the body on as it arrives, because a backend has the head."""
-        self._leftover = None
+        self._discard_limits = None
         if self.uploading and self._buffer:
             chunk, self._buffer = self._buffer, b""
             self._pass_body(chunk)
@@ -488,6 +528,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self.watch_reading(not self._buffer)
 
     def _pass_body(self, chunk: bytes) -> None:
+        """Give the exchange the part of `chunk` that belongs to the body, and buffer the rest."""
         self._awaits_continue = False
         try:
             if self._chunks is None:
@@ -508,7 +549,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             return  # The backend has broken off, and the rest of the body has to be discarded.
         if not self._ended:
             self.watch_reading(flowing and not self._buffer)
-        elif self.uploading:
+        elif self.uploading:  # The client has sent its FIN, so the body will never be complete.
             self.on_broken()
             return
         if not (self.uploading or self.closed) and self.exchange.state.phase is AWAITING_UPLOAD:
@@ -526,16 +567,16 @@ class Http1Connection(ReactorStream, ClientConnection):
         """
         self._keep_alive = False
         if self.exchange.is_answering():
-            self._read_leftover()
+            self._discard_rest()
         else:
-            self._leftover = UnreadBodyLimits(self._reactor.now, is_missing=True)
+            self._discard_limits = UnreadBodyLimits(self._reactor.now, is_missing=True)
             self.watch_reading(False)
 
-    def _read_leftover(self) -> None:
+    def _discard_rest(self) -> None:
         """Discard the rest of the request, so that the client finishes and reads its response."""
         self._buffer = b""
         if not self._ended:
-            self._leftover = UnreadBodyLimits(self._reactor.now, is_missing=self.uploading)
+            self._discard_limits = UnreadBodyLimits(self._reactor.now, is_missing=self.uploading)
             self._chunks = None
             self.watch_reading(True)
 
@@ -568,10 +609,10 @@ class Http1Connection(ReactorStream, ClientConnection):
             or response.body.kind is CLOSE
         ):
             self._keep_alive = False
-        if self._leftover is not None:
-            self._read_leftover()
+        if self._discard_limits is not None:
+            self._discard_rest()
         if not self.exchange.takes_chunks:
-            head = self._plain_head(response, added)
+            head = self._http10_head(response, added)
         elif not self._keep_alive:
             head = b"%b%b%bConnection: close\r\n\r\n" % (response.line, response.forward, added)
         elif added:
@@ -582,10 +623,11 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     @property
     def _is_last_response(self) -> bool:
+        """Whether a drain ends the connection after this response; it may spare a login."""
         clients = self._context.clients
         return clients.draining and not (clients.keeps_logins and self.login_backend)
 
-    def _plain_head(self, response: ResponseHead, added: bytes) -> bytes:
+    def _http10_head(self, response: ResponseHead, added: bytes) -> bytes:
         """Return the head for an HTTP/1.0 client: without chunks, with explicit keep-alive."""
         forward = response.forward
         if forward.endswith(CHUNKED_LINE):
@@ -656,12 +698,12 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     def _next_request(self) -> None:
         """Take up a pipelined request, or read the next one."""
-        if self._context.clients.parking and self._can_move:
+        if self._context.clients.parking and self._is_transferable:
             self.park()
             return
         if self._buffer:
             chunk, self._buffer = self._buffer, b""
-            self._enveloped = None  # It is read again, from its first byte.
+            self._held_soap = None  # It is read again, from its first byte.
             self._collect_head(chunk)
         if self.phase is HEAD and not self.closed:
             context = self._context
@@ -673,7 +715,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             else:
                 self.watch_reading(True)
 
-    # Upgrades and tunnels
+    # Tunnels, after a request with `Upgrade`
 
     def switch_protocols(
         self, response: ResponseHead, added: bytes, protocol: bytes, early: bytes
@@ -683,12 +725,12 @@ class Http1Connection(ReactorStream, ClientConnection):
         Returns:
             The bytes that the client has already sent in the new protocol.
         """
-        begun, self._buffer = self._buffer, b""
+        from_client, self._buffer = self._buffer, b""
         self.send(
             b"%b%b%bConnection: Upgrade\r\nUpgrade: %b\r\n\r\n%b"
             % (response.line, response.forward, added, protocol, early)
         )
-        return begun
+        return from_client
 
     def become_tunnel(
         self, upstream: Upstream, decision: Decision[Backend], *, is_websocket: bool
@@ -732,17 +774,18 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._leave_fast_path()
         if self.closed:
             return
-        admission, is_asking = self._admission, self.phase is EXCHANGE
+        admission = self._admission
+        has_request = self.phase is EXCHANGE
         if not guards.admit_connection(admission):
             self._keep_alive = False
-            request = self.exchange.state.request if is_asking else None
+            request = self.exchange.state.request if has_request else None
             may_switch = request is not None and (request.upgrade or request.method == b"CONNECT")
             # A new tunnel is checked by the listener's rules, which may be laxer than `guards`.
-            if is_asking and (guards is self._context.gate.guards or not may_switch):
+            if has_request and (guards is self._context.gate.guards or not may_switch):
                 Farewell(self._reactor, self.cut)
             else:
                 self.close()
-        elif is_asking:
+        elif has_request:
             guards.review_request(admission, self.exchange.state, self.cut)
             if self.exchange.is_in_room:
                 follow_route(self.exchange, guards.pools_for(admission))
@@ -763,7 +806,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         """Close once the client has received everything, or after a time limit."""
         self.phase = LINGER
         self._phase_since = self._reactor.now
-        self._read_leftover()
+        self._discard_rest()
         if self.backlog:
             return
         may_close = self._ended and self.owed_bytes <= OWED_BYTES_MAX
@@ -843,7 +886,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             super().close()
             self._end_exchange()
 
-    # Handover to another process
+    # Handover to another process; the module's docstring has the order of the calls
 
     @property
     def is_deciding(self) -> bool:
@@ -856,14 +899,14 @@ class Http1Connection(ReactorStream, ClientConnection):
         Another process can then begin with it.
         """
         self._leave_fast_path()
-        may_move = self.is_plain and not self._ended and self.is_deciding
+        may_start_over = self.is_plain and not self._ended and self.is_deciding
         if (
-            may_move
-            and self._asked
+            may_start_over
+            and self._waiting_head
             and (self.exchange.kept is None or self.exchange.kept.login_endpoint is None)
             and self.exchange.give_back()
         ):
-            self._buffer = self._asked + self._buffer
+            self._buffer = self._waiting_head + self._buffer
             self.phase = HEAD
             self.uploading = False
             self._phase_since = self._reactor.now
@@ -875,10 +918,11 @@ class Http1Connection(ReactorStream, ClientConnection):
 
         A client that is logged in on its backend connection stays here.
         """
-        return self.is_between_requests and self._can_move
+        return self.is_between_requests and self._is_transferable
 
     @property
-    def _can_move(self) -> bool:
+    def _is_transferable(self) -> bool:
+        """Whether nothing ties the connection to this process, as TLS or a backend login does."""
         return self.is_plain and not self.login_backend
 
     @property
@@ -897,26 +941,27 @@ class Http1Connection(ReactorStream, ClientConnection):
         """The backend at which this connection has a login by NTLM or Negotiate, if any."""
         if self.closed or not self._has_exchange:
             return None
-        upstream, kept = self.exchange.upstream, self.exchange.kept
+        upstream = self.exchange.upstream
+        kept = self.exchange.kept
         if upstream is not None and upstream.logs_in:
             return upstream.backend.whole
         endpoint = None if kept is None else kept.login_endpoint
         return None if endpoint is None else endpoint.whole
 
     @property
-    def begun(self) -> bytes:
+    def partial_request(self) -> bytes:
         """The bytes of the next request that have arrived."""
         return self._buffer
 
-    def resume(self, begun: bytes) -> None:
-        """Continue after another process, which has read `begun` of the next request."""
+    def resume_after_handover(self, partial_request: bytes) -> None:
+        """Continue after another process, which has read that much of the next request."""
         self._is_new = not has_sent_bytes(self.sock)
-        if begun:
-            self._collect_head(begun)
+        if partial_request:
+            self._collect_head(partial_request)
 
     def park(self) -> None:
         """Take up no further request if the connection can move; bytes of one are kept."""
-        if self.phase is HEAD and self._can_move:
+        if self.phase is HEAD and self._is_transferable:
             self.watch_reading(False)
 
     def dismiss(self) -> None:

@@ -572,7 +572,7 @@ class ForwardConnection(Http1Connection):
     def _collect_head(self, chunk: bytes) -> None:
         super()._collect_head(with_crlf(self._buffer, chunk))
 
-    def _speaks_http2(self, begun: bytes) -> bool:
+    def _switch_to_http2(self, received: bytes) -> bool:
         """Return False: only HTTP/1.1 clients can authenticate to a forward proxy."""
         return False
 

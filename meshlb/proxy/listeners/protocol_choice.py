@@ -270,7 +270,7 @@ class ProtocolChoice:
 
         def make() -> Http1Connection:
             adopted = self._http(sock, client, ends)
-            adopted.resume(begun)
+            adopted.resume_after_handover(begun)
             return adopted
 
         self._start_stream(sock, make)

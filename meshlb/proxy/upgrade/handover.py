@@ -149,7 +149,7 @@ class HandoverLoad:
                 "client": client.client.decode(),
                 "ends": _packed(client.ends),
                 "secure": client.secure,
-                "begun": client.begun,
+                "begun": client.partial_request,
                 "is_announced": is_announced,
             }
         )

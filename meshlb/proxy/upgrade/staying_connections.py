@@ -175,7 +175,7 @@ class StayingConnections:
                 continue
             is_silent = now >= client.progress_at + ARRIVING_S and is_receive_queue_empty(client.fd)
             if isinstance(client, Http1Connection):
-                may_ask = client.is_between_requests and (client.begun or not is_silent)
+                may_ask = client.is_between_requests and (client.partial_request or not is_silent)
                 if not (may_ask or client.login_backend):
                     client.dismiss()
             elif isinstance(client, Http2Connection) and (client.has_asked or is_silent):

@@ -283,7 +283,9 @@ async def test_another_process_goes_on_with_clients_and_tunnels(tmp_path, names)
         client, there = await tunnel(rig, connect(rig, "a.test"))
         idle = await rig.client()
         await idle.say(b"CONNECT a.te")
-        await eventually(lambda: rig.tally.connections == 1 and bool(rig.downstreams[0].begun))
+        await eventually(
+            lambda: rig.tally.connections == 1 and bool(rig.downstreams[0].partial_request)
+        )
         async with heir_of(rig) as heir:
             await eventually(lambda: (move(rig, heir), not rig.plane.tunnels)[1])
             await client.pass_to(there, b"on")

@@ -186,7 +186,7 @@ async def test_a_header_that_is_waited_for_survives_a_pause(tmp_path):
         listener.park()
         (downstream,) = rig.downstreams
         assert downstream.may_move
-        assert downstream.begun == message[:-200]
+        assert downstream.partial_request == message[:-200]
         listener.unpark()
         await client.say(message[-200:])
         backend = await rig.accept()

@@ -48,7 +48,9 @@ async def test_a_client_that_is_announced_as_one_of_tls_is_that_in_the_other_pla
 async def test_a_head_that_is_split_by_the_move_at_any_byte_is_one_head(rig: Rig):
     request = get(b"/whole", b"X-Some: field")
     clients = [await rig.exchange(request[:at]) for at in range(1, len(request))]
-    await eventually(lambda: all(c.begun for c in rig.downstreams) and len(rig.downstreams) > 9)
+    await eventually(
+        lambda: all(c.partial_request for c in rig.downstreams) and len(rig.downstreams) > 9
+    )
     async with heir_of(rig) as heir:
         assert move(rig, heir) == len(clients)
         recorder = heir.record()
@@ -164,7 +166,9 @@ async def test_connections_that_are_put_back_work_as_before(tmp_path):
     async with scripted(tmp_path) as rig:
         idle = await rig.exchange(get(b"/half")[:-2])
         client, backend = await tunnel(rig)
-        await eventually(lambda: len(rig.downstreams) == 1 and bool(rig.downstreams[0].begun))
+        await eventually(
+            lambda: len(rig.downstreams) == 1 and bool(rig.downstreams[0].partial_request)
+        )
         handover.pause(rig.plane)
         taken = handover.next_load(rig.plane)
         assert len(taken.facts) == 2
@@ -276,7 +280,9 @@ async def test_an_earlier_process_closes_silent_clients_and_serves_half_a_head(t
     async with scripted(tmp_path, listener=site.listener) as rig:
         silent, slow = await site.client(rig), await site.client(rig)
         await slow.say(get()[:-2])
-        await eventually(lambda: any(getattr(each, "begun", b"") for each in rig.downstreams))
+        await eventually(
+            lambda: any(getattr(each, "partial_request", b"") for each in rig.downstreams)
+        )
         handover.pause(rig.plane)
         lingering = StayingConnections(rig.plane)
         lingering.stand_down()
@@ -320,7 +326,9 @@ async def test_a_client_that_has_moved_may_open_http2_only_with_its_first_bytes(
 async def test_a_crowd_is_handed_over_in_several_loads(rig: Rig):
     for _ in range(handover.MOVES_PER_PARCEL_MAX + 1):
         await rig.exchange(b"GET")
-    await eventually(lambda: sum(bool(each.begun) for each in rig.downstreams) == len(rig.clients))
+    await eventually(
+        lambda: sum(bool(each.partial_request) for each in rig.downstreams) == len(rig.clients)
+    )
     handover.pause(rig.plane)
     taken = handover.next_load(rig.plane)
     assert len(taken.facts) == handover.MOVES_PER_PARCEL_MAX
