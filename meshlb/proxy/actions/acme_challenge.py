@@ -43,10 +43,10 @@ class AcmeChallenge(Action):
                 return proof
         return b""
 
-    def hindrance(self, request: RequestHead, *, secure: bool) -> str:
+    def skip_reason(self, request: RequestHead, *, secure: bool) -> str:
         return "" if self.proof(request) else "answers"
 
-    def hindrance_facts(self) -> list[Piece]:
+    def skip_facts(self) -> list[Piece]:
         return [Piece(Fact.TARGET)]
 
     def answer(self, request: RequestHead) -> OwnAnswer:

@@ -23,7 +23,7 @@ class Action(ABC):
         split: chooses a pool for each request.
         status: the status of this node's response if there are no pools.
         refuses: the requests are refused, and `status` is an error.
-        takes_all: the action never passes a request on to the next route; see `hindrance`.
+        takes_all: the action never passes a request on to the next route; see `skip_reason`.
         left_to_python: why the C fast path cannot serve these requests; None: it can.
     """
 
@@ -44,7 +44,7 @@ class Action(ABC):
     def explain(self) -> str:
         """Return what the action does, for `meshlb explain`."""
 
-    def hindrance(self, request: RequestHead, *, secure: bool) -> str:
+    def skip_reason(self, request: RequestHead, *, secure: bool) -> str:
         """Return why `request` has to skip this route, such as "redirect"; empty if it need not.
 
         Args:
@@ -52,8 +52,8 @@ class Action(ABC):
         """
         return ""
 
-    def hindrance_facts(self) -> list[Piece]:
-        """Return the request properties that `hindrance` reads, as a cache key for its result."""
+    def skip_facts(self) -> list[Piece]:
+        """Return the request properties that `skip_reason` reads, as a cache key for its result."""
         return []
 
     def answer(self, request: RequestHead) -> OwnAnswer:

@@ -4,7 +4,7 @@ The `Location` may contain parts of the request, so the code guards against thre
 
 - An open redirect (*leads away*): `/{1}` becomes `//other.example`. Leading slashes are merged.
 - Path traversal (*leads up*): a capture contains `..`. The dots of such segments are removed.
-- A redirect loop (*leads back*): the `Location` is the request's own URL. `hindrance` reports
+- A redirect loop (*leads back*): the `Location` is the request's own URL. `skip_reason` reports
   this, and the request goes to the next route.
 """
 
@@ -90,12 +90,12 @@ class Redirect(Action):
         """Whether `url` includes a capture from the client's path, which could contain `..`."""
         return any(isinstance(each, UrlSlot) and each.name[1].isdigit() for each in self._parts)
 
-    def hindrance(self, request: RequestHead, *, secure: bool) -> str:
+    def skip_reason(self, request: RequestHead, *, secure: bool) -> str:
         """Return why `request` has to skip this route: "redirect" for a loop, else empty."""
         return "redirect" if self.leads_back(request, secure=secure) else ""
 
-    def hindrance_facts(self) -> list[Piece]:
-        """Return the parts of a request that `hindrance` reads, as a cache key for its result."""
+    def skip_facts(self) -> list[Piece]:
+        """Return the parts of a request that `skip_reason` reads, as a cache key for its result."""
         facts = [Piece(Fact.SCHEME), Piece(Fact.FIELD, b"host")]
         return facts if self._names_site else [*facts, Piece(Fact.TARGET)]
 
@@ -167,7 +167,7 @@ class UnconditionalRedirect(Redirect):
     def leads_back(self, request: RequestHead, *, secure: bool) -> bool:
         return False
 
-    def hindrance_facts(self) -> list[Piece]:
+    def skip_facts(self) -> list[Piece]:
         return []
 
 

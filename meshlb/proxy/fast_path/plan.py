@@ -3,6 +3,20 @@
 Filters and actions contribute their own steps to a `PlanDraft`. This module has the steps that find
 a request's backend, and the facts on which conditions depend. A route gets its plan with its first
 request, because a cluster may have thousands of routes that change often.
+
+For example, take this route, whose pool is sticky by the application's cookie `SID`:
+
+    { path = "/api", pool = "app", max_body = "1MiB", headers.remove_response = ["Server"] }
+
+Its plan has these steps, which `Do` explains:
+
+    request     LIMIT_BODY 1048576            from the filter for `max_body`
+                SEND (key template, turns)    from `_send`
+    response    REMOVE (b"server",)           from the filter for `headers`
+    learning    LEARN_IF_COOKIE_SET b"sid"    from `_look_for_session`
+    switching   ASK_IF_COOKIE_SET b"sid"      from `_look_at_switch`
+
+A route that the C code cannot serve has a plan too, whose only step is `LEAVE`.
 """
 
 import math
@@ -21,6 +35,7 @@ from meshlb.proxy.plans.facts import (
     FINGERPRINT,
     Fact,
     Piece,
+    Template,
 )
 from meshlb.proxy.plans.steps import Count, Do, IdPlaces, Plan, Step
 from meshlb.proxy.route_parts.plan_draft import PlanDraft, question
@@ -38,25 +53,35 @@ def plan_of(context: ListenerContext, route: Route) -> Plan:
 
 
 def _compile(context: ListenerContext, route: Route) -> Plan:
-    conditions = None if route.is_final else question(_facts_of_choice(route), questions.takes)
-    pool, has_log = route.pool, context.settings.access_log is not None
-    make_log = TEMPLATES[context.settings.access_log_format]
-    name, has_user = None if pool is None else pool.name, route.login is not None
-    log = make_log(context.settings.name, route.name, name, has_user=has_user) if has_log else None
-    if why := _without_plan(context, route):
-        return Plan(conditions=conditions, request=(Step(Do.LEAVE, why),))
-    if obstacle := _obstacle(context, route):
+    # Every plan has the conditions, so that the C code can pass a request on to the next route.
+    conditions = None if route.is_final else question(_facts_of_skipping(route), questions.takes)
+    pool = route.pool
+    log = _log_template(context, route)
+
+    # Only Python can carry out the route's action, such as serving files.
+    if counted_as := _python_only_action(context, route):
+        return Plan(conditions=conditions, request=(Step(Do.LEAVE, counted_as),))
+
+    # Only Python implements one of the options. The plan names it, for operators to see.
+    if option := _python_only_option(context, route):
         leave = Step(Do.LEAVE, Count.OPTION)
-        return Plan(conditions=conditions, request=(leave,), obstacle=obstacle)
+        return Plan(conditions=conditions, request=(leave,), obstacle=option)
+
+    # This node responds itself, as with a redirect, so no step is needed for a backend.
     draft = _draft(context, route)
     if not route.pools:
         return Plan(conditions=conditions, request=tuple(draft.admit), log=log)
+
     if names := _soap_names(route.pools[0]):
-        is_first = route.pools[0].rules[0].by is StickyBy.SOAP
-        draft.admit.insert(0, Step(Do.READ_SOAP, names, is_first))
+        waits_for_body = route.pools[0].rules[0].by is StickyBy.SOAP
+        draft.admit.insert(0, Step(Do.READ_SOAP, names, waits_for_body))
     request = (*draft.admit, *draft.request, *draft.count, *_send(context, route))
-    if pool is None:  # The response follows the plan of one of the split's versions.
+
+    # The route splits. The response follows the plan of the route to the pool that is chosen.
+    if pool is None:
         return Plan(conditions=conditions, request=request, log=log)
+
+    # The route has one pool, so the steps and time-outs for the response are known too.
     idle_s = context.settings.timeouts.idle_s
     return Plan(
         conditions=conditions,
@@ -66,10 +91,21 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
         switching=(*_look_at_switch(pool), *draft.switch),
         response_s=math.inf if route.time_limit else pool.settings.response_timeout_s,
         limit_s=_limit_s(route),
-        idle_s=min(idle_s, pool.settings.stream_timeout_s or idle_s),  # Python may wait on.
+        # After the shorter time-out Python takes over, and may find that the longer one applies.
+        idle_s=min(idle_s, pool.settings.stream_timeout_s or idle_s),
         recheck_s=min(context.recheck_s, recheck_s_of(pool.needs)),
         log=log,
     )
+
+
+def _log_template(context: ListenerContext, route: Route) -> Template | None:
+    """Return the template for the route's lines in the access log; None: there is no log."""
+    settings = context.settings
+    if settings.access_log is None:
+        return None
+    make_template = TEMPLATES[settings.access_log_format]
+    pool_name = None if route.pool is None else route.pool.name
+    return make_template(settings.name, route.name, pool_name, has_user=route.login is not None)
 
 
 def _limit_s(route: Route) -> float:
@@ -80,7 +116,8 @@ def _limit_s(route: Route) -> float:
 
 def _draft(context: ListenerContext, route: Route) -> PlanDraft:
     """Return the steps of the route's filters and of its action."""
-    target, tracer = route.split or route.pool, context.recorder.tracer
+    target = route.split or route.pool
+    tracer = context.recorder.tracer
     fields = [name for each in route.filters.all for name in each.answer_fields]
     draft = PlanDraft(
         destination=target,
@@ -96,14 +133,14 @@ def _draft(context: ListenerContext, route: Route) -> PlanDraft:
     return draft
 
 
-def _without_plan(context: ListenerContext, route: Route) -> Count | None:
-    """Return why Python must serve `route` (its action, or a built-in route); else None."""
-    if route.settings is None:
+def _python_only_action(context: ListenerContext, route: Route) -> Count | None:
+    """Return the counter for requests to `route` if its action needs Python; else None."""
+    if route.settings is None:  # This node has added the route. C serves only that for "no route".
         return None if route is context.routes.nowhere else Count.OWN_ANSWER
     return route.action.left_to_python
 
 
-def _obstacle(context: ListenerContext, route: Route) -> str:
+def _python_only_option(context: ListenerContext, route: Route) -> str:
     """Return the name of an option that keeps `route` off the fast path; empty if none does."""
     levels = [
         ("listener", context.settings),
@@ -119,14 +156,14 @@ def _obstacle(context: ListenerContext, route: Route) -> str:
 # Whether a route takes a request
 
 
-def _facts_of_choice(route: Route) -> list[Piece] | None:
-    """Return the facts that `hindrance` reads; None: they are not known."""
+def _facts_of_skipping(route: Route) -> list[Piece] | None:
+    """Return the facts that `skip_reason` reads; None: they are unknown, so nothing is cached."""
     if route.settings is None:
         return None
     if any(each.partition(".")[0] in CONDITIONS for each in options_in_python(route.settings)):
         return None
     facts = [] if route.conditions is None else list(_facts_of_conditions(route.conditions))
-    return facts + route.action.hindrance_facts()
+    return facts + route.action.skip_facts()
 
 
 def _facts_of_conditions(conditions: RouteConditions) -> Iterator[Piece]:
@@ -158,6 +195,7 @@ def _facts_of_fields(on_fields: FieldConditions) -> Iterator[Piece]:
 
 
 def _send(context: ListenerContext, route: Route) -> Iterator[Step]:
+    """Yield the last steps for a request, which find its backend and send it there."""
     target = route.split or route.pools[0]
     facts = context.cache.decisions.facts[target]
     if rules := route.pools[0].chooser.sessions.id_rules:

@@ -39,7 +39,7 @@ from meshlb.proxy.plans.steps import Question
 from meshlb.proxy.route_parts.own_answer import OwnAnswer
 from meshlb.proxy.route_parts.plan_draft import ALWAYS, ONCE, Decided
 from meshlb.proxy.routing.route import Route
-from meshlb.proxy.routing.route_matching import hindrance
+from meshlb.proxy.routing.route_matching import skip_reason
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.waits import Waits
@@ -154,7 +154,7 @@ def takes(asked: AskedRequest) -> Decided:
     """Decide whether a route whose host and path match also accepts the request otherwise."""
     route, request, client = asked.route, asked.request, asked.client
     path = compared_path(request.target.partition(b"?")[0])
-    return ALWAYS, not hindrance(route, request, path, client.address, secure=client.secure)
+    return ALWAYS, not skip_reason(route, request, path, client.address, secure=client.secure)
 
 
 def is_for_connection(asked: AskedRequest) -> Decided:

@@ -252,7 +252,7 @@ class RouteTable:
             return route
 
         def takes(route: Route, path: bytes) -> bool:
-            return not hindrance(route, request, path, client, secure=secure)
+            return not skip_reason(route, request, path, client, secure=secure)
 
         found = self._search(request, takes, client=client)
         action = found.action
@@ -324,7 +324,7 @@ class RouteTable:
             elif not any(Paths.of([route], host).matching(path)):
                 yield route, "path"
             else:
-                yield route, hindrance(route, request, path, client, secure=secure)
+                yield route, skip_reason(route, request, path, client, secure=secure)
 
     def _search(
         self,
@@ -584,7 +584,7 @@ class PlaceMatcher:
         return is_for(self._host, host_of(request.host)) and any(self.paths.matching(path))
 
 
-def hindrance(
+def skip_reason(
     route: Route, request: RequestHead, path: bytes, client: bytes, *, secure: bool
 ) -> str:
     """Return why a route for the host and path of `request` does not take it; empty: it does."""
@@ -592,7 +592,7 @@ def hindrance(
         failing = route.conditions.failing(request, path, client, secure=secure)
         if failing:
             return failing
-    return route.action.hindrance(request, secure=secure)
+    return route.action.skip_reason(request, secure=secure)
 
 
 def _chained(routes: Sequence[Route]) -> list[Route]:
