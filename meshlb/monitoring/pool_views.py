@@ -80,7 +80,8 @@ class PoolViews:
         sessions = self._sessions.views(pools) if with_loads else {}
 
         def view(pool: Pool) -> PoolView:
-            why, reserve, tier = failing.get(pool.name, {}), pool.reserve(), pool.chooser.first[0]
+            why, reserve = failing.get(pool.name, {}), pool.reserve()
+            tier = pool.chooser.balancer.first[0]
             kept = {each.whole for each in kept_by_panic(pool) if each.healthy}
             backends = tuple(
                 BackendView(

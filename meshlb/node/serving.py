@@ -194,7 +194,7 @@ class Serving:
 
     def precedences(self) -> dict[PoolName, tuple[int, bool]]:
         """Return, for each pool, the precedence of the backends where new sessions start."""
-        return {pool.name: pool.chooser.first for pool in self.plane.pools.values()}
+        return {pool.name: pool.chooser.balancer.first for pool in self.plane.pools.values()}
 
     def backend(self, pool: PoolName, name: BackendName) -> Backend | None:
         """Return the backend with this name, or None if it is not configured here."""

@@ -61,7 +61,7 @@ class SessionBalancer:
         pool = self._pools().get(proposal.pool) if proposal.by_hash == ANY_BACKEND else None
         if pool is not None and (
             pool.settings.balance == "least-sessions"
-            or (proposal.is_shared and pool.chooser.follows_load)
+            or (proposal.is_shared and pool.chooser.balancer.follows_load)
         ):
             burst = self._bursts.setdefault(proposal.pool, _Burst())
             if len(burst.waiting) < WAITING_MAX:
@@ -115,7 +115,9 @@ class SessionBalancer:
             pin = self._mesh.table.look_up(proposal.key, now)
             if proposal.key in chosen or (pin is not None and not proposal.rejects(pin)):
                 continue
-            backend = least_loaded(pool.chooser.candidates_for(proposal), loads, proposal.key)
+            backend = least_loaded(
+                pool.chooser.balancer.candidates_for(proposal), loads, proposal.key
+            )
             if backend is not None:
                 chosen[proposal.key] = backend.name
                 loads[backend.name] += 1

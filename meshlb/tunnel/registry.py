@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from meshlb.core.affinity.address_pins import renew_address
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.pins.pin import endpoint_key
 from meshlb.counters import ProxyCounters

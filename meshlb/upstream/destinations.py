@@ -18,7 +18,7 @@ from meshlb.config.schema import BackendSettings, ListenerSettings, PoolSettings
 from meshlb.core.access.destinations import AllowList
 from meshlb.core.access.forward_access import Clearance
 from meshlb.core.affinity.address_pins import FORWARD
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.errors import DownstreamError, UpstreamError
 from meshlb.model import Address, BackendName, PoolName, SessionKey
 from meshlb.net import own_time

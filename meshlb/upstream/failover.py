@@ -70,7 +70,7 @@ class _Failover:
 
     def _rank(self) -> None:
         self._is_due = False
-        if not self._pool.chooser.is_notified:
+        if not self._pool.chooser.balancer.is_notified:
             return  # A reload has replaced the pool.
         backends = self._pool.backends.values()
         ready = (each for each in backends if each.is_in_service and each.reason != NOT_PROBED)

@@ -5,8 +5,8 @@ a new `Pool`, which takes over the balancing policy and the unchanged backends, 
 health and idle connections.
 
 That takes two steps, so that a reload can still fail: the constructor leaves the old pool alone,
-and `replace` puts the new one in use. Only the pool in use has its chooser notified when a backend
-changes, so `chooser.is_notified` also tells whether a pool is in use.
+and `replace` puts the new one in use. Only the pool in use has its balancer notified when a
+backend changes, so `Balancer.is_notified` also tells whether a pool is in use.
 
 *Found* backends come from discovery; the *listed* ones are these and the configured ones. A *room*
 is a session key that many clients share. `old_proxy` describes a proxy that meshlb replaces.
@@ -154,8 +154,7 @@ class Pool:
         )
         save_times_s = [rule.save_time_s for rule in settings.sticky if rule.shared]
         self.chooser.gate = RoomGate(max([0.0, *save_times_s]))
-        self.connector = Connector(name, settings, context, chooser=self.chooser, tls=self.tls)
-        self._keep_counts_of(before)
+        self.connector: Connector = self._connector(context, before)
         self.needs = self._needs(settings)
 
     def _needs(self, settings: PoolSettings) -> PoolNeeds:
@@ -164,12 +163,15 @@ class Pool:
             min((rule.ttl_s for rule in self.rules), default=math.inf),
             self.cookie_name,
             tuple(rule.token for rule in self.rules if rule.by is StickyBy.APP_COOKIE),
-            bool(self.chooser.soap_names),
+            bool(self.chooser.issued_keys.soap_names),
         )
 
-    def _keep_counts_of(self, before: "Pool | None") -> None:
-        if before is not None and before.rules and self.rules:
-            self.connector.meter = before.connector.meter
+    def _connector(self, context: PoolContext, before: "Pool | None") -> Connector:
+        """Return a new connector, which continues the counts of `before` if both are sticky."""
+        meter = before.connector.meter if before and before.rules and self.rules else None
+        return Connector(
+            self.name, self.settings, context, chooser=self.chooser, tls=self.tls, meter=meter
+        )
 
     @property
     def has_rooms(self) -> bool:
@@ -230,7 +232,7 @@ class Pool:
 
     def reserve(self) -> dict[BackendName, str]:
         """Return the backends that are up but get no new sessions of this node, with reasons."""
-        first = self.chooser.first
+        first = self.chooser.balancer.first
         return {
             settings.name: "in reserve, as a backup"
             if self.backends[settings.name].precedence[0] > first[0]
@@ -264,7 +266,7 @@ class Pool:
         for settings in self._listed:
             backend = self.backends[settings.name]
             backend.announces = settings.proxy_protocol or self.settings.proxy_protocol
-            backend.on_share = self.chooser.backends_changed
+            backend.on_share = self.chooser.balancer.backends_changed
             backend.pool, backend.on_state = self.name, self._note_state
             backend.on_failure = self._on_failure
             # This many failures in a row trigger `on_failure`; 0 turns that off.
@@ -276,9 +278,9 @@ class Pool:
                 side=self.side,
                 roaming=self._roaming,
             )
-        self.chooser.may_wait = self.settings.max_connections is not None
-        self.chooser.backends_changed()
-        self.chooser.is_notified = True
+        self.chooser.balancer.may_wait = self.settings.max_connections is not None
+        self.chooser.balancer.backends_changed()
+        self.chooser.balancer.is_notified = True
 
     def _note_state(self, backend: Backend) -> None:
         if self.on_state is not None:
@@ -310,16 +312,18 @@ class Pool:
         if self._sealer is not None and cookie_secrets != self._cookie_secrets:
             self._sealer.use(cookie_secrets)
         self._cookie_secrets = cookie_secrets
-        self.chooser.set_key_secret(key_secret)
+        self.chooser.hasher.secret = key_secret
 
     def name_rooms(self, group: Sequence[PoolSettings], before: "Pool | None") -> None:
         """Find the common form of room names; `group` has all pools that share sessions."""
         rules = [rule for each in group for rule in _rules(each, ())] or self.rules
-        self.chooser.room_names = RoomNames(rules, before.chooser.room_names if before else None)
+        names_before = before.chooser.hasher.room_names if before else None
+        self.chooser.hasher.room_names = RoomNames(rules, names_before)
 
     def merge_names(self, *, merges: bool) -> None:
         """Begin or cease to give equal names under all shared rules one key; see `room_names`."""
-        rules = [self.chooser.room_names.applied_to(rule, merges=merges) for rule in self.rules]
+        names = self.chooser.hasher.room_names
+        rules = [names.applied_to(rule, merges=merges) for rule in self.rules]
         if rules != self.rules:
             self.rules = rules
             self.chooser.use_rules(rules, takes_connections=self.takes_connections)
@@ -356,8 +360,8 @@ class Pool:
                 self.backends[settings.name].set_presence(DnsPresence.PRESENT)
         self._watch_backends()
         if before is not None:
-            before.chooser.take_back_turns()
-            before.chooser.is_notified = False
+            before.chooser.balancer.take_back_turns()
+            before.chooser.balancer.is_notified = False
             before.chooser.is_replaced = True
             self._dismiss(before.backends.values())
             self._policy.keep_only(self.backends)
@@ -399,7 +403,7 @@ class Pool:
         """Use exactly these backends from now on, in one step; see `set_discovered`."""
         before = set(self.backends.values())
         self._list(listed, returned=returned)
-        if self.chooser.is_notified:
+        if self.chooser.balancer.is_notified:
             self._dismiss(before)
             for settings in listed:
                 self.backends[settings.name].apply_ranking(settings, zone=self.zone)

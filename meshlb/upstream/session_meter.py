@@ -8,7 +8,7 @@ import math
 from collections import Counter, deque
 from typing import Final
 
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.json_ids import IdOutcome
 from meshlb.core.affinity.samples import SessionSample
 from meshlb.model import BackendState

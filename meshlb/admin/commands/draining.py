@@ -103,7 +103,7 @@ class DrainCommands:
 
     def _cookies_return_s(self, pool: Pool, backend: Backend) -> float:
         """Return for how long the cookies from before the drain stay valid without a pin."""
-        rules = [r for r in pool.rules if r.by is StickyBy.COOKIE or pool.chooser.old_cookie]
+        rules = [r for r in pool.rules if r.by is StickyBy.COOKIE or pool.chooser.old_proxy.cookie]
         if not rules or not backend.is_sticky:
             return 0.0
         valid_s = max(min(r.ttl_s + r.reseal_s, r.max_age_s or math.inf) for r in rules)

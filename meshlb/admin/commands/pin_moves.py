@@ -30,7 +30,8 @@ Redirect = Callable[[Proposal], Proposal]
 
 def heirs_in(pool: Pool) -> list[Backend]:
     """Return the backends to which sessions may be moved."""
-    level, _ = pool.chooser.first  # The backup tier; this node's zone says nothing of clients.
+    # Use only the backup tier; this node's zone says nothing of clients.
+    level, _ = pool.chooser.balancer.first
     heirs = [
         each
         for each in pool.backends.values()

@@ -193,6 +193,6 @@ def _hash_of(pool: Pool) -> Callable[[SessionKey], BackendName | None]:
     """Return a function for the backend of a key's hash, whatever this node's zone and load are."""
     if not pool.chooser.hashes:
         return lambda key: None
-    policy = pool.chooser.copy_of_policy()
+    policy = pool.chooser.balancer.copy_of_policy()
     heirs = heirs_in(pool)
     return lambda key: (policy.choose(heirs, key) or heirs[0]).name

@@ -29,7 +29,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.split import Split, Version
 from meshlb.core.upstream.balancing import Routable
 from meshlb.errors import SharedKeyError, UpstreamError

@@ -2,8 +2,8 @@
 
 Suppose a client arrives with HAProxy's cookie `SERVERID=web2`, and has no pin yet. `OldCookie`
 finds web2, whose name may be the `whole` value, a `prefix` (`web2~abc`) or a `suffix` (`abc.web2`).
-`OldHash` reproduces the old proxy's hash instead. `backend_chooser` decides when a pin overrides
-them.
+`OldHash` reproduces the old proxy's hash instead. `adoption` turns their answers into claims, and
+`backend_chooser` decides when a pin overrides them.
 
 A node that cannot reach the named backend pins the session to another one. Only a `whole` cookie
 tells the old proxy of that move. That cookie also reaches backends, and outlasts `ttl` and

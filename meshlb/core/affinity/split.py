@@ -26,7 +26,8 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import accumulate
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
-from meshlb.core.affinity.backend_chooser import UNKNOWN_ID_TTL_S, BackendChooser, pinned_at
+from meshlb.core.affinity.backend_chooser import UNKNOWN_ID_TTL_S, BackendChooser
+from meshlb.core.affinity.decision import pinned_at
 from meshlb.core.affinity.sessions import FoundSession, is_over
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by, version_name
@@ -143,7 +144,11 @@ class Split(Generic[V]):
     def open_pools(self, failed: Collection[V] = ()) -> dict[V, int]:
         """Return the pools in which new sessions can begin now, with their weights."""
         weights = self.weights
-        able = [pool for pool in self.pools if pool.chooser.takes_sessions and pool not in failed]
+        able = [
+            pool
+            for pool in self.pools
+            if pool.chooser.balancer.takes_sessions and pool not in failed
+        ]
         return {pool: weights[pool.name] for pool in able if weights[pool.name]} or {
             pool: 1
             for pool in able
@@ -177,9 +182,9 @@ class Split(Generic[V]):
         self._shared.take_turns(self.name, -count)
 
     def take_back_turns(self) -> None:
-        """Get back the draws that were made ahead of time; see `BackendChooser.lent_turns`."""
+        """Get back the draws that were made ahead of time; see `Balancer.lent_turns`."""
         for pool in self.pools:
-            pool.chooser.take_back_turns()
+            pool.chooser.balancer.take_back_turns()
 
     # Requests
 
@@ -193,8 +198,8 @@ class Split(Generic[V]):
         if sessions.learning_rules:
             ids = [(each.rule, each.value) for each in sessions.unknown_ids(request, now)] + ids
         for rule, value in ids:
-            key = first.chooser.hash_in(self.name, rule, value)
-            keys = (key, *(pool.chooser.hash(rule, value) for pool in self.pools))
+            key = first.chooser.hasher.hash_in(self.name, rule, value)
+            keys = (key, *(pool.chooser.hasher.hash(rule, value) for pool in self.pools))
             if key not in asked and all(look_up(each, now) is None for each in keys):
                 name = version_name(first.name)
                 return Proposal(key, first.name, name, KeySource.COOKIE, UNKNOWN_ID_TTL_S, None)
@@ -280,7 +285,7 @@ class Split(Generic[V]):
             return None
         first = self.pools[0].chooser
         ids = first.sessions.ids_in(request) if _yield_to_ids(sessions) else []
-        if first.learning_rules:  # The pin of such an id may arrive after its version pin.
+        if first.sessions.learning_rules:  # The pin of such an id may arrive after its version pin.
             passed = first.rules_asked[: sessions[0][0].found.place if sessions else None]
             unknown = first.sessions.unknown_ids(request, now)
             ids = [(each.rule, each.value) for each in unknown if each.rule in passed] + ids
@@ -288,7 +293,7 @@ class Split(Generic[V]):
             for pool in self.pools:
                 if pool.chooser.sessions.issued(rule, value, now) is not None:
                     return None if pool in failed or self.loses_sessions(pool) else pool
-            pin = self._shared.table.look_up(first.hash_in(self.name, rule, value), now)
+            pin = self._shared.table.look_up(first.hasher.hash_in(self.name, rule, value), now)
             if pin is not None and pin.by is rule.kind.recorded_as:
                 return self._named_by(pin.backend, failed)
         return None
@@ -304,7 +309,11 @@ class Split(Generic[V]):
         return pool if pool is not None and self._can_begin(pool, failed) else None
 
     def _can_begin(self, pool: V, failed: Collection[V]) -> bool:
-        return pool not in failed and not self.loses_sessions(pool) and pool.chooser.takes_sessions
+        return (
+            pool not in failed
+            and not self.loses_sessions(pool)
+            and pool.chooser.balancer.takes_sessions
+        )
 
     def _begin(
         self,
@@ -315,12 +324,12 @@ class Split(Generic[V]):
     ) -> tuple[V, Proposal | None]:
         """Choose for a key that has no pin in any pool."""
         session = sessions[0][0].found
-        key = self.pools[0].chooser.hash_in(self.name, session.rule, session.value)
+        key = self.pools[0].chooser.hasher.hash_in(self.name, session.rule, session.value)
         pin = self._shared.table.look_up(key, now)
         if pin is not None and (pool := self._named_by(pin.backend, failed)) is not None:
             return pool, None
         pool = near or self.draw(1, failed)[0]
-        if not pool.chooser.takes_sessions:
+        if not pool.chooser.balancer.takes_sessions:
             return pool, None
         keys = tuple(each.found.key for each, its in sessions if self._can_begin(its, failed))
         by_hash = NO_BACKEND if near else self._by_hash(key, failed)

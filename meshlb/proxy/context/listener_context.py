@@ -11,7 +11,7 @@ from typing import Any, Final
 import trio
 
 from meshlb.config.schema import ListenerSettings
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.core.protocols.http.forwarded import Forwarding
 from meshlb.counters import ListenerCounters, ProxyCounters

@@ -382,16 +382,18 @@ def _note_splits(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
     unsplit.update(*(site.unsplit_pools for site in settings.sites.hosts.values() if splits))
     for name, pool in pools.items():
         pool.partners = [pools[each] for each in pool.group if each != name] or ()
-        pool.chooser.partners = [each.chooser for each in pool.partners] or ()
+        pool.chooser.balancer.partners = [each.chooser.balancer for each in pool.partners] or ()
         pool.versions = versions.get(name, ())
-        pool.chooser.versions = [each.chooser for each in pool.versions] or ()
-        pool.chooser.splits = splits.get(name, ())
-        pool.chooser.has_other_routes = name in unsplit or len(pool.chooser.splits) > 1
+        issued_keys = pool.chooser.issued_keys
+        issued_keys.versions = [each.chooser.issued_keys for each in pool.versions] or ()
+        issued_keys.splits = splits.get(name, ())
+        pool.chooser.is_in_split = name in splits
+        pool.chooser.has_other_routes = name in unsplit or len(issued_keys.splits) > 1
 
 
 def _note_old_cookies(pools: Mapping[PoolName, Pool]) -> None:
     """Tell each pool which values of the `old_proxy` cookie belong to unrelated pools."""
-    cookies = {pool: old for pool in pools.values() if (old := pool.chooser.old_cookie)}
+    cookies = {pool: old for pool in pools.values() if (old := pool.chooser.old_proxy.cookie)}
     for pool, own in cookies.items():
         own.of_other_pools = frozenset(
             value

@@ -853,7 +853,7 @@ class DataPlane:
     def choose_by_hash(self, proposal: Proposal) -> BackendName:
         """Return the backend that every node would choose for the key of `proposal`."""
         pool = self.pools.get(proposal.pool)
-        return proposal.backend if pool is None else pool.chooser.choose_by_hash(proposal)
+        return proposal.backend if pool is None else pool.chooser.balancer.choose_by_hash(proposal)
 
     def count_move(self, proposal: Proposal) -> None:
         """Count a session that the cluster has moved to another backend, as this node proposed."""

@@ -41,7 +41,7 @@ class BackendTurns:
     secure: bool
 
     __slots__ = (
-        "_choosers",
+        "_balancers",
         "_count",
         "_count_max",
         "_table_ahead_s",
@@ -57,10 +57,10 @@ class BackendTurns:
         self.until = -math.inf
         self.secure = False
         self._target, pools = target, pools_of(target)
-        self._choosers = {pool.connector: pool.chooser for pool in pools}
+        self._balancers = {pool.connector: pool.chooser.balancer for pool in pools}
         self._table_ahead_s = table_ahead_s
         self._count = 1
-        follows_load = any(pool.chooser.may_wait or pool.chooser.follows_load for pool in pools)
+        follows_load = any(each.may_wait or each.follows_load for each in self._balancers.values())
         hashes = any(pool.settings.hash_by for pool in pools)
         self._count_max = 1 if follows_load or hashes else PREPARED_MAX
 
@@ -76,11 +76,11 @@ class BackendTurns:
             self._choose(target.draw(self._count), now, table_now, secure, url)
             target.put_back(self._count - len(self.prepared))
         else:
-            target.chooser.take_back_turns()
+            target.chooser.balancer.take_back_turns()
             self._choose([target] * self._count, now, table_now, secure, url)
         self.until, self.secure = now + PREPARED_S, secure
-        for chooser in self._choosers.values():
-            chooser.lent_turns = self.put_back
+        for balancer in self._balancers.values():
+            balancer.lent_turns = self.put_back
 
     def _choose(
         self, pools: list[Pool], now: float, table_now: float, secure: bool, url: bytes
@@ -94,12 +94,12 @@ class BackendTurns:
                 break
             backend = connector.endpoints.find_now(decision) if whole.endpoints else whole
             if backend is None:
-                chooser.put_back(whole)
+                chooser.balancer.put_back(whole)
                 break
             if decision.cookie is None:
                 fields = (backend, connector, meter, decision, b"", _UNPINNED, b"", math.inf)
             else:
-                lines = chooser.first_cookie_lines(decision, secure)
+                lines = chooser.cookies.first_visit_lines(decision, secure)
                 fields = (
                     backend,
                     connector,
@@ -122,7 +122,7 @@ class BackendTurns:
         self.prepared += unused
         for session in self.prepared:
             whole = session.backend.whole
-            self._choosers[session.connector].put_back(whole)
+            self._balancers[session.connector].put_back(whole)
             if not session.key:
                 session.connector.endpoints.put_back(whole)
         if self.prepared:

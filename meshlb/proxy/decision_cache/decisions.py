@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from meshlb.bounded import ENTRY_BYTES, HostMemo
 from meshlb.cache_budget import GRANT_BYTES, budget
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.table import place_of_moves
@@ -186,10 +186,10 @@ class SessionFacts:
         # A split's pools share their rules, but one that also serves TCP or UDP skips the last.
         rules = max((pool.chooser.rules_asked for pool in pools), key=len)
         self.pieces = list(filter(None, map(fact_of_rule, rules)))
-        for old in filter(None, (pool.chooser.old_cookie for pool in pools)):
+        for old in filter(None, (pool.chooser.old_proxy.cookie for pool in pools)):
             if (piece := Piece(Fact.COOKIE, old.name)) not in self.pieces:
                 self.pieces.append(piece)
-        if soap_names := pools[0].chooser.soap_names:
+        if soap_names := pools[0].chooser.issued_keys.soap_names:
             self.pieces.append(Piece(Fact.SOAP_ELEMENTS, soap_names))
         ids = filter(None, map(fact_of_rule, pools[0].chooser.sessions.id_rules))
         self._name = name + b"\n"
@@ -337,7 +337,7 @@ class Decisions:
             table_ahead_s: by how much table time is ahead of `now`, the reactor's clock.
             with_id: `key` is from `SessionFacts.template_with_ids`.
         """
-        terms = pool.chooser.reuse_terms(decision, now + table_ahead_s, with_id=with_id)
+        terms = pool.chooser.cache_policy.validity(decision, now + table_ahead_s, with_id=with_id)
         if terms is None or decision.key is None or len(key) > SESSION_BYTES_MAX:
             self.sessions.pop(key, None)
             return None

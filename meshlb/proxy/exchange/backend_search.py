@@ -8,7 +8,8 @@ from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 
-from meshlb.core.affinity.backend_chooser import BackendChooser, Decision
+from meshlb.core.affinity.backend_chooser import BackendChooser
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.dispatch import (
     Dispatch,
 )
@@ -117,7 +118,7 @@ class BackendSearch:
         next_inquiry = partial(chooser.inquiry, self._request, self._context.table_now, asked)
         while (inquiry := await self._context.table.decide(next_inquiry)) is not None:
             asked.append(inquiry.key)
-            error = await pool.connector.inquire(inquiry)
+            error = await pool.connector.learner.inquire(inquiry)
             if error is not None and not self._exchange.closed:
                 self._context.reactor.catch_up()
                 reporting.log_failure(self._state, error)

@@ -116,7 +116,7 @@ def resume(exchange: Exchange, request: RequestHead, begun: BegunExchange) -> No
         return
 
     state.enter(AWAITING_RESPONSE)
-    exchange.learns = state.connector.learns or bool(state.route.filters.wants_retry)
+    exchange.learns = state.connector.learner.is_active or bool(state.route.filters.wants_retry)
     exchange.upstream = upstream
     exchange.changed_body = None
     exchange.wants_plain_body = not exchange.takes_chunks

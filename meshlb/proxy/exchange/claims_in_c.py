@@ -9,7 +9,7 @@ from collections.abc import Callable
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.decision_cache.decisions import KnownSession
-from meshlb.upstream.connections.connector import Claimant
+from meshlb.upstream.claimant import Claimant
 
 ClaimResult = KnownSession | bytes | None
 """The session of a request, or the bytes of a response; None: Python has to continue."""

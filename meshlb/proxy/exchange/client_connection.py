@@ -5,7 +5,7 @@
 
 from typing import Protocol
 
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.core.protocols.proxy_protocol import AddressPair

@@ -10,7 +10,7 @@ from typing import Protocol
 
 import trio
 
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.dispatch import (
     Dispatch,
 )

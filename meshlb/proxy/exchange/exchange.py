@@ -54,8 +54,8 @@ from typing import Final
 
 import trio
 
-from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.cookie import without_replacing
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.dispatch import (
     CHOOSE,
     START_OVER,
@@ -327,7 +327,7 @@ class Exchange(ResponseReceiver):
         if request.expect_continue:
             self._expectation = ExpectContinue(self, request, upstream)
         decision = state.decision
-        self.learns = state.connector.learns or bool(state.route.filters.wants_retry)
+        self.learns = state.connector.learner.is_active or bool(state.route.filters.wants_retry)
         state.forwarded_at = context.reactor.now
         # A short time-out or `ttl` may be due before the listener's next regular check.
         if context.has_hurried_pools or state.route.time_limit:
@@ -457,8 +457,8 @@ class Exchange(ResponseReceiver):
 
     def on_interim_response(self, response: ResponseHead) -> None:
         """Forward a 1xx response."""
-        if self.state.connector.learns and self.upstream is not None:
-            self.state.connector.learn_early(response, self.upstream.backend)
+        if self.state.connector.learner.is_active and self.upstream is not None:
+            self.state.connector.learner.learn_from_interim(response, self.upstream.backend)
         self.connection.write_interim(response)
         if self._expectation is not None:
             self._expectation.note_interim(response)
@@ -472,11 +472,11 @@ class Exchange(ResponseReceiver):
         state = self.state
         if state.route.filters.wants_retry and self._retry_by_filter(response, upstream):
             return True
-        connector = state.connector
-        located = (
-            self._keys_in_location(response, upstream) if connector.reads_locations else NO_IDS
+        learner = state.connector.learner
+        located = self._keys_in_location(response, upstream) if learner.reads_locations else NO_IDS
+        holds = learner.is_active and learner.learn_from_head(
+            response, state.request, upstream, located
         )
-        holds = connector.learns and connector.holds(response, state.request, upstream, located)
         if holds:
             state.wait_for(Wait.PIN)
         return holds
@@ -488,7 +488,7 @@ class Exchange(ResponseReceiver):
             return NO_IDS
         if (prefix := state.route.filters.find(Prefix)) is not None:
             response = prefix.edit_switch(request, response, upstream.backend.address)
-        return state.route.pool.chooser.location_in(
+        return state.route.pool.chooser.issued_keys.location_in(
             response.status, response.forward, request.target
         )
 
@@ -525,7 +525,9 @@ class Exchange(ResponseReceiver):
         """Like `learn`, for session ids found in the start of the body (`envelope`)."""
         self.state.note_issued(envelope.found)
         new_ids = {**envelope.found, **self._keys_in_location(response, upstream)}
-        return self.state.connector.learn(response.forward, upstream.backend, upstream, new_ids)
+        return self.state.connector.learner.learn(
+            response.forward, upstream.backend, upstream, new_ids
+        )
 
     def on_auth_challenge(self) -> None:
         """Note that the backend authenticates the connection, which takes several requests."""
@@ -938,7 +940,7 @@ class Exchange(ResponseReceiver):
 def _has_issued_id(route: Route, request: RequestHead) -> bool:
     if not has_id_place(request):
         return False
-    return any(pool.connector.has_issued_id(request) for pool in route.pools)
+    return any(pool.connector.learner.has_issued_id(request) for pool in route.pools)
 
 
 def _end_response(connection: ClientConnection, trailers: bytes) -> None:

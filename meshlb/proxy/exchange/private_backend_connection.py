@@ -7,7 +7,7 @@ to the same backend. `upstream.connections.reuse` decides whether the connection
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.pool import Pool

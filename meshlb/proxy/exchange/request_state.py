@@ -20,7 +20,7 @@ from collections.abc import Collection, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.dispatch import (
     HTTP_REQUEST,
     CurrentRoute,
@@ -392,12 +392,12 @@ class RequestState:
     def note_issued(self, ids: Mapping[str, bytes]) -> None:
         """Keep the session `ids` that the response issues alive for as long as it lasts."""
         if self.decision is not None and (pool := self.route.pool) is not None:
-            self.decision = pool.chooser.with_issued(self.decision, ids)
+            self.decision = pool.chooser.issued_keys.with_issued(self.decision, ids)
 
     def renew_session(self, now: float) -> None:
         """Renew the session, because the response may take longer than a session may be idle."""
         if self.decision is not None and self.request is not None:
-            self.find_pool().chooser.renew(self.decision, now + self.context.table_ahead_s)
+            self.find_pool().chooser.pins.renew(self.decision, now + self.context.table_ahead_s)
 
     def variables(self) -> RequestVariables:
         """Return the request's values for variables in header fields, computed only once."""

@@ -38,7 +38,7 @@ def head_for_client(
     if decision is not None:
         if response.may_begin_login:
             chooser = state.find_pool().chooser
-            state.decision = decision = chooser.refreshed(decision, state.context.table_now)
+            state.decision = decision = chooser.cookies.refreshed(decision, state.context.table_now)
         if decision.cookie is not None:
             cookies = without_replacing(cookie_lines(state), response.forward) + cookies
     if cookies:
@@ -55,12 +55,12 @@ def cookie_lines(state: RequestState) -> bytes:
     if request is None or decision is None or decision.cookie is None:
         return b""
     secure = state.client_of(request).secure
-    return state.find_pool().chooser.cookie_lines(decision, request, secure=secure)
+    return state.find_pool().chooser.cookies.lines(decision, request, secure=secure)
 
 
 def with_old_cookie(state: RequestState, response: ResponseHead, sender: Backend) -> ResponseHead:
     """Return `response` with the name of its `sender` in the old proxy's cookie."""
     pool = state.route.pool
-    if pool is None or (old := pool.chooser.old_cookie) is None:
+    if pool is None or (old := pool.chooser.old_proxy.cookie) is None:
         return response
     return response.carrying(old.edit_lines(response.forward, sender.name))

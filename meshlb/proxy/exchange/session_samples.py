@@ -42,7 +42,7 @@ def add_sample(state: RequestState, status: int, lines: bytes, at: float) -> Non
         by=by,
         key=key,
     )
-    old = pool.chooser.old_cookie
+    old = pool.chooser.old_proxy.cookie
     # Only an inserted cookie gets corrected, so report others only for sessions without a pin.
     if (
         old

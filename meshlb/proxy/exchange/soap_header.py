@@ -13,7 +13,7 @@ def needed_envelope(state: RequestState, request: RequestHead) -> Envelope | Non
     """Return a reader for the body's SOAP Header, if that may contain the session key."""
     for pool in state.find_route(request).pools:
         if pool.chooser.sessions.needs_body(request, state.peer, state.context.table_now):
-            return open_envelope(request, pool.chooser.soap_names)
+            return open_envelope(request, pool.chooser.issued_keys.soap_names)
     return None
 
 

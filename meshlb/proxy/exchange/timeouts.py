@@ -160,7 +160,7 @@ def renew_in_flight(
 ) -> float:
     """Renew the session of an exchange in the C code, and return by when to do that again."""
     pool, decision = route.pools[0], session.decision
-    pool.chooser.renew(decision, now + context.table_ahead_s)
+    pool.chooser.pins.renew(decision, now + context.table_ahead_s)
     if decision.minted and decision.pin is None:
         return now  # A new cookie gets its pin from one of the next calls.
     return now + pool.needs.shortest_ttl_s / RENEWALS_PER_TTL

@@ -215,8 +215,8 @@ def _send(context: ListenerContext, route: Route) -> Iterator[Step]:
 
 def _has_issued_id_in(pools: Sequence[Pool]) -> Callable[[bytes], bool]:
     if len(pools) == 1:
-        return pools[0].connector.has_issued_id_in
-    return lambda line: any(pool.connector.has_issued_id_in(line) for pool in pools)
+        return pools[0].connector.learner.has_issued_id_in
+    return lambda line: any(pool.connector.learner.has_issued_id_in(line) for pool in pools)
 
 
 # The steps for a response
@@ -224,7 +224,7 @@ def _has_issued_id_in(pools: Sequence[Pool]) -> Callable[[bytes], bool]:
 
 def _look_at_response(pool: Pool) -> Iterator[Step]:
     """Yield the steps that show Python the responses which may affect their session."""
-    if pool.chooser.knows_handed_out:
+    if pool.chooser.issued_keys.has_protocol_ids:
         yield Step(Do.WATCH_EVENTS, SESSION_STATUS)
     if any(rule.by is StickyBy.COOKIE for rule in pool.rules):
         yield Step(Do.ASK_IF_LOGIN)
@@ -232,34 +232,34 @@ def _look_at_response(pool: Pool) -> Iterator[Step]:
 
 
 def _look_for_old_cookie(pool: Pool) -> Iterator[Step]:
-    if (old := pool.chooser.old_cookie) is not None and old.is_edited:
+    if (old := pool.chooser.old_proxy.cookie) is not None and old.is_edited:
         yield Step(Do.ASK_IF_COOKIE_SET, old.name.lower())
 
 
 def _look_for_session(pool: Pool) -> Iterator[Step]:
     """Yield the steps that find the responses which may begin a session."""
-    chooser = pool.chooser
-    yield from (Step(Do.LEARN_IF_FIELD, name) for name in chooser.key_fields)
-    yield from (Step(Do.LEARN_IF_COOKIE_SET, name) for name in chooser.key_cookies)
-    if chooser.knows_handed_out:
+    keys = pool.chooser.issued_keys
+    yield from (Step(Do.LEARN_IF_FIELD, name) for name in keys.key_fields)
+    yield from (Step(Do.LEARN_IF_COOKIE_SET, name) for name in keys.key_cookies)
+    if keys.has_protocol_ids:
         yield from dict.fromkeys(
             Step(Do.LEARN_IF_TARGET_HAS, each.hint, each.continues) for each in PROTOCOLS
         )
-    if chooser.creation_rules:
+    if keys.creation_rules:
         yield Step(Do.LEARN_IF_CREATED)
-    yield from (Step(Do.LEARN_IF_POST, rule.label.encode()) for rule in chooser.learning_rules)
+    yield from (Step(Do.LEARN_IF_POST, rule.label.encode()) for rule in keys.learning_rules)
     if names := _soap_names(pool):
         yield Step(Do.LEARN_IF_SOAP, names)
 
 
 def _soap_names(pool: Pool) -> tuple[bytes, ...]:
-    return tuple(name.encode() for name in pool.chooser.soap_names)
+    return tuple(name.encode() for name in pool.chooser.issued_keys.soap_names)
 
 
 def _look_at_switch(pool: Pool) -> Iterator[Step]:
     """Yield the steps that find fields of a 101 which may begin a session."""
-    chooser = pool.chooser
-    if chooser.key_fields:
-        yield Step(Do.ASK_IF_FIELD, tuple(chooser.key_fields))
-    yield from (Step(Do.ASK_IF_COOKIE_SET, name) for name in chooser.key_cookies)
+    keys = pool.chooser.issued_keys
+    if keys.key_fields:
+        yield Step(Do.ASK_IF_FIELD, tuple(keys.key_fields))
+    yield from (Step(Do.ASK_IF_COOKIE_SET, name) for name in keys.key_cookies)
     yield from _look_for_old_cookie(pool)

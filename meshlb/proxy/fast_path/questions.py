@@ -99,7 +99,7 @@ def answer(
     """
     request = context.heads.parser.parse(head)
     if elements:
-        names = route.pools[0].chooser.soap_names
+        names = route.pools[0].chooser.issued_keys.soap_names
         request = with_soap_header(request, unpack_elements(names, elements))
     client = context.forwarding.facts(peer, request, secure=secure)
     until, decision = decide(AskedRequest(context, route, request, client))

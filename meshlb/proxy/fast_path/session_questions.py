@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from meshlb.bounded import Memo
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.issued_session_ids import begins_session, may_ask_for_id
 from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.protocols.http.fields import field_value
@@ -72,7 +72,7 @@ def soap_elements(
         return None
     for pool in route.pools:
         if pool.chooser.sessions.needs_body(request, peer, context.table_now):
-            names = pool.chooser.soap_names
+            names = pool.chooser.issued_keys.soap_names
             if (envelope := open_envelope(request, names)) is not None:
                 return pack_elements(names, envelope.found) if envelope.feed(body) else None
     return b""
@@ -108,8 +108,10 @@ def which_session(
     if context.table.is_paused:
         return None
     if elements:
-        request.soap_elements = unpack_elements(route.pools[0].chooser.soap_names, elements)
-    is_learning = bool(route.pools[0].chooser.learning_rules)
+        request.soap_elements = unpack_elements(
+            route.pools[0].chooser.issued_keys.soap_names, elements
+        )
+    is_learning = bool(route.pools[0].chooser.issued_keys.learning_rules)
     may_inquire = has_id or is_learning
     if split is not None and not (may_inquire and split.inquiry(request, now)):
         pool = split.follow(request, client, now)
@@ -117,7 +119,7 @@ def which_session(
         return None
     decision = pool.chooser.follow(request, client, now, may_begin=split is None)
     if decision is None:
-        is_first_visit = is_learning and not lb_cookies and pool.chooser.old_cookie is None
+        is_first_visit = is_learning and not lb_cookies and pool.chooser.old_proxy.cookie is None
         only_follows = not any(rule.cookie.begins_sessions for rule in pool.rules)
         may_be_keyless = split is None and not has_id and (is_first_visit or only_follows)
         if may_be_keyless and pool.chooser.sessions.find(request, client, now) is None:
@@ -133,7 +135,7 @@ def which_session(
         session = context.remember(key, pool, decision, backend, with_id=has_id)
         if session is not None:
             return session
-    lines = pool.chooser.cookie_lines(decision, request, secure=secure)
+    lines = pool.chooser.cookies.lines(decision, request, secure=secure)
     return _for_one_request(pool, backend, decision, decision.key, Count.PINS_HIT, lines)
 
 
@@ -158,7 +160,7 @@ def _address_of(pool: Pool, decision: Decision[Backend]) -> Backend | None:
 
 def record_pin(route: Route, session: KnownSession) -> None:
     """Store the pin of a session that begins with a WebSocket, as its cookie may not come back."""
-    route.pools[0].chooser.record(session.decision)
+    route.pools[0].chooser.pins.record(session.decision)
 
 
 def claim_for_request(
@@ -187,7 +189,7 @@ def _agreed_session(
         return None
     if decision.key is None or (backend := _address_of(pool, decision)) is None:
         return None
-    lines = pool.chooser.cookie_lines(decision, request, secure=secure)
+    lines = pool.chooser.cookies.lines(decision, request, secure=secure)
     return _for_one_request(pool, backend, decision, decision.key, Count.PINS_CLAIMED, lines)
 
 
@@ -202,7 +204,7 @@ def claim_for_response(
     head_bytes: int,
     is_over: bool,
 ) -> AwaitedClaim | bool:
-    """Pin the session that a response begins, if it begins one; see `Connector.holds`.
+    """Pin the session that a response begins, if it begins one; see `SessionLearner`.
 
     Return the claim for which the response has to wait, or else whether the C code may forward it.
 
@@ -212,6 +214,7 @@ def claim_for_response(
         is_over: that is all of the body.
     """
     chooser, body = route.pools[0].chooser, received[head_bytes:]
+    keys, learner = chooser.issued_keys, session.connector.learner
     request = UnparsedHead(context.heads.parser, head, b"")
     # A head with a new id is in no cache, and most ids are found without the parser.
     parse = partial(
@@ -219,30 +222,30 @@ def claim_for_response(
     )
     lines = received[received.index(b"\n") + 1 : head_bytes - len(b"\r\n")]
     envelope = None
-    if chooser.knows_handed_out and may_ask_for_id(request):
+    if keys.has_protocol_ids and may_ask_for_id(request):
         envelope = begins_session(request, parse())
     if envelope is not None and not is_over:
         return False  # The id has to be kept alive for as long as the response lasts.
-    if envelope is None and chooser.soap_names:
-        envelope = open_envelope(parse(), chooser.soap_names)
-    if envelope is None and chooser.learning_rules and request.method == b"POST":
+    if envelope is None and keys.soap_names:
+        envelope = open_envelope(parse(), keys.soap_names)
+    if envelope is None and keys.learning_rules and request.method == b"POST":
         if after is not None and is_over:
-            envelope = session.connector.json_envelope(request, parse())
+            envelope = learner.json_envelope(request, parse())
         elif chooser.sessions.rules_to_learn(request, context.table_now):
             return False
     if envelope is not None and not envelope.feed(body):
         return False
     new_ids = NO_IDS if envelope is None else envelope.found
-    if chooser.reads_locations and field_value(received[:head_bytes], b"location"):
+    if keys.reads_locations and field_value(received[:head_bytes], b"location"):
         response = parse()
         if (prefix := route.filters.find(Prefix)) is not None:
             response = prefix.edit_switch(request, response, session.backend.address)
         new_ids = {
             **new_ids,
-            **chooser.location_in(response.status, response.forward, request.target),
+            **keys.location_in(response.status, response.forward, request.target),
         }
     if after is None:
-        return not chooser.learn(lines, session.backend, context.table_now, new_ids)
+        return not keys.propose_pins(lines, session.backend, context.table_now, new_ids)
     claim = AwaitedClaim(context.reactor, fd, after, lambda: received)
     claim.response = lambda: (parse(), body)
-    return claim if session.connector.learn(lines, session.backend, claim, new_ids) else True
+    return claim if learner.learn(lines, session.backend, claim, new_ids) else True

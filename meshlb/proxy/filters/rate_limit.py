@@ -83,7 +83,7 @@ class RateLimit(Filter):
         key: bytes | None = None
         if self._header is not None:
             value = request.field(self._header.token)
-            key = _first_pool(target).chooser.hash(self._header, value) if value else None
+            key = _first_pool(target).chooser.hasher.hash(self._header, value) if value else None
         elif self._terms.by == "session":
             key = _session_key(target, request, client, table_now)
         return key_of_address(client) if key is None else key

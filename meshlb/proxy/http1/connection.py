@@ -40,7 +40,7 @@ whom to dismiss, and `last_exchange` to keep sessions alive.
 import enum
 from typing import Final
 
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.protocols.http.fields import find_head_end
 from meshlb.core.protocols.http.framing import CHUNKED, CLOSE, NONE, BodyError, ChunkedReader
 from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead, without_expectation

@@ -7,7 +7,7 @@ access log, a *tally*. C keeps only the raw material, the *origin*; this module 
 from collections.abc import Hashable
 from typing import NamedTuple
 
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.net.sockets.connecting import packed_place
 from meshlb.net.stream import SocketChannel

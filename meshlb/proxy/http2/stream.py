@@ -13,7 +13,7 @@ passes it to the session as far as flow control allows.
 
 from typing import Final, Protocol
 
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.fields import filter_fields
 from meshlb.core.protocols.http.framing import CHUNKED, NONE

@@ -24,7 +24,7 @@ from typing import Final
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.access.destinations import destination_of
 from meshlb.core.access.forward_access import Clearance
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.protocols.http.connect_repair import with_crlf
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import VIA_SERVER, ResponseHead, date_line

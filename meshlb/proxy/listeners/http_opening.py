@@ -12,7 +12,7 @@ from typing import Final, Protocol, TypeVar
 
 from meshlb.bounded import cache
 from meshlb.config.schema import ListenerSettings
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.protocols.http2.session import Http2Session
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.native import c_struct

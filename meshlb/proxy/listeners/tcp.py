@@ -11,7 +11,7 @@ from itertools import groupby
 
 import trio
 
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.dispatch import (
     REFUSE,
     TCP_CONNECTION,

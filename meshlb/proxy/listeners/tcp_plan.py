@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import trio
 
 from meshlb.bounded import cache
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.split import Split
 from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.model import SessionKey, StickyBy

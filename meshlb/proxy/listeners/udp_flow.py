@@ -33,7 +33,7 @@ from typing import Any, NamedTuple, Protocol
 import trio
 
 from meshlb.config.schema.listener import TimeoutSettings
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.dispatch import (
     CLAIM,
     CONNECT,
@@ -634,7 +634,7 @@ class UdpFlow:
         takes_stand_in = is_closed_now and self._received == 1 and self._spares_tcp_clients
         if (self._decision.rule is None or takes_stand_in) and (
             len(self._failed_endpoints) + 1 < len(backend.whole.endpoints)
-            or self._current_pool.chooser.has_alternative(backend.whole, self._failed)
+            or self._current_pool.chooser.balancer.has_alternative(backend.whole, self._failed)
         ):
             self._redispatch(outcome)
         else:
@@ -767,7 +767,7 @@ class UdpFlow:
                 self.close()
                 return None
         if self._pool is not None:
-            self._current_pool.chooser.renew(self._decision, listener.context.table_now)
+            self._current_pool.chooser.pins.renew(self._decision, listener.context.table_now)
         self._due_at = min(self.progress_at + quiet_s, now + self._recheck_s)
         return self._due_at
 

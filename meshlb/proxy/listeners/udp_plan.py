@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from meshlb.bounded import BriefCache
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.load.rate_limits import Limit
 from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.native import c_struct
@@ -443,7 +443,7 @@ class UdpPlan:
             client = source[0].encode()
             if may_leave_stand_in(self._listener, plan.pool, plan.backend, client):
                 return False
-        plan.pool.chooser.renew(decision, self.context.table_now)
+        plan.pool.chooser.pins.renew(decision, self.context.table_now)
         return True
 
     def log_end(

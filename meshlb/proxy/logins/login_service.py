@@ -24,7 +24,7 @@ import trio
 
 from meshlb.bounded import empty_if_over
 from meshlb.config.schema import AuthSettings
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.dispatch import (
     LOGIN_CHECK,
     Dispatch,
@@ -332,7 +332,7 @@ class AuthRequest(ResponseReceiver):
     ) -> None:
         """Prepare a request. `passes_401`: forward a 401 to the client, rather than redirect it."""
         self.closed = False
-        self.learns = pool.connector.learns
+        self.learns = pool.connector.learner.is_active
         self.method = b"GET"
         self.wants_plain_body = login.request.minor != 1
         self.pool = pool
@@ -368,7 +368,7 @@ class AuthRequest(ResponseReceiver):
     def cookie_lines(self) -> bytes:
         """Return the service's load-balancer cookie, if the client needs a new one."""
         login = self._login
-        return self.pool.chooser.cookie_lines(
+        return self.pool.chooser.cookies.lines(
             self._decision, login.request, secure=login.secure, beside_others=True
         )
 
@@ -434,7 +434,7 @@ class AuthRequest(ResponseReceiver):
 
     def learn(self, response: ResponseHead, upstream: Upstream) -> bool:
         """Return whether to hold the response until the session that it begins is pinned."""
-        return self.pool.connector.learn(response.forward, upstream.backend, upstream)
+        return self.pool.connector.learner.learn(response.forward, upstream.backend, upstream)
 
     def learn_from(self, response: ResponseHead, envelope: Envelope, upstream: Upstream) -> bool:
         """Return False, because no response is held for its body."""

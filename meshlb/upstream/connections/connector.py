@@ -4,24 +4,31 @@ Suppose a new session is assigned to web1. The connector first *claims* that pin
 cluster agree on it. If web1 then cannot be reached, it moves the pin and connects to web2. A
 `Dispatch` decides on these steps, and the connector carries them out.
 
-This is the only part of the data plane that waits. The frequent reasons to wait need no task: the
-first claim of a session is awaited by callback (`claim_soon`), so is room at a backend
-(`join_queue`), and a new connection takes its request before the backend has accepted it (`take`).
-Everything else runs in a trio task of the client's connection (`obtain`) until the reactor can take
-over.
+The frequent reasons to wait need no task: the first claim of a session is awaited by callback
+(`claim_soon`), so is a free slot at a backend (`join_queue`), and a new connection takes its
+request before the backend has accepted it (`take`). Everything else runs in a trio task of the
+client's connection (`obtain`) until the reactor can take over.
+
+There are five ways to get a connection:
+
+| method             | caller                                 | connection                         |
+|--------------------|----------------------------------------|------------------------------------|
+| `take`             | `ConnectionSearch`, for HTTP requests  | idle, or new and still connecting  |
+| `take_http1`       | the C code                             | the same, but never HTTP/2         |
+| `open_for_upgrade` | both of them, and the forward proxy    | new and still connecting           |
+| `adopt`            | the C code, to pass an upgrade on      | one that the C code has opened     |
+| `obtain`           | `ConnectionSearch`, TCP clients, the   | idle or new, after any claim,      |
+|                    | login service; the only one that waits | queue, handshake or retry          |
+
+The first three return None if a new connection would need a look-up or a handshake, or cannot be
+opened at once. `obtain` handles those cases.
+
+In a task, the calls nest as follows: `obtain` loops over backends with `_attempt`,
+`_reach_endpoint` over the endpoints if there are any, and `_reach_through_restart` over the retries
+during a restart. `_reach` queues and connects once.
 
 If a backend has a host name, each of its addresses is an *endpoint*. An endpoint is a `Backend`
 too, and its `whole` is the configured backend. To *announce* a client is to send a PROXY header.
-A request is *free* if it may go to any backend.
-
-In a task, the calls nest as follows: `obtain` loops over backends with `_attempt`,
-`_reach_endpoint` over the endpoints if there are any, and `_reach_patiently` over the retries
-during a restart. `_reach` queues and connects once.
-
-The connector also *learns* sessions from responses: if a backend issues a session id, `holds` and
-`learn` pin it to that backend before the client sees it. The chooser `learns` the ids of configured
-rules, and `knows_handed_out` if it follows those of protocols such as Socket.IO. An *envelope* is
-the start of a body, which is searched for an id. `inquire` fetches a pin that this node lacks.
 """
 
 import math
@@ -37,27 +44,13 @@ import structlog
 import trio
 
 from meshlb.config.schema import PoolSettings
-from meshlb.core.affinity.backend_chooser import BackendChooser, Decision
+from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieClock
-from meshlb.core.affinity.dispatch import (
-    ATTEMPTS_MAX,
-    CLAIM,
-    Dispatch,
-)
-from meshlb.core.affinity.issued_session_ids import (
-    EVENT_STREAM,
-    begins_event_stream,
-    begins_session,
-    has_id_field,
-)
-from meshlb.core.affinity.json_ids import CREATING_STATUSES, IdOutcome, JsonIdReader
-from meshlb.core.affinity.session_key import NO_IDS
+from meshlb.core.affinity.decision import Decision
+from meshlb.core.affinity.dispatch import ATTEMPTS_MAX, CLAIM, Dispatch
 from meshlb.core.affinity.table import StickTable
-from meshlb.core.pins.pin import INQUIRED, Pin, Proposal, inquiry_key
-from meshlb.core.protocols.http.envelope import Envelope, is_searchable
-from meshlb.core.protocols.http.request import RequestHead
-from meshlb.core.protocols.http.response import ResponseHead, ResponseParser
-from meshlb.core.protocols.http.soap import open_envelope
+from meshlb.core.pins.pin import Pin, Proposal
+from meshlb.core.protocols.http.response import ResponseParser
 from meshlb.core.protocols.proxy_protocol import (
     AddressPair,
     ProxyVersion,
@@ -80,6 +73,7 @@ from meshlb.net.tls.to_backends import ClientTls, ServerNameError, connect
 from meshlb.outcomes import Reason
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
+from meshlb.upstream.claimant import Claimant
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.http2_connector import Http2Connector
 from meshlb.upstream.connections.reuse import (
@@ -94,6 +88,7 @@ from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.health.outage import RESTART_S_MAX
 from meshlb.upstream.outcome import UNUSED, BackendVerdict, VisitOutcome
 from meshlb.upstream.queueing import QueuedRequest
+from meshlb.upstream.session_learner import SessionLearner
 from meshlb.upstream.session_meter import SampleQueue, SessionMeter
 from meshlb.upstream.waits import Wait, Waits
 
@@ -120,13 +115,6 @@ class UpgradingUpstream(Upstream):
     def end_exchange(self, outcome: VisitOutcome, *, reusable: bool) -> bool:
         """End the exchange, and return False: no other one follows."""
         return super().end_exchange(outcome, reusable=False)
-
-
-class Claimant(Abortable, Protocol):
-    """Waits for a claim; it is aborted if its `claimed` raises."""
-
-    def claimed(self) -> None:
-        """Continue, as the claim has been decided."""
 
 
 class AnnouncedClient(Protocol):
@@ -170,8 +158,9 @@ class Connector:
         endpoints: chooses among the addresses of a backend.
         announces: whether some backends get the client's address in a PROXY header.
         names_hosts: whether the server name for TLS is the host of each request.
-        learns: whether backends may begin sessions, so that `learn` has to see their responses.
-        meter, samples: measure whether the sessions of the pool stick.
+        learner, meter, samples: the pool's parts that pin the sessions which responses begin, and
+            that measure whether sessions stick. They are here because a request, and a cached
+            decision, refer to their pool by its connector.
     """
 
     def __init__(
@@ -182,19 +171,27 @@ class Connector:
         *,
         chooser: BackendChooser[Backend],
         tls: ClientTls | None,
+        meter: SessionMeter | None = None,
     ) -> None:
-        """Use these parts; the connector owns none of them."""
+        """Use these parts; `meter` is that of the pool before a reload, if its counts continue."""
         self.announces = bool(
             settings.proxy_protocol or any(each.proxy_protocol for each in settings.backends)
         )
         self.endpoints = EndpointChooser(
             pool, context.table, context.table_now, context.find_place, chooser.gate
         )
-        self.learns = chooser.learns or chooser.knows_handed_out
-        self.reads_locations = chooser.reads_locations
         self.names_hosts = settings.tls is not None and settings.tls.use_request_host
-        self.meter = SessionMeter(is_sticky=bool(settings.sticky))
+        self.meter = meter or SessionMeter(is_sticky=bool(settings.sticky))
         self.samples = context.samples
+        self.learner = SessionLearner(
+            pool,
+            chooser=chooser,
+            endpoints=self.endpoints,
+            meter=self.meter,
+            table=context.table,
+            table_now=context.table_now,
+            reactor=context.reactor,
+        )
         self._pool = pool
         self._reactor = context.reactor
         self._chooser = chooser
@@ -203,7 +200,7 @@ class Connector:
         self._parser = ResponseParser()
         self._counters = context.counters
         self._connect_timeout_s = settings.connect_timeout_s
-        follows_connections = chooser.follows_load and settings.balance != "least-sessions"
+        follows_connections = chooser.balancer.follows_load and settings.balance != "least-sessions"
         # Under `max_connections`, counting a slow claim would keep out a request that has a pin.
         self._counts_claims = follows_connections and settings.max_connections is None
         self._throttle = LogThrottle(LOG_EVERY_S)
@@ -220,12 +217,12 @@ class Connector:
             if tls is not None:
                 self._tls = tls.for_http1()  # It serves upgrades.
 
-    def ends_of(self, fd: int, told: AddressPair | None) -> AddressPair | None:
+    def ends_of(self, fd: int, received: AddressPair | None) -> AddressPair | None:
         """Return a client's addresses for the PROXY header of a connection that serves only it.
 
         Args:
             fd: the descriptor of the client's connection.
-            told: the addresses in the PROXY header that began that connection, if there was one.
+            received: the addresses in the PROXY header that began that connection, if any.
 
         Returns:
             None if no backend gets a PROXY header, or if the client has gone.
@@ -233,13 +230,15 @@ class Connector:
         if not self.announces:
             return None
         with suppress(OSError):
-            return told or AddressPair(*ends_of(fd))
+            return received or AddressPair(*ends_of(fd))
         return None
 
-    def header_for(self, backend: Backend, fd: int, told: AddressPair | None) -> bytes:
+    def header_for(self, backend: Backend, fd: int, received: AddressPair | None) -> bytes:
         """Return the PROXY header that `backend` gets for a client, if any; see `ends_of`."""
         version = backend.whole.announces
-        return b"" if version is None else _announcement(version, self.ends_of(fd, told))
+        return b"" if version is None else _proxy_header(version, self.ends_of(fd, received))
+
+    # Claims, queues and retries
 
     def claim_soon(self, decision: Decision[Backend], claimant: Claimant) -> None:
         """Claim the pin of `decision` without a task, then call `claimant.claimed`.
@@ -248,171 +247,29 @@ class Connector:
         backend; or neither, if no backend is left or this node may not begin a session.
         """
         assert decision.proposal is not None
-        expected = self._expect(decision.proposal) if self._counts_claims else None
+        expected = self._count_expected(decision.proposal) if self._counts_claims else None
         self._table.claim_soon(
-            decision.proposal, partial(self._claimed, decision, claimant, expected)
+            decision.proposal, partial(self._on_claimed, decision, claimant, expected)
         )
 
-    def _expect(self, proposal: Proposal) -> Backend | None:
+    def _count_expected(self, proposal: Proposal) -> Backend | None:
         """Count a connection to the proposed backend during a claim, so that the policy sees it.
 
         Shared keys are exempt: the node's main process chooses their backends, and counts them.
         """
-        backend = None if proposal.is_shared else self._chooser.proposed_backend(proposal)
+        backend = None if proposal.is_shared else self._chooser.balancer.proposed_backend(proposal)
         if backend is not None:
             backend.enter()
         return backend
 
-    def holds(
-        self,
-        response: ResponseHead,
-        request: RequestHead | None,
-        upstream: Upstream,
-        located: Mapping[str, bytes],
-    ) -> bool:
-        """Pin any session that `response` begins; return whether the response must wait for that.
-
-        Some responses name that session only in their body. `located` is the result of
-        `BackendChooser.location_in`.
-        """
-        chooser = self._chooser
-        # `is_without_id` caches that an earlier look at the same head found no session id.
-        if response.is_without_id and request and request.is_without_id and not chooser.learns:
-            return False
-        # `hold_for` delays the whole response while its body is searched for an id. `watch_for`
-        # lets the body through, and delays only the piece that has the id.
-        if chooser.knows_handed_out and request is not None:
-            packet = begins_session(request, response)
-            if packet is not None:
-                upstream.hold_for(packet)
-                return True
-            if (events := begins_event_stream(request, response)) is not None:
-                upstream.watch_for(response, events)
-        if not (chooser.learns or has_id_field(response.forward)):
-            response.is_without_id = response.body.length >= 0
-            return False
-        if chooser.soap_names:
-            envelope = open_envelope(response, chooser.soap_names)
-            if envelope is not None:
-                upstream.hold_for(envelope)
-                return True
-        if chooser.learning_rules and request and (body := self.json_envelope(request, response)):
-            if response.body.length >= 0:
-                upstream.hold_for(body)
-                return True
-            upstream.watch_for(response, body)  # A stream must not wait for an id that it lacks.
-        return self.learn(response.forward, upstream.backend, upstream, located)
-
-    def json_envelope(self, request: RequestHead, response: ResponseHead) -> Envelope | None:
-        """Return an envelope that reads the ids of rules with `learn`; None if there are none."""
-        if request.method != b"POST" or response.status not in CREATING_STATUSES:
-            return None
-        rules = self._chooser.sessions.rules_to_learn(request, self._table_now())
-        if rules and is_searchable(response):
-            is_stream = (response.field(b"content-type") or b"").lower().startswith(EVENT_STREAM)
-            return Envelope(response, JsonIdReader(rules, self.meter.count_id, is_stream=is_stream))
-        for _ in rules:
-            self.meter.count_id(IdOutcome.UNREADABLE if response.body.length else IdOutcome.ABSENT)
-        return None
-
-    def learn(
-        self,
-        lines: bytes,
-        backend: Backend,
-        claimant: Claimant,
-        new_ids: Mapping[str, bytes] = NO_IDS,
-    ) -> bool:
-        """Pin the session that `backend` begins with a response, if there is one.
-
-        The agreed pin applies from the next request with that key on.
-
-        Args:
-            lines: the field lines of the response, which may have a session key.
-            backend: the sender of the response.
-            new_ids: the keys in its body or its `Location`; see `BackendChooser.learn`.
-
-        Returns:
-            Whether `claimant.claimed` will be called, once all claims are decided.
-        """
-        proposals = self._chooser.learn(lines, backend, self._table_now(), new_ids)
-        proposals += self.endpoints.endpoint_proposals(proposals, backend)
-        undecided = len(proposals)
-        waits = False
-        checks_issuer = new_ids and self._chooser.learning_rules
-
-        def decided(_: Pin | NoQuorumError) -> None:
-            nonlocal undecided
-            undecided -= 1
-            # If all claims are decided within the loop below, `waits` is still False, and the
-            # caller continues without a callback.
-            if not undecided and waits:
-                self._reactor.catch_up()
-                try:
-                    if checks_issuer:
-                        self._report_duplicate(new_ids, backend)
-                    claimant.claimed()
-                except Exception:
-                    end_failed(claimant)
-
-        for proposal in proposals:
-            self._table.claim_soon(proposal, decided)
-        waits = undecided > 0
-        if checks_issuer and not waits:
-            self._report_duplicate(new_ids, backend)
-        return waits
-
-    def _report_duplicate(self, new_ids: Mapping[str, bytes], backend: Backend) -> None:
-        pin = self._chooser.other_issuer(new_ids, backend, self._table_now())
-        if pin is None:
-            return
-        self.meter.count_id(IdOutcome.DUPLICATE)
-        if times := self._throttle.due(self._reactor.now, IdOutcome.DUPLICATE):
-            log.warning(
-                "two backends issued the same id",
-                pool=self._pool,
-                backend=backend.name,
-                pinned_to=pin.backend,
-                times=times,
-            )
-
-    async def inquire(self, inquiry: Proposal) -> UpstreamError | None:
-        """Fetch the pin of a session id, if the cluster has one; see `BackendChooser.inquiry`.
-
-        Return an error if the strict mode forbids to guess where a learned id belongs.
-        """
-        # For a learned id, the inquiry claims the placeholder backend `INQUIRED` under a separate
-        # key. That fetches the real pin without creating one; see `inquiry_key`.
-        is_learned = inquiry.backend == INQUIRED
-        try:
-            pin = await self._table.claim(inquiry)
-        except NoQuorumError as error:
-            is_refused = is_learned and self._table.is_strict
-            return UpstreamError(503, str(error), outcome=Reason.NO_QUORUM) if is_refused else None
-        if is_learned and pin.backend != INQUIRED:  # A worker may be unable to look this pin up.
-            self._chooser.sessions.presume_issued(inquiry_key(inquiry.key), self._table_now())
-        return None
-
-    def has_issued_id(self, request: RequestHead) -> bool:
-        """Return whether `request` may have a session id that a backend has issued."""
-        return self._chooser.sessions.may_have_issued_id(request, self._table_now())
-
-    def has_issued_id_in(self, request_line: bytes) -> bool:
-        """Do as `has_issued_id`, for an id in the query. The fast path calls this."""
-        method, target, _ = request_line.split(b" ")
-        return self._chooser.sessions.may_have_issued_id_in(method, target, self._table_now())
-
-    def learn_early(self, response: ResponseHead, backend: Backend) -> None:
-        """Pin the session of an interim response, which is not held: few clients read these."""
-        for proposal in self._chooser.learn(response.forward, backend, self._table_now()):
-            self._table.claim_soon(proposal, _ignore)
-
-    def _claimed(
+    def _on_claimed(
         self,
         decision: Decision[Backend],
         claimant: Claimant,
         expected: Backend | None,
         outcome: Pin | NoQuorumError,
     ) -> None:
+        """Finish `claim_soon`; `expected` is the result of `_count_expected`."""
         self._reactor.catch_up()
         if expected is not None:
             expected.leave()
@@ -447,7 +304,7 @@ class Connector:
         """Queue the request of `decision` at `backend`, which is full; see `Capacity.join`."""
         capacity = backend.whole.capacity
         assert capacity is not None
-        return capacity.join(on_end, owner, _is_free(decision))
+        return capacity.join(on_end, owner, _has_no_session(decision))
 
     def decide_retry(
         self, decision: Decision[Backend], tried: Collection[BackendName]
@@ -459,10 +316,12 @@ class Connector:
         again = copy(decision)
         backend = decision.backend
         assert backend is not None
-        may_leave = _is_free(decision) and decision.pin is None
-        if may_leave and self._chooser.has_alternative(backend, tried):
+        may_leave = _has_no_session(decision) and decision.pin is None
+        if may_leave and self._chooser.balancer.has_alternative(backend, tried):
             self._chooser.redirect(again, tried)
         return again if again.backend is not None and again.backend.takes_pinned else None
+
+    # Connections without a task
 
     def take(
         self,
@@ -546,8 +405,9 @@ class Connector:
         return upstream
 
     def _announce(self, upstream: Upstream, version: ProxyVersion, client: AnnouncedClient) -> None:
+        """Send the PROXY header of `client`, after which no other client may use `upstream`."""
         upstream.is_private = True
-        upstream.send(_announcement(version, self.ends_of(client.fd, client.ends)))
+        upstream.send(_proxy_header(version, self.ends_of(client.fd, client.ends)))
 
     def _open(self, backend: Backend, *, is_in_pieces: bool) -> Upstream | None:
         """Begin to open a connection, unless that takes a look-up or a handshake."""
@@ -557,13 +417,13 @@ class Connector:
             sock = begin_connecting(backend.place)
         except OSError:
             return None
-        if sock.fileno() >= left_to_requests():
+        if sock.fileno() >= left_to_requests():  # The node is out of descriptors.
             sock.close()
             return None
         if is_in_pieces:
             no_delay(sock)
         self._counters.connects += 1
-        connect_s = self._connect_timeout_s / 2
+        connect_s = self._connect_timeout_s / 2  # `obtain` tries again with the other half.
         try:
             upstream = Upstream(self._reactor, sock, backend, self._parser, connect_s=connect_s)
         except Exception:
@@ -571,6 +431,8 @@ class Connector:
             raise
         backend.enter()
         return upstream
+
+    # Connections in a task
 
     async def obtain(
         self,
@@ -603,7 +465,7 @@ class Connector:
             None if the client has left the pool; `dispatch.step` then says what follows.
         """
         waits = waits or Waits()
-        wish = _Requirements(fresh, client, upgrades, ends, turn, waits, host)
+        needs = _Requirements(fresh, client, upgrades, ends, turn, waits, host)
         # The first attempt got half of the time-out. Any longer wait was this node's own delay.
         timeout_s = max(self._connect_timeout_s - waited_s, self._connect_timeout_s / 2)
         try:
@@ -617,7 +479,7 @@ class Connector:
                     waits.change_to(Wait.PIN, trio.current_time())
                     await self.identify(dispatch.decision, backend)
                     dispatch.resume()
-                elif upstream := await self._attempt(dispatch, wish, timeout_s, on_failed):
+                elif upstream := await self._attempt(dispatch, needs, timeout_s, on_failed):
                     return upstream
                 elif dispatch.failed:
                     timeout_s = self._connect_timeout_s
@@ -628,7 +490,7 @@ class Connector:
     async def _attempt(
         self,
         dispatch: Dispatch[Any, Backend],
-        wish: "_Requirements",
+        needs: "_Requirements",
         timeout_s: float,
         on_failed: Callable[[Backend], None],
     ) -> Upstream | None:
@@ -636,16 +498,20 @@ class Connector:
         decision = dispatch.decision
         backend = decision.backend
         assert backend is not None
-        is_free = _is_free(decision)
-        roams = is_free and not dispatch.is_last_attempt  # The last attempt stays in its queue.
-        wish = replace(wish, is_free=is_free or bool(dispatch.failed), roams=roams)
+        has_no_session = _has_no_session(decision)
+        needs = replace(
+            needs,
+            may_use_any_backend=has_no_session or bool(dispatch.failed),
+            # The last attempt stays in its queue.
+            may_redispatch=has_no_session and not dispatch.is_last_attempt,
+        )
         try:
             if backend.endpoints:
-                upstream = await self._reach_endpoint(decision, wish, timeout_s, dispatch.failed)
+                upstream = await self._reach_endpoint(decision, needs, timeout_s, dispatch.failed)
             else:
-                has_other = self._chooser.has_alternative(backend, dispatch.failed)
-                upstream = await self._reach_patiently(
-                    backend, wish, timeout_s, has_other=has_other
+                has_other = self._chooser.balancer.has_alternative(backend, dispatch.failed)
+                upstream = await self._reach_through_restart(
+                    backend, needs, timeout_s, has_other=has_other
                 )
         except _ElsewhereError:
             dispatch.turned_away()
@@ -700,7 +566,7 @@ class Connector:
         """Do as `claim_soon`, in a task; a second proposal avoids the `failed` backends."""
         proposal = decision.proposal
         assert proposal is not None
-        expected = self._expect(proposal) if self._counts_claims else None
+        expected = self._count_expected(proposal) if self._counts_claims else None
         outcome: Pin | NoQuorumError
         try:
             outcome = await self._table.claim(proposal)
@@ -714,9 +580,9 @@ class Connector:
     async def _reach_endpoint(
         self,
         decision: Decision[Backend],
-        wish: "_Requirements",
+        needs: "_Requirements",
         timeout_s: float,
-        elsewhere: Mapping[BackendName, UpstreamError],
+        failed_backends: Mapping[BackendName, UpstreamError],
     ) -> Upstream:
         """Return a connection to the endpoint of a session, or to the next one if that fails."""
         failed: list[Backend] = []
@@ -729,12 +595,12 @@ class Connector:
                 break
             is_last = len(failed) + 1 >= len(endpoint.whole.endpoints)
             try:
-                return await self._reach_patiently(
+                return await self._reach_through_restart(
                     endpoint,
-                    wish,
+                    needs,
                     timeout_s if is_last else min(timeout_s, ENDPOINT_S_MAX),
                     has_other=not is_last
-                    or self._chooser.has_alternative(endpoint.whole, elsewhere),
+                    or self._chooser.balancer.has_alternative(endpoint.whole, failed_backends),
                 )
             except UpstreamError as latest:
                 if latest.status == 503:  # This node is to blame, so no other address helps.
@@ -744,8 +610,8 @@ class Connector:
                 timeout_s = self._connect_timeout_s
         raise error
 
-    async def _reach_patiently(
-        self, backend: Backend, wish: "_Requirements", timeout_s: float, *, has_other: bool
+    async def _reach_through_restart(
+        self, backend: Backend, needs: "_Requirements", timeout_s: float, *, has_other: bool
     ) -> Upstream:
         """Do the same as `_reach`, but wait for a backend that may be restarting; see `Outage`.
 
@@ -754,7 +620,7 @@ class Connector:
         outage = backend.outage
         first_tried_at = math.inf
         upstream = None
-        reach = partial(self._reach, backend, wish, timeout_s)
+        reach = partial(self._reach, backend, needs, timeout_s)
         until: float | None = None
         while True:
             try:
@@ -774,7 +640,7 @@ class Connector:
             first_tried_at = min(first_tried_at, tried_at)
             if outage.note_refusal(tried_at) and last_error.may_be_restart:
                 self.log_restart(backend, str(last_error))
-            if not last_error.may_be_restart or (wish.is_free and has_other):
+            if not last_error.may_be_restart or (needs.may_use_any_backend and has_other):
                 break
             # With an alternative, the wait counts from the start of the outage. Without one, each
             # request gets the full time.
@@ -799,28 +665,28 @@ class Connector:
             return {}
         return {"pool": self._pool, "backend": backend.name, "reason": reason, "times": times}
 
-    async def _reach(self, backend: Backend, wish: "_Requirements", timeout_s: float) -> Upstream:
+    async def _reach(self, backend: Backend, needs: "_Requirements", timeout_s: float) -> Upstream:
         """Queue for a slot at `backend` if necessary; return an idle or a new connection."""
         capacity = backend.whole.capacity
-        turn = wish.turn
+        entry = needs.queue_entry
         # Release any reserved slot. If it was at this backend, the request need not queue again.
-        had_slot = turn is not None and turn.leave() and turn.capacity is capacity
+        had_slot = entry is not None and entry.leave() and entry.capacity is capacity
         if capacity is not None and not had_slot:
-            wish.waits.change_to(Wait.QUEUE, trio.current_time())
-            if not await capacity.wait(roams=wish.roams):
+            needs.waits.change_to(Wait.QUEUE, trio.current_time())
+            if not await capacity.wait(roams=needs.may_redispatch):
                 raise _ElsewhereError
         if backend.is_cut_off:
             raise _ElsewhereError
-        wish.waits.change_to(Wait.CONNECTION, trio.current_time())
+        needs.waits.change_to(Wait.CONNECTION, trio.current_time())
         proxy_version = backend.whole.announces
-        if not (wish.fresh or wish.upgrades or proxy_version):
+        if not (needs.fresh or needs.upgrades or proxy_version):
             idle = (
-                take_named(backend, wish.host, trio.current_time(), is_repeatable=False)
+                take_named(backend, needs.host, trio.current_time(), is_repeatable=False)
                 if self.names_hosts
                 else take_idle(
                     backend,
                     trio.current_time(),
-                    client=wish.client,
+                    client=needs.client,
                     is_repeatable=False,
                     has_waited=True,
                 )
@@ -830,14 +696,14 @@ class Connector:
         backend.enter()
         upstream: Upstream | None = None
         try:
-            if self._http2 is None or wish.upgrades:
+            if self._http2 is None or needs.upgrades:
                 proxy_header = (
-                    b"" if proxy_version is None else _announcement(proxy_version, wish.ends)
+                    b"" if proxy_version is None else _proxy_header(proxy_version, needs.ends)
                 )
-                upstream = await self._connect(backend, proxy_header, timeout_s, wish.host)
+                upstream = await self._connect(backend, proxy_header, timeout_s, needs.host)
             else:
                 upstream = await self._http2.obtain(
-                    backend, wish.client, fresh=wish.fresh, timeout_s=timeout_s
+                    backend, needs.client, fresh=needs.fresh, timeout_s=timeout_s
                 )
         except UpstreamError as error:
             if error.status != 503:  # A 503 is the fault of this node.
@@ -859,6 +725,7 @@ class Connector:
         announcement: bytes = b"",
         host: str = "",
     ) -> socket.socket:
+        """Connect to `backend`, send the PROXY header `announcement` if any, and set up TLS."""
         self._counters.connects += 1
         address = backend.address
         scheduler = self._reactor.scheduler
@@ -875,6 +742,7 @@ class Connector:
     async def _connect(
         self, backend: Backend, announcement: bytes, timeout_s: float, host: str
     ) -> Upstream:
+        """Open an HTTP/1.1 or TCP connection. `FileConnector` overrides this, and `_open`."""
         sock = await self._open_socket(self._tls, backend, timeout_s, announcement, host)
         kind = Upstream if self._http2 is None else UpgradingUpstream
         try:
@@ -895,29 +763,25 @@ class _Requirements:
     client: ClientKey
     upgrades: bool
     ends: AddressPair | None
-    turn: QueuedRequest | None
+    queue_entry: QueuedRequest | None
     waits: Waits
     host: str
-    is_free: bool = False
+    may_use_any_backend: bool = False
     """Whether the request may go to any backend: it has no session yet, or its backend failed."""
-    roams: bool = False
+    may_redispatch: bool = False
     """Whether another backend will do as well if the first one has no room."""
 
 
-def _is_free(decision: Decision[Backend]) -> bool:
+def _has_no_session(decision: Decision[Backend]) -> bool:
     """Return whether the request may go to any backend, because none knows its session yet."""
     # A minted key was generated just now, for a new load-balancer cookie.
     return decision.minted or decision.rule is None
 
 
-def _announcement(version: ProxyVersion, ends: AddressPair | None) -> bytes:
+def _proxy_header(version: ProxyVersion, ends: AddressPair | None) -> bytes:
     """Return the PROXY header for a client; `ends`: see `Connector.ends_of`."""
     return write_own_header(version) if ends is None else write_header(version, ends)
 
 
 class _ElsewhereError(Exception):
     """Raised when a request no longer waits for its backend, and another one has to be chosen."""
-
-
-def _ignore(_: Pin | NoQuorumError) -> None:
-    """Do nothing, as the next request with the key looks up the pin."""

@@ -29,7 +29,7 @@ from meshlb.core.affinity.address_pins import (
     pinned_address,
     renew_address,
 )
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.session_key import KeyRule, hash_key
 from meshlb.core.load.rate_limits import Limit
 from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal, endpoint_key

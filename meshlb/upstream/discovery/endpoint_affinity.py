@@ -18,8 +18,8 @@ import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from meshlb.core.affinity.backend_chooser import Decision, pinned_at
 from meshlb.core.affinity.cookie import LbCookie
+from meshlb.core.affinity.decision import Decision, pinned_at
 from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.affinity.version_pins import pool_named_by

@@ -324,7 +324,7 @@ class Discoverer:
         room = math.inf if among is None else PREPARED_PODS_MAX
         for pool, service in self._new_services(pools).items():
             # At start-up the pool is already in use, and `follow` fills it.
-            if not pool.chooser.is_notified and room > 0:
+            if not pool.chooser.balancer.is_notified and room > 0:
                 with Contained("discovery"):
                     room -= len(self._list_pods(pool, PodDiscovery(service)))
                 await trio.lowlevel.checkpoint()

@@ -33,8 +33,11 @@ class BadTable:
 def break_table(rig: Rig, *verbs: str) -> BadTable:
     pool = next(iter(rig.plane.pools.values()))
     table = BadTable(rig, *verbs)
-    pool.chooser._table = pool.connector._table = rig.plane.tunnels._table = table
-    pool.chooser.sessions._table = table
+    chooser, connector = pool.chooser, pool.connector
+    parts = chooser.sessions, chooser.pins, chooser.issued_keys, chooser.old_proxy
+    for each in (chooser, *parts, chooser.cache_policy, connector, connector.learner):
+        each._table = table
+    rig.plane.tunnels._table = table
     return table
 
 

@@ -10,8 +10,9 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, Protocol, TypeVar
 
-from meshlb.core.affinity.backend_chooser import BackendChooser, Decision
+from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieSealer
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import Pin
 from meshlb.model import (
@@ -112,7 +113,7 @@ class Proxy:
                 KeyRule(StickyBy.COOKIE, COOKIE, ttl_s),
             )
         )
-        process.pins.choose_by_hash = self.by_address.choose_by_hash
+        process.pins.choose_by_hash = self.by_address.balancer.choose_by_hash
 
     def _override(self, override: BackendOverride) -> None:
         self.backends[override.backend].override = override.state
@@ -198,7 +199,7 @@ class Clients:
         """The session key of a client that is known by its address."""
         proxy = next(iter(self._proxies.values()))
         rule = KeyRule(StickyBy.SOURCE_IP, "", self._plan.ttl_s)
-        return proxy.by_address.hash(rule, _address(number))
+        return proxy.by_address.hasher.hash(rule, _address(number))
 
     def _request(self, proxy: Proxy, number: int) -> None:
         now = proxy.process.table_now()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshlb.core.affinity import backend_chooser
+from meshlb.core.affinity import cache_policy, cookie_writer
 from meshlb.model import BackendName, BackendState
 from meshlb.native import is_compiled
 from meshlb.net.reactor import Reactor
@@ -617,7 +617,8 @@ async def test_a_backend_under_maintenance_gets_nothing_more(tmp_path):
 
 
 async def test_a_login_gets_a_younger_cookie(tmp_path, monkeypatch):
-    monkeypatch.setattr(backend_chooser, "FRESH_S", 0.0)
+    monkeypatch.setattr(cache_policy, "FRESH_S", 0.0)
+    monkeypatch.setattr(cookie_writer, "FRESH_S", 0.0)
     async with known(tmp_path) as session:
         await session.ask()
         await trio.sleep(1.1)  # Cookies count whole seconds.

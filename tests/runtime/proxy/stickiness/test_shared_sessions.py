@@ -30,7 +30,7 @@ async def test_sessions_begin_and_move_where_all_pools_can_serve_them(rig):
     await served(rig, "s1", b"X-Key: 0")
     for name in ("s1", "s2"):
         rig.backend(name, "ws").set_healthy(False)
-        assert rig.plane.pools["app"].chooser.takes_sessions
+        assert rig.plane.pools["app"].chooser.balancer.takes_sessions
     await served(rig, "s1", b"X-Key: 0")
     for key in (1, 2, 3):
         await served(rig, "s3", b"X-Key: %d" % key)
@@ -43,7 +43,7 @@ async def test_sessions_begin_and_move_where_all_pools_can_serve_them(rig):
 async def test_an_unpin_covers_the_pins_from_before_the_pools_shared(rig):
     pool, table = rig.plane.pools["app"], rig.table
     for name in ("app", "ws"):
-        key = pool.chooser.hash(pool.rules[0], b"ann", name)
+        key = pool.chooser.hasher.hash(pool.rules[0], b"ann", name)
         await table.claim(Proposal(key, name, "s1", pool.rules[0].kind.recorded_as, 600, None))
     table.unpin = lambda key: table.pins.pop(key, None) is not None
     mesh = SimpleNamespace(table=table, clock=table)

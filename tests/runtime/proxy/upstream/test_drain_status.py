@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import trio
 
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.model import BackendState
 from meshlb.upstream.backend import EndpointState, endpoint_states, set_addresses, use_endpoints
 from meshlb.upstream.health.panic import kept_by_panic

@@ -37,7 +37,8 @@ async def remainder(
         overrides=SimpleNamespace(latest=lambda *_: order), clock=SimpleNamespace(now=lambda: NOW)
     )
     store = SimpleNamespace(search=lambda *_: ([(bytes(16), pin)], None))
-    pool = SimpleNamespace(name="app", rules=[rule], chooser=SimpleNamespace(old_cookie=old))
+    chooser = SimpleNamespace(old_proxy=SimpleNamespace(cookie=old))
+    pool = SimpleNamespace(name="app", rules=[rule], chooser=chooser)
     pool.sharing, pool.has_rooms = lambda _: [pool], False
     return await DrainCommands(mesh, store, SimpleNamespace(ask=ask), lambda _: ahead_s).remainder(
         pool, SimpleNamespace(name="s1", is_sticky=True)

@@ -5,8 +5,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random
 
-from meshlb.core.affinity.backend_chooser import BackendChooser, Decision
+from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieSealer
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
@@ -131,7 +132,7 @@ def backend_name(decision: Decision[Backend]) -> str | None:
 
 def issue(pool: FakePool, backend: str, lines: bytes = b"", **said: bytes) -> SessionKey:
     """Let `backend` issue a session id, and pin it."""
-    [learnt] = pool.chooser.learn(lines, pool.backends[backend], NOW, said)
+    [learnt] = pool.chooser.issued_keys.propose_pins(lines, pool.backends[backend], NOW, said)
     pool.table.pins[learnt.key] = replace(pin_of(backend), by=learnt.by)
     return learnt.key
 

@@ -5,7 +5,9 @@ from random import Random
 
 import pytest
 
-from meshlb.core.affinity.backend_chooser import FRESH_S, BackendChooser, Decision
+from meshlb.core.affinity.backend_chooser import BackendChooser
+from meshlb.core.affinity.cookie_writer import FRESH_S
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.issued_session_ids import PLACES
 from meshlb.core.affinity.session_key import CookieOptions, KeyRule
 from meshlb.core.affinity.table import moves_of
@@ -122,13 +124,13 @@ def test_a_cookie_in_use_is_sealed_again_so_that_it_outlives_its_ttl():
 def test_renewing_touches_a_live_pin_and_does_not_restore_a_lost_one():
     pool = FakePool(COOKIE)
     decision = pool.ask(cookie_field(pool.ask()))
-    pool.chooser.renew(decision, NOW)
+    pool.chooser.pins.renew(decision, NOW)
     assert pool.table.touched == []
-    pool.chooser.renew(decision, NOW + 700)
+    pool.chooser.pins.renew(decision, NOW + 700)
     assert pool.table.touched == [decision.key]
     pool.table.pins.clear()
-    pool.chooser.renew(decision, NOW + 800)
-    FakePool().chooser.renew(FakePool().ask(), NOW)
+    pool.chooser.pins.renew(decision, NOW + 800)
+    FakePool().chooser.pins.renew(FakePool().ask(), NOW)
     assert pool.table.touched == [decision.key]
     assert pool.table.pins == {}
 
@@ -185,7 +187,7 @@ def test_a_tcp_client_is_known_by_its_address_and_has_no_cookie():
     pool = FakePool(COOKIE, HEADER, ADDRESS)
     decision = pool.chooser.route(None, b"192.0.2.1", NOW)
     assert decision.rule is ADDRESS
-    assert decision.key == pool.chooser.hash(ADDRESS, b"192.0.2.1")
+    assert decision.key == pool.chooser.hasher.hash(ADDRESS, b"192.0.2.1")
     assert FakePool(COOKIE).chooser.route(None, b"192.0.2.1", NOW).backend is not None
 
 
@@ -232,9 +234,9 @@ def test_a_value_stands_for_a_key_under_each_rule():
     first = pool.settled(pool.ask(), pin_of("s1"))
     assert pool.keys_of(first.cookie)[0] == first.key
     assert pool.keys_of(b"k") == [
-        pool.chooser.hash(HEADER, b"k"),
-        pool.chooser.hash(ADDRESS, b"k"),
-        *(pool.chooser.hash(KeyRule(by, place, ttl_s=600), b"k") for by, place in PLACES),
+        pool.chooser.hasher.hash(HEADER, b"k"),
+        pool.chooser.hasher.hash(ADDRESS, b"k"),
+        *(pool.chooser.hasher.hash(KeyRule(by, place, ttl_s=600), b"k") for by, place in PLACES),
     ]
 
 
@@ -245,38 +247,41 @@ def test_a_value_stands_for_a_key_under_each_rule():
 def test_an_address_is_found_however_it_is_written(written, is_known_as):
     pool = FakePool(HEADER, ADDRESS)
     assert pool.keys_of(written) == [
-        pool.chooser.hash(HEADER, written),
-        pool.chooser.hash(ADDRESS, is_known_as),
+        pool.chooser.hasher.hash(HEADER, written),
+        pool.chooser.hasher.hash(ADDRESS, is_known_as),
     ]
 
 
 def test_a_session_that_an_application_begins_is_claimed_for_the_backend_that_began_it():
     pool = FakePool(HEADER, APP_COOKIE, ADDRESS)
-    assert pool.chooser.learns
-    [learnt] = pool.chooser.learn(SET_SID, pool.backends["s3"], NOW)
+    assert pool.chooser.issued_keys.has_configured_keys
+    [learnt] = pool.chooser.issued_keys.propose_pins(SET_SID, pool.backends["s3"], NOW)
     assert (learnt.backend, learnt.by, learnt.ttl_s) == ("s3", KeySource.APP_COOKIE, 600)
     assert pool.ask(b"Cookie: sid=7").key == learnt.key
-    assert pool.chooser.learn(b"Set-Cookie: other=7\r\n", pool.backends["s3"], NOW) == []
+    assert (
+        pool.chooser.issued_keys.propose_pins(b"Set-Cookie: other=7\r\n", pool.backends["s3"], NOW)
+        == []
+    )
 
 
 def test_a_session_that_is_known_is_not_claimed_again():
     pool = FakePool(APP_COOKIE)
-    [learnt] = pool.chooser.learn(SET_SID, pool.backends["s3"], NOW)
+    [learnt] = pool.chooser.issued_keys.propose_pins(SET_SID, pool.backends["s3"], NOW)
     pool.table.pins[learnt.key] = pin_of("s3")
-    assert pool.chooser.learn(SET_SID, pool.backends["s3"], NOW) == []
+    assert pool.chooser.issued_keys.propose_pins(SET_SID, pool.backends["s3"], NOW) == []
 
 
 def test_a_deletion_next_to_a_new_cookie_does_not_begin_a_second_session():
     pool = FakePool(APP_COOKIE)
     deletion = b"Set-Cookie: sid=deleted; Max-Age=0; Path=/shop/\r\n"
     for lines in (SET_SID + deletion, deletion + SET_SID):
-        [learnt] = pool.chooser.learn(lines, pool.backends["s3"], NOW)
+        [learnt] = pool.chooser.issued_keys.propose_pins(lines, pool.backends["s3"], NOW)
         assert pool.ask(b"Cookie: sid=7").key == learnt.key
 
 
 def test_an_old_cookie_in_front_does_not_hide_that_of_the_session():
     pool = FakePool(APP_COOKIE)
-    [learnt] = pool.chooser.learn(SET_SID, pool.backends["s3"], NOW)
+    [learnt] = pool.chooser.issued_keys.propose_pins(SET_SID, pool.backends["s3"], NOW)
     pool.table.pins[learnt.key] = pin_of("s3")
     for cookies in (b"sid=old; sid=7", b"sid=7; sid=old", b"a=b;sid=;sid = older; sid=7 "):
         assert pool.ask(b"Cookie: " + cookies).backend.name == "s3"
@@ -286,7 +291,9 @@ def test_an_old_cookie_in_front_does_not_hide_that_of_the_session():
 @pytest.mark.parametrize(("given", "said"), [(b'"7.s3"', b"7.s3"), (b"7.s3", b'"7.s3"')])
 def test_a_client_may_leave_out_the_quotes_of_a_cookie_or_add_them(given: bytes, said: bytes):
     pool = FakePool(APP_COOKIE)
-    [learnt] = pool.chooser.learn(SET_SID.replace(b"7", given), pool.backends["s3"], NOW)
+    [learnt] = pool.chooser.issued_keys.propose_pins(
+        SET_SID.replace(b"7", given), pool.backends["s3"], NOW
+    )
     pool.table.pins[learnt.key] = pin_of("s3")
     assert pool.ask(b'Cookie: $Version="1"; sid=' + said + b'; $Path="/"').key == learnt.key
 
@@ -294,7 +301,7 @@ def test_a_client_may_leave_out_the_quotes_of_a_cookie_or_add_them(given: bytes,
 def test_a_client_of_engineio_without_cookies_comes_back_by_its_session():
     for rules in ((COOKIE,), (KeyRule(StickyBy.QUERY, "sid", ttl_s=600),)):
         pool = FakePool(*rules)
-        assert pool.chooser.knows_handed_out
+        assert pool.chooser.issued_keys.has_protocol_ids
         key = issue(pool, "s3", sid=b"7")
         for _ in range(3):
             again = pool.ask(target=b"/socket.io/?EIO=4&transport=polling&sid=7")
@@ -304,7 +311,7 @@ def test_a_client_of_engineio_without_cookies_comes_back_by_its_session():
 
 def test_an_id_that_no_backend_has_issued_does_not_hide_a_new_client():
     assert FakePool(COOKIE).ask(target=b"/?EIO=4&sid=7").minted
-    assert not FakePool(ADDRESS, COOKIE).chooser.knows_handed_out
+    assert not FakePool(ADDRESS, COOKIE).chooser.issued_keys.has_protocol_ids
 
 
 @pytest.mark.parametrize("rules", [(COOKIE,), (KeyRule(StickyBy.HEADER, "mcp-session-id", 600),)])
@@ -373,7 +380,7 @@ def test_a_request_with_a_cookie_and_an_issued_id_keeps_both_alive(backend: str)
     decision = pool.ask(cookie_field(visit), target=b"/?sid=7", now=NOW + 1_000)
     assert set(pool.table.touched) == {visit.key, key}
     pool.table.touched.clear()
-    pool.chooser.renew(decision, NOW + 1_100)
+    pool.chooser.pins.renew(decision, NOW + 1_100)
     assert set(pool.table.touched) == {visit.key, key}
 
 
@@ -417,10 +424,10 @@ def test_a_websocket_goes_where_its_session_of_engineio_is_whatever_cookie_it_br
 
 
 def test_rules_behind_one_that_always_matches_learn_no_sessions():
-    assert not FakePool(ADDRESS, APP_COOKIE).chooser.learns
-    assert not FakePool(COOKIE, ADDRESS, HEADER).chooser.learns
-    assert FakePool(APP_COOKIE, COOKIE).chooser.learns
-    assert FakePool(COOKIE, APP_COOKIE).chooser.learns
+    assert not FakePool(ADDRESS, APP_COOKIE).chooser.issued_keys.has_configured_keys
+    assert not FakePool(COOKIE, ADDRESS, HEADER).chooser.issued_keys.has_configured_keys
+    assert FakePool(APP_COOKIE, COOKIE).chooser.issued_keys.has_configured_keys
+    assert FakePool(COOKIE, APP_COOKIE).chooser.issued_keys.has_configured_keys
 
 
 def test_a_rule_behind_the_cookie_chooses_for_a_first_visit_and_the_cookie_keeps_it():
@@ -465,16 +472,18 @@ def test_the_session_behind_a_first_visit_is_found_for_its_limits():
 def test_a_decision_holds_until_its_pin_or_its_cookie_has_to_be_renewed():
     pool = FakePool(COOKIE)
     first = pool.ask()
-    assert pool.chooser.reuse_terms(first, NOW) is None  # The client has yet to get its cookie.
+    assert (
+        pool.chooser.cache_policy.validity(first, NOW) is None
+    )  # The client has yet to get its cookie.
     again = pool.ask(cookie_field(first))
-    until, check_logins_from, moves = pool.chooser.reuse_terms(again, NOW)
+    until, check_logins_from, moves = pool.chooser.cache_policy.validity(again, NOW)
     assert NOW < until < again.pin.expires_at
     assert check_logins_from == NOW + 30
     assert moves == pool.table.moves[0]
     assert pool.ask(cookie_field(first), now=until - 0.1).cookie is None
     later = pool.ask(cookie_field(first), now=until + 0.1)
     assert later.cookie is not None or first.key in pool.table.touched
-    assert pool.chooser.reuse_terms(again, until + 0.1) is None
+    assert pool.chooser.cache_policy.validity(again, until + 0.1) is None
 
 
 def test_a_decision_does_not_hold_where_the_pin_has_moved_or_is_not_agreed_on():
@@ -483,13 +492,13 @@ def test_a_decision_does_not_hold_where_the_pin_has_moved_or_is_not_agreed_on():
     again = pool.ask(cookie_field(first))
     pool.table.pins[first.key] = pin_of("s2", epoch=1)
     pool.table.moves[0] += 1
-    assert pool.chooser.reuse_terms(again, NOW) is None
+    assert pool.chooser.cache_policy.validity(again, NOW) is None
     pool.table.pins[first.key] = replace(again.pin, rank=Rank.PROVISIONAL)
-    assert pool.chooser.reuse_terms(pool.ask(cookie_field(first)), NOW) is None
+    assert pool.chooser.cache_policy.validity(pool.ask(cookie_field(first)), NOW) is None
     pool.table.pins[first.key] = again.pin
-    assert pool.chooser.reuse_terms(again, NOW) is not None
+    assert pool.chooser.cache_policy.validity(again, NOW) is not None
     pool.table.moves[0] = 0
-    assert pool.chooser.reuse_terms(again, NOW) is None
+    assert pool.chooser.cache_policy.validity(again, NOW) is None
 
 
 def test_a_pin_is_looked_up_again_only_if_some_pin_has_moved_since_the_decision():
@@ -498,10 +507,10 @@ def test_a_pin_is_looked_up_again_only_if_some_pin_has_moved_since_the_decision(
     pool.ask(cookie_field(first))  # This stores the pin.
     pool.table.look_ups = 0
     again = pool.ask(cookie_field(first))
-    assert pool.chooser.reuse_terms(again, NOW) is not None
+    assert pool.chooser.cache_policy.validity(again, NOW) is not None
     assert pool.table.look_ups == 1
     pool.table.moves[0] += 1
-    assert pool.chooser.reuse_terms(again, NOW)[2] == pool.table.moves[0]
+    assert pool.chooser.cache_policy.validity(again, NOW)[2] == pool.table.moves[0]
     assert pool.table.look_ups == 2
 
 
@@ -509,7 +518,7 @@ def test_a_decision_does_not_hold_if_the_table_has_not_stored_the_pin_of_its_coo
     pool = FakePool(COOKIE)
     again = pool.ask(cookie_field(pool.ask()))
     pool.table.pins.clear()
-    assert pool.chooser.reuse_terms(again, NOW) is None
+    assert pool.chooser.cache_policy.validity(again, NOW) is None
 
 
 def test_the_move_of_a_pin_changes_only_the_count_of_its_own_key():
@@ -551,7 +560,7 @@ def test_a_client_that_leaves_for_a_login_gets_a_young_cookie_once(later_s, same
     now = NOW + later_s
     decision = pool.ask(cookie_field(pool.ask()), now=now)
     assert decision.cookie is None
-    assert (pool.chooser.refreshed(decision, now).cookie is not None) is is_renewed
+    assert (pool.chooser.cookies.refreshed(decision, now).cookie is not None) is is_renewed
 
 
 def test_the_body_is_needed_only_if_no_rule_before_the_one_for_soap_finds_a_key():
@@ -584,11 +593,11 @@ def test_only_another_backend_of_the_same_precedence_is_an_alternative():
     pool = FakePool(COOKIE)
     s1, s2, s3 = pool.backends.values()
     s3.precedence = (1, False)
-    assert pool.chooser.has_alternative(s1)
-    assert not pool.chooser.has_alternative(s1, failed=[s2.name])
+    assert pool.chooser.balancer.has_alternative(s1)
+    assert not pool.chooser.balancer.has_alternative(s1, failed=[s2.name])
     s2.takes_new = False
-    assert not pool.chooser.has_alternative(s1)
-    assert pool.chooser.has_alternative(s3)
+    assert not pool.chooser.balancer.has_alternative(s1)
+    assert pool.chooser.balancer.has_alternative(s3)
 
 
 def test_a_pin_to_a_backend_outside_of_the_pool_is_touched_like_any_other():
@@ -604,7 +613,7 @@ def test_a_pin_to_a_backend_outside_of_the_pool_is_touched_like_any_other():
         draw=Random(0).randbytes,
         find_unknown=lambda name, made_at: moved_pod,
     )
-    key = chooser.hash(ADDRESS, b"192.0.2.1")
+    key = chooser.hasher.hash(ADDRESS, b"192.0.2.1")
     table.pins[key] = pin_of("elsewhere", expires_at=NOW + 1)
     assert chooser.route(None, b"192.0.2.1", NOW).backend is moved_pod
     assert table.touched == [key]
@@ -616,7 +625,7 @@ def test_a_new_key_is_unproven_unless_a_backend_issues_it_or_a_tunnel_uses_it() 
         pool.ask(b"X-Key: a").proposal,
         pool.ask(b"X-Key: a", b"Connection: upgrade", b"Upgrade: websocket").proposal,
         pool.chooser.route(None, b"192.0.2.1", NOW).proposal,
-        pool.chooser.learn(b"X-Key: a\r\n", pool.backends["s1"], NOW)[0],
+        pool.chooser.issued_keys.propose_pins(b"X-Key: a\r\n", pool.backends["s1"], NOW)[0],
     ]
     assert [each and each.is_unproven for each in proposals] == [True, False, False, False]
 

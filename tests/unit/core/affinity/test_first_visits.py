@@ -5,7 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from meshlb.core.affinity.backend_chooser import UNRECORDED_S_MAX, pinned_at
+from meshlb.core.affinity.decision import pinned_at
+from meshlb.core.affinity.pin_keeper import UNRECORDED_S_MAX
 from meshlb.core.protocols.http.request import RequestParser
 from tests.unit.core.affinity.chooser import (
     ADDRESS,
@@ -30,7 +31,7 @@ def test_the_shortcut_decides_like_full_routing(rules):
             expected.key,
             expected.cookie,
         )
-        assert short.chooser.cookie_lines(got, request, secure=secure) == (
+        assert short.chooser.cookies.lines(got, request, secure=secure) == (
             b"Set-Cookie: MESHLB=%b; Path=/; HttpOnly%b\r\n" % (got.cookie, b"; Secure" * secure)
         )
     assert short.table.pins == full.table.pins == {}
@@ -105,12 +106,12 @@ def test_an_upgrade_and_a_backend_with_several_addresses_get_their_pin_at_once()
 def test_a_first_response_gets_its_pin_only_if_it_takes_long():
     pool = FakePool(COOKIE)
     first = pool.ask()
-    pool.chooser.renew(first, NOW + UNRECORDED_S_MAX - 0.1)
+    pool.chooser.pins.renew(first, NOW + UNRECORDED_S_MAX - 0.1)
     assert pool.table.pins == {}
-    pool.chooser.renew(first, NOW + UNRECORDED_S_MAX)
+    pool.chooser.pins.renew(first, NOW + UNRECORDED_S_MAX)
     assert pool.table.pins[first.key].backend == "s1"
     pool.table.pins.clear()
-    pool.chooser.renew(first, NOW + 2 * UNRECORDED_S_MAX)
+    pool.chooser.pins.renew(first, NOW + 2 * UNRECORDED_S_MAX)
     assert pool.table.pins == {}
 
 
@@ -129,7 +130,7 @@ def test_a_first_request_that_ends_at_a_backend_without_sessions_gets_no_cookie(
     pool.backends["s3"].is_sticky = False
     first = pool.ask()
     pool.chooser.redirect(first, {"s1", "s2"})
-    pool.chooser.renew(first, NOW + UNRECORDED_S_MAX)
+    pool.chooser.pins.renew(first, NOW + UNRECORDED_S_MAX)
     assert (backend_name(first), first.cookie, pool.table.pins) == ("s3", None, {})
 
 
@@ -162,5 +163,5 @@ def test_a_session_is_as_old_as_its_cookie_even_if_its_pin_is_new():
 def test_a_backend_that_is_put_back_keeps_its_turn():
     pool = FakePool(COOKIE)
     unused = pool.chooser.begin_unrecorded(NOW)
-    pool.chooser.put_back(unused.backend)
+    pool.chooser.balancer.put_back(unused.backend)
     assert [backend_name(pool.ask()) for _ in range(3)] == ["s1", "s2", "s3"]

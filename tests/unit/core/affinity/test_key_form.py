@@ -61,9 +61,9 @@ def test_an_operator_may_type_the_key_or_the_path(typed) -> None:
 
 def test_a_key_is_learned_in_the_form_in_which_it_is_looked_up() -> None:
     pool = FakePool(KeyRule(StickyBy.HEADER, "X-Key", 60, regex="^(.+):", ignores_case=True))
-    (learned,) = pool.chooser.learn(b"X-Key: AB:1\r\n", pool.backends["s2"], NOW)
+    (learned,) = pool.chooser.issued_keys.propose_pins(b"X-Key: AB:1\r\n", pool.backends["s2"], NOW)
     assert learned.key == pool.ask(b"X-Key: ab:2").key
-    assert not pool.chooser.learn(b"X-Key: other\r\n", pool.backends["s2"], NOW)
+    assert not pool.chooser.issued_keys.propose_pins(b"X-Key: other\r\n", pool.backends["s2"], NOW)
 
 
 def test_an_issued_id_is_found_in_the_form_of_its_rule() -> None:

@@ -21,7 +21,7 @@ def world_of(*rules: KeyRule, balance: str = "round-robin", **places: tuple[int,
     pool = FakePool(*rules, balance=balance)
     for backend in pool.backends.values():
         backend.precedence = places.get(backend.name, NEAR)
-    pool.chooser.is_notified = True
+    pool.chooser.balancer.is_notified = True
     return pool
 
 
@@ -37,7 +37,7 @@ def where(pool: FakePool, count: int = 6) -> set[str | None]:
 def take_out(pool: FakePool, *names: str) -> None:
     for each in pool.backends.values():
         each.takes_new = each.takes_pinned = each.name not in names
-    pool.chooser.backends_changed()
+    pool.chooser.balancer.backends_changed()
 
 
 @pytest.mark.parametrize("balance", ["round-robin", "least-connections", "rendezvous"])
@@ -58,7 +58,7 @@ def test_backups_come_in_one_after_the_other_after_those_of_all_zones():
     for out, first in (((), "s1"), (("s1",), "s2"), (("s1", "s2"), "s3")):
         take_out(pool, *out)
         assert where(pool) == {first}
-        assert pool.chooser.first == pool.backends[first].precedence
+        assert pool.chooser.balancer.first == pool.backends[first].precedence
 
 
 def test_local_backups_come_before_remote_ones():
@@ -93,13 +93,13 @@ def test_an_expired_session_is_balanced_like_a_new_one():
 
 def test_a_full_zone_overflows_to_other_zones_but_not_to_backups():
     pool = world_of(s1=NEAR, s2=FAR, s3=BACKUP)
-    pool.chooser.may_wait = True
+    pool.chooser.balancer.may_wait = True
     assert where(pool) == {"s1"}
     pool.backends["s1"].is_full = True
     assert where(pool) == {"s2"}
     pool.backends["s2"].is_full = True
     assert where(pool) == {"s1"}  # There they wait.
-    assert pool.chooser.first == NEAR
+    assert pool.chooser.balancer.first == NEAR
 
 
 def test_a_request_that_fails_at_one_backend_goes_to_the_next_in_order():
@@ -127,7 +127,7 @@ def test_a_non_sticky_backup_serves_requests_without_pinning_them(rule):
     for sorry in (known, new):
         assert (backend_name(sorry), sorry.proposal, sorry.cookie) == ("s3", None, None)
     lines = b"Set-Cookie: a=b\r\nX-Key: handed-out\r\n"
-    assert not pool.chooser.learn(lines, pool.backends["s3"], NOW)
+    assert not pool.chooser.issued_keys.propose_pins(lines, pool.backends["s3"], NOW)
     take_out(pool)
     assert backend_name(pool.ask(*fields)) == "s1"
 

@@ -43,7 +43,7 @@ class Browser:
         chooser = chooser_of(self.fakes, pool, rule)
         decision = chooser.route(request, b"", now)
         given = dict(
-            re.findall(rb": (\S+?)=(\S+);", chooser.cookie_lines(decision, request, secure=True))
+            re.findall(rb": (\S+?)=(\S+);", chooser.cookies.lines(decision, request, secure=True))
         )
         self.jar |= given
         self.keys.add(decision.key)

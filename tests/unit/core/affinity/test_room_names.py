@@ -49,7 +49,7 @@ class Pool:
             key_secret=b"secret",
             draw=bytes,
         )
-        self.chooser.room_names = self.names
+        self.chooser.hasher.room_names = self.names
 
     def route(self, target):
         return self.chooser.route(request(target), b"", 0)
@@ -61,8 +61,11 @@ class Pool:
 
     def learned(self, status, location):
         lines = f"Location: {location}\r\n".encode()
-        said = self.chooser.location_in(status, lines, b"/p/?pad=lobby")
-        return [each.key for each in self.chooser.learn(lines, self.backends["s2"], 0, said)]
+        said = self.chooser.issued_keys.location_in(status, lines, b"/p/?pad=lobby")
+        return [
+            each.key
+            for each in self.chooser.issued_keys.propose_pins(lines, self.backends["s2"], 0, said)
+        ]
 
 
 def request(target):
@@ -107,7 +110,9 @@ def test_an_earlier_pin_keeps_a_room_in_its_pool_of_a_split_even_against_a_redir
     pools = {name: Pool(table, QUERY, PATH, name=name) for name in ("new", "old")}
     split = Split("new+old", {"new": 1, "old": 0}, pools, Splits(table))
     assert split.choose(request("/?pad=a"), b"", 0) == (pools["old"], None)
-    pools["new"].chooser.versions = [each.chooser for each in pools.values()]
+    pools["new"].chooser.issued_keys.versions = [
+        each.chooser.issued_keys for each in pools.values()
+    ]
     assert not pools["new"].learned(302, "/p/a")
 
 

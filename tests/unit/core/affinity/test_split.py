@@ -6,8 +6,9 @@ from random import Random
 
 import pytest
 
-from meshlb.core.affinity.backend_chooser import BackendChooser, Decision
+from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieSealer
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.session_key import CookieOptions, KeyRule
 from meshlb.core.affinity.split import Split, SplitOverride, Splits
 from meshlb.core.affinity.version_pins import FIRST_TTL_S
@@ -119,7 +120,9 @@ class Node:
     def issue(self, pool: str, lines: bytes, **said: bytes) -> None:
         """Let the backend of `pool` begin a session in a response."""
         there = self.pools[pool]
-        for proposal in there.chooser.learn(lines, there.backend, self.cluster.now, said):
+        for proposal in there.chooser.issued_keys.propose_pins(
+            lines, there.backend, self.cluster.now, said
+        ):
             self.cluster.agree(proposal)
 
 
@@ -135,12 +138,13 @@ def _pool(name: PoolName, rules: tuple[KeyRule, ...], table: Table) -> Pool:
         key_secret=SECRET,
         draw=_random.randbytes,
     )
-    chooser.splits = (NAME,)
+    chooser.issued_keys.splits = (NAME,)
+    chooser.is_in_split = True
     return Pool(name, chooser, backend)
 
 
 def _keep_cookie(client: Client, pool: Pool, decision: Decision[Backend]) -> None:
-    for line in pool.chooser.cookie_lines(decision, client.request, secure=False).splitlines():
+    for line in pool.chooser.cookies.lines(decision, client.request, secure=False).splitlines():
         name, _, value = line.removeprefix(b"Set-Cookie: ").partition(b";")[0].partition(b"=")
         client.cookies[name] = value
 
@@ -324,7 +328,9 @@ def test_a_rule_before_the_cookie_outranks_an_issued_id_in_a_split_as_in_a_pool(
     node = Node(cluster, (HEADER, COOKIE)).weigh(stable=1, canary=0)
     assert node.visit(Client("a")) == "stable"
     canary = node.pools["canary"]
-    for proposal in canary.chooser.learn(b"", canary.backend, NOW, {"sid": b"7"}):
+    for proposal in canary.chooser.issued_keys.propose_pins(
+        b"", canary.backend, NOW, {"sid": b"7"}
+    ):
         cluster.agree(proposal)
     assert node.visit(Client("a", "/?EIO=4&sid=7")) == "stable"
 
@@ -347,7 +353,7 @@ def test_a_cookie_that_outlives_its_pin_keeps_the_version_that_was_used_last() -
 
 def test_a_first_version_pin_names_the_keys_in_the_pools_that_may_keep_the_session() -> None:
     node = Node(Cluster(), (HEADER,))
-    keys = tuple(pool.chooser.hash(HEADER, b"ann") for pool in node.pools.values())
+    keys = tuple(pool.chooser.hasher.hash(HEADER, b"ann") for pool in node.pools.values())
     assert node.split.choose(Client("ann").request, b"", NOW)[1].session_keys == keys
     node.weigh(canary=0, stable=1, moves_sessions=True)
     assert node.split.choose(Client("ann").request, b"", NOW)[1].session_keys == keys[1:]
@@ -359,7 +365,7 @@ def test_a_long_exchange_reports_its_use_of_a_pin_that_it_cannot_see() -> None:
     chooser = Node(cluster, (HEADER,), replica).pools["stable"].chooser
     decision = chooser.route(Client("ann").request, b"", NOW)
     chooser.apply_pin(decision, cluster.agree(decision.proposal), NOW)
-    chooser.renew(decision, NOW)
+    chooser.pins.renew(decision, NOW)
     assert reported == [decision.key]
 
 
@@ -389,7 +395,7 @@ def test_a_learned_id_that_leaves_its_pool_gets_a_pin_in_the_next_one() -> None:
     cluster, rule = Cluster(), replace(QUERY, learn="id")
     node = Node(cluster, (rule,)).weigh(stable=1, canary=0, moves_sessions=True)
     stable = node.pools["stable"].chooser
-    stable.versions = [pool.chooser for pool in node.pools.values()]
+    stable.issued_keys.versions = [pool.chooser.issued_keys for pool in node.pools.values()]
     node.issue("canary", b"", **{rule.label: b"job"})
     assert node.visit(Client("ann", "/?key=job")) == "stable"
     assert stable.sessions.pin_of(rule, b"job", cluster.now) is not None

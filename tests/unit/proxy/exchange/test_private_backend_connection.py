@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from meshlb.config.schema import BackendSettings
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.proxy.exchange.private_backend_connection import PrivateBackendConnection
 from meshlb.upstream.backend import Backend, Endpoint
 from tests.fakes.pins import a_key

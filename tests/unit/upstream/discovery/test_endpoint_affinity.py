@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from meshlb.config.schema import BackendSettings
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import endpoint_key

@@ -1,0 +1,142 @@
+"""Adopts the sessions of the proxy that meshlb replaces, at the backends where they are.
+
+A client that arrives without a pin may already have a session through the old proxy. Three things
+can tell where: the old proxy's cookie, a pin for the key as its stick table has truncated it, and
+its hash. The first and the last are reproduced in `old_proxy`.
+
+docs/stickiness.md describes it for users.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Generic, TypeVar
+
+from meshlb.core.affinity.cookie import LbCookie
+from meshlb.core.affinity.decision import Decision, propose_pin
+from meshlb.core.affinity.key_hasher import KeyHasher
+from meshlb.core.affinity.key_kinds import KeyCarrier
+from meshlb.core.affinity.old_proxy import OldCookie, OldHash
+from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.sessions import FoundSession
+from meshlb.core.affinity.table import StickTable
+from meshlb.core.pins.pin import ANY_IF_UNPINNED, Pin
+from meshlb.core.protocols.http.request import RequestHead
+from meshlb.core.upstream.balancing import Routable
+from meshlb.model import SESSION_KEY_BYTES, BackendName, PoolName, SessionKey
+
+B = TypeVar("B", bound=Routable)
+
+
+class OldProxySessions(Generic[B]):
+    """Finds the old proxy's sessions in one pool; without an old proxy, it finds none.
+
+    Attributes:
+        cookie: the old proxy's cookie that names a backend, if it has one.
+        hash: the hash by which the old proxy distributes clients, if it does.
+    """
+
+    def __init__(
+        self,
+        pool: PoolName,
+        *,
+        cookie: OldCookie | None,
+        old_hash: OldHash | None,
+        backends: Mapping[BackendName, B],
+        table: StickTable,
+        hasher: KeyHasher,
+        draw: Callable[[int], bytes],
+        usable_backend: Callable[[Pin], B | None],
+    ) -> None:
+        """Take the arguments of `BackendChooser`; `usable_backend` maps a pin to its backend."""
+        self.cookie = cookie
+        self.hash = old_hash
+        self._pool = pool
+        self._backends = backends
+        self._table = table
+        self._hasher = hasher
+        self._draw = draw
+        self._usable_backend = usable_backend
+
+    def backend_of(
+        self,
+        session: FoundSession,
+        rule: KeyRule,
+        request: RequestHead | None,
+        client: bytes,
+        now: float,
+    ) -> B | None:
+        """Return the old proxy's backend for a `session` that `rule` is about to pin, if any."""
+        backend = None
+        if self.cookie is not None:
+            backend = self.named_by_cookie(rule, request, now, session.value)
+        if backend is None and session.rule.old_key_length is not None:
+            backend = self._by_truncated_key(session, request, now)
+        if backend is None and self.hash is not None:
+            backend = self.hash.find(client, _as_sent(session, request), self._backends)
+        return backend
+
+    def named_by_cookie(
+        self, rule: KeyRule, request: RequestHead | None, now: float, key: bytes = b""
+    ) -> B | None:
+        """Return the backend named by the old proxy's cookie, or by a `key` of the same name."""
+        if (old := self.cookie) is None or request is None:
+            return None
+        value = old.value_in(request) or (key if rule.token.lower() == old.name.lower() else b"")
+        return old.find(value, self._backends, now=now, ttl_s=rule.ttl_s)
+
+    def _by_truncated_key(
+        self, session: FoundSession, request: RequestHead | None, now: float
+    ) -> B | None:
+        """Look up a long key by its prefix, as the old proxy's stick table has truncated it."""
+        rule = session.rule
+        length = rule.old_key_length
+        if rule.kind.carrier is KeyCarrier.ADDRESS:
+            return None
+        prefixes = [session.value[:length]]
+        if rule.is_shared and rule.regex is None and request is not None:
+            # The old proxy may have truncated the key without decoding it first.
+            prefixes.append(rule.form.normalize((rule.kind.find(rule, request) or b"")[:length]))
+        for value in prefixes:
+            if value == session.value:
+                continue  # Nothing was cut off.
+            if pin := self._table.look_up(self._hasher.hash(rule, value), now):
+                return self._usable_backend(pin)
+        return None
+
+    def adopt(
+        self, rule: KeyRule, key: SessionKey | None, backend: B, request: RequestHead | None
+    ) -> Decision[B]:
+        """Claim `key`, or a new one, for a session that the old proxy has at `backend`.
+
+        Unlike a first visit it gets a pin at once, so it waits if the backend is full or restarts.
+        """
+        key = key or SessionKey(self._draw(SESSION_KEY_BYTES))
+        is_unproven = request is not None and not request.upgrade
+        proposal = propose_pin(self._pool, rule, key, backend.name, is_unproven=is_unproven)
+        return Decision(None, rule, key, proposal=replace(proposal, by_hash=ANY_IF_UNPINNED))
+
+    def follow_move(
+        self, rule: KeyRule, cookie: LbCookie, pin: Pin, request: RequestHead | None, now: float
+    ) -> Decision[B] | None:
+        """Claim a move of `pin` if the old proxy has moved the client; otherwise return None.
+
+        Call this if the old proxy's cookie does not name the backend of the load-balancer `cookie`.
+        Both are set together, so the old proxy may have moved the client since.
+        """
+        old = self.cookie
+        if not (old and request and old.was_replaced(request, cookie.backend)):
+            return None
+        named = self.named_by_cookie(rule, request, now)
+        if named is None or named.name == pin.backend or named.drained_at:
+            return None
+        move = propose_pin(
+            self._pool, rule, cookie.key, named.name, moved_from=pin.backend, epoch=pin.epoch
+        )
+        move = replace(move, by_hash=ANY_IF_UNPINNED)
+        return Decision(None, rule, cookie.key, proposal=move, client_cookie=cookie)
+
+
+def _as_sent(session: FoundSession, request: RequestHead | None) -> bytes:
+    """Return the key of `session` as the client spelled it, unless a `regex` has extracted it."""
+    rule = session.rule
+    return (request and not rule.regex and rule.kind.find(rule, request)) or session.value

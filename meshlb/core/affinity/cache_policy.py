@@ -1,0 +1,98 @@
+"""Says for how long a routing decision may be reused for further requests of the same session.
+
+The cache itself is `meshlb.proxy.decision_cache`. A cached decision skips `BackendChooser`, so it
+must expire before its pin needs a touch or its cookie has to be sealed again.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import Final, Generic, TypeVar
+
+from meshlb.core.affinity.cookie_writer import FRESH_S
+from meshlb.core.affinity.decision import Decision
+from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.table import StickTable, moves_of, place_of_moves
+from meshlb.core.pins.pin import same_pin
+from meshlb.core.upstream.balancing import Routable
+from meshlb.model import SessionKey, StickyBy
+from meshlb.wire.messages import Rank
+
+_COOKIE: Final[StickyBy] = StickyBy.COOKIE
+"""A module-level alias, because looking up an enum member in its class costs ten times as much."""
+
+B = TypeVar("B", bound=Routable)
+
+
+class CachePolicy(Generic[B]):
+    """Judges the decisions that one pool has made under one list of rules."""
+
+    def __init__(
+        self, table: StickTable, rules: Sequence[KeyRule], id_rules: Sequence[KeyRule]
+    ) -> None:
+        """Take the `rules` that can route a request, and `SessionFinder.id_rules`."""
+        self._table = table
+        self._rules_without_ids = {id(rule) for rule in rules if rule not in id_rules}
+        """The identities of the rules whose keys are not session ids that a backend has issued."""
+
+    def validity(
+        self, decision: Decision[B], now: float, *, with_id: bool = False
+    ) -> tuple[float, float, int] | None:
+        """Return how long `decision` may be cached for requests with the same session keys.
+
+        Args:
+            with_id: whether the cache's key includes the request's server-issued session id. It
+                must do so exactly if the decision depends on that id.
+
+        Returns:
+            None if it may not be cached, or else `(until, check_logins_from, moves)`. It is valid
+            up to the table time `until`, while the keys' change counters add up to `moves`. From
+            `check_logins_from` on, a response that sets cookies or redirects has to be checked
+            for a login, which needs a fresh cookie; see `CookieWriter.refreshed`.
+        """
+        key, pin, rule = decision.key, decision.pin, decision.rule
+        sent_cookie = decision.client_cookie
+        depends_on_id = id(rule) not in self._rules_without_ids or bool(decision.other_keys)
+        if (
+            key is None
+            or pin is None
+            or rule is None
+            or depends_on_id != with_id
+            or decision.has_unknown_id
+            or decision.cookie is not None
+            or pin.rank is not Rank.QUORATE
+            or decision.backend is None
+            or decision.backend.name != pin.backend  # it is only a temporary stand-in
+        ):
+            return None
+        moves = moves_of(self._table.moves, key)
+        # Unless a pin has moved since the look-up, the table still has this one.
+        found = pin if moves == decision.moves else self._table.look_up(key, now)
+        if not moves or found is None or not same_pin(found, pin):
+            return None
+        until = found.expires_at - rule.quiet_s
+        check_logins_from = math.inf
+        if rule.by is _COOKIE:
+            if sent_cookie is None:
+                return None
+            until = min(until, sent_cookie.refreshed_at + rule.reseal_s)
+            if rule.max_age_s is not None:
+                until = min(until, sent_cookie.made_at + rule.max_age_s)
+            if rule.cookie.same_site is None:
+                check_logins_from = sent_cookie.refreshed_at + FRESH_S
+        for other_rule, other_key in decision.other_keys:
+            moves += self._table.moves[place_of_moves(self._table.moves, other_key)]
+            until = min(until, self._other_key_valid_until(decision, other_rule, other_key, now))
+        return (until, check_logins_from, moves) if until > now else None
+
+    def _other_key_valid_until(
+        self, decision: Decision[B], rule: KeyRule, key: SessionKey, now: float
+    ) -> float:
+        """Return until when `key`, one of `other_keys`, needs no touch and cannot alter routing."""
+        pin, backend = self._table.look_up(key, now), decision.backend
+        if pin is None or backend is None or pin.rank is not Rank.QUORATE:
+            return now
+        # See `SessionFinder._outranks`. The backend of an id that has lost may come back.
+        cookie_decides = pin.backend == backend.name and not backend.spreads
+        is_id = not rule.kind.yields_to_ids
+        stays_outranked = is_id == cookie_decides
+        return pin.expires_at - rule.quiet_s if stays_outranked else now

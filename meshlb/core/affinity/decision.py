@@ -1,0 +1,127 @@
+"""The result of routing one request or connection within a pool.
+
+`BackendChooser` makes a `Decision`, and updates it after a claim or a failure. Its fields show
+which kind it is:
+
+| kind        | `backend` | `key` | `pin`    | `proposal` | meaning                               |
+|-------------|-----------|-------|----------|------------|---------------------------------------|
+| balanced    | set       |       |          |            | no session, or no sticky backend      |
+| pinned      | set       | set   | set      |            | the request follows its pin           |
+| minted      | set       | set   | any      |            | a new key for `cookie`; no claim      |
+| claim       |           | set   |          | set        | the key has no pin that can be used   |
+| repin       |           | set   | set      | set        | the pin has to move, or be confirmed  |
+| stand-in    | set       | any   | any      |            | a temporary backend; no pin changes   |
+| no backend  |           | any   | any      |            | none is left, or `refusal` says why   |
+
+Only the flag `minted` tells a minted decision from a pinned one once its pin is stored. If a
+stand-in has a pin, that pin normally names another backend.
+"""
+
+from typing import Generic, TypeVar
+
+from meshlb.core.affinity.cookie import LbCookie
+from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.version_pins import pool_named_by
+from meshlb.core.pins.pin import ANY_BACKEND, MS_PER_S, NO_BACKEND, Pin, Proposal
+from meshlb.core.upstream.balancing import Routable
+from meshlb.model import BackendName, PoolName, SessionKey
+from meshlb.records import dataclass
+
+B = TypeVar("B", bound=Routable)
+
+
+@dataclass(slots=True, eq=False)
+class Decision(Generic[B]):
+    """The decision on one request."""
+
+    backend: B | None
+    """The chosen backend; None while a claim is due, or if no backend can take the request."""
+    rule: KeyRule | None = None
+    """The rule that gave the session key; None with plain balancing."""
+    key: SessionKey | None = None
+    """The session key; None with plain balancing."""
+    pin: Pin | None = None
+    """The pin to follow; None while a claim is due, or if only the cookie names the backend."""
+    proposal: Proposal | None = None
+    """The proposal to claim first; None if no claim is due."""
+    minted: bool = False
+    """Whether the key was made just now, without a claim."""
+    cookie: bytes | None = None
+    """The value of the load-balancer cookie to set with the response; None to set none."""
+    minted_at: float = 0.0
+    """The table time at which the key was made, if it is `minted`."""
+    client_cookie: LbCookie | None = None
+    """The load-balancer cookie that came with the request; None if there was no usable one."""
+    refusal: str = ""
+    """The reason why the cluster refused the claim, so that no session starts here; else empty."""
+    moves: int = 0
+    """The key's change counter (`moves_of`), read before `pin` was looked up; 0 if the pin did not
+    come from the table, or has been touched since."""
+    other_keys: tuple[tuple[KeyRule, SessionKey], ...] = ()
+    """Further keys that the exchange uses, with their rules: a session id next to a cookie, or one
+    that the response has issued. Their pins are kept alive with that of `key`."""
+    has_unknown_id: bool = False
+    """Whether a rule with `learn` has passed over a key, which a backend may yet issue."""
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether many clients have the key, so that only the backend of its pin may serve it."""
+        return self.rule is not None and self.rule.is_shared
+
+    @property
+    def has_left_pool(self) -> bool:
+        """Whether the key is shared, and its pin names another pool of a split."""
+        return self.is_shared and self.pin is not None and bool(pool_named_by(self.pin.backend))
+
+    @property
+    def earlier_backend(self) -> str:
+        """The backend that the session has had so far, if any. Read it before a claim."""
+        if self.minted:
+            return ""
+        if self.pin is not None:
+            return self.pin.backend
+        if self.proposal is not None and self.proposal.moved_from:
+            return self.proposal.moved_from
+        return "" if self.client_cookie is None else self.client_cookie.backend
+
+
+def propose_pin(
+    pool: PoolName,
+    rule: KeyRule,
+    key: SessionKey,
+    backend: BackendName,
+    *,
+    moved_from: BackendName = NO_BACKEND,
+    epoch: int = 0,
+    is_unproven: bool = False,
+    may_use_any_backend: bool = False,
+) -> Proposal:
+    """Return a proposal to pin `key` to `backend`, with the lifetimes of `rule`.
+
+    Args:
+        moved_from, epoch: the backend and the epoch of the pin that is to be replaced, if any.
+        is_unproven: whether the client may have made the key up.
+        may_use_any_backend: whether another backend would do as well; see `Proposal.by_hash`.
+    """
+    return Proposal(
+        key,
+        pool,
+        backend,
+        rule.kind.recorded_as,
+        rule.ttl_s,
+        rule.max_age_s,
+        moved_from,
+        epoch,
+        is_unproven,
+        by_hash=ANY_BACKEND if may_use_any_backend else NO_BACKEND,
+        is_shared=rule.is_shared,
+    )
+
+
+def pinned_at(pin: Pin, sent_cookie: LbCookie | None) -> float:
+    """Return since when a session is at the backend of `pin`; its cookie may be older than that."""
+    made_at = pin.stamp_ms / MS_PER_S
+    if sent_cookie is None or sent_cookie.backend != pin.backend or sent_cookie.epoch != pin.epoch:
+        return made_at
+    # Cookies have whole seconds, and a pin that a worker has just restored has no stamp yet.
+    return min(made_at, sent_cookie.refreshed_at + 1) if made_at else sent_cookie.refreshed_at

@@ -1,0 +1,233 @@
+"""Finds the session keys that a backend issues in a response, and proposes pins for them.
+
+Suppose web2 responds with `Set-Cookie: JSESSIONID=abc`. That session exists only on web2, so the
+key has to be pinned there before the client comes back with it. A response can issue:
+
+* the key of a configured rule, in a cookie, a header field or a SOAP Header;
+* the id of a protocol such as Socket.IO, which needs no rule of its own (`issued_session_ids`);
+* the id of a rule with `learn`, in its JSON body (`json_ids`);
+* a key in the target of its `Location`.
+
+This module is the pure half of learning; `meshlb.upstream.session_learner` reads the bodies and
+claims the pins.
+
+Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from copy import copy
+from typing import Final, Generic, TypeVar
+
+from meshlb.core.affinity.decision import Decision, propose_pin
+from meshlb.core.affinity.key_hasher import KeyHasher
+from meshlb.core.affinity.key_kinds import KeyCarrier
+from meshlb.core.affinity.old_proxy import OldCookie
+from meshlb.core.affinity.room_names import CREATED, CREATED_AT, LOCATION, REDIRECTS, target_of
+from meshlb.core.affinity.rule_order import given_by_applications, rules_handed_out
+from meshlb.core.affinity.session_key import (
+    NO_IDS,
+    KeyRule,
+    cookies_given,
+    extract_given,
+    key_in_target,
+)
+from meshlb.core.affinity.sessions import FoundSession, SessionFinder
+from meshlb.core.affinity.table import StickTable
+from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by
+from meshlb.core.pins.pin import Pin, Proposal
+from meshlb.core.protocols.http.fields import field_value
+from meshlb.core.upstream.balancing import Routable
+from meshlb.model import KeySource, PoolName, SessionKey, StickyBy
+
+_SET_BY_COOKIES: Final = (KeyCarrier.COOKIE, KeyCarrier.TARGET)
+"""The carriers of keys that a response issues by Set-Cookie; see `extract_given`."""
+
+B = TypeVar("B", bound=Routable)
+
+
+class IssuedKeys(Generic[B]):
+    """Knows where the responses of one pool may issue keys; `use_rules` completes the set-up.
+
+    Attributes:
+        has_configured_keys: whether responses may issue the keys of configured rules.
+        has_protocol_ids: whether the ids of protocols such as Socket.IO are followed.
+        key_fields: the lower-case names of the fields in which a response may issue a key.
+        key_cookies: the lower-case names of the cookies in which a response may issue a key.
+        soap_names: the names of the SOAP Header elements that rules ask for.
+        learning_rules: the rules with `learn`.
+        location_rules: the shared rules that may find a new room in a response's `Location`.
+        creation_rules: the other rules that may find a new id there, if the status is 201 or 202.
+        reads_locations: whether there are rules of either kind.
+        splits: the names of the splits that the pool is in.
+        versions: the `IssuedKeys` of all pools in those splits, including this one.
+    """
+
+    splits: Sequence[str] = ()
+    versions: "Sequence[IssuedKeys[B]]" = ()
+
+    def __init__(
+        self,
+        pool: PoolName,
+        *,
+        table: StickTable,
+        hasher: KeyHasher,
+        old_cookie: OldCookie | None,
+        pool_hashes: bool,
+    ) -> None:
+        """Take the arguments of `BackendChooser`; `pool_hashes` is its `hashes`."""
+        self._pool = pool
+        self._table = table
+        self._hasher = hasher
+        self._old_cookie = old_cookie
+        self._pool_hashes = pool_hashes
+
+    def use_rules(
+        self, rules: Sequence[KeyRule], routing_rules: Sequence[KeyRule], sessions: SessionFinder
+    ) -> None:
+        """Look for the keys of `rules`, of which `routing_rules` can route an HTTP request."""
+        self._sessions = sessions
+        self._application_rules = tuple(given_by_applications(rules))
+        self._protocol_rules = tuple(rules_handed_out(rules))
+        self.learning_rules = sessions.learning_rules
+
+        in_target = [r for r in routing_rules if r.kind.carrier is KeyCarrier.TARGET]
+        self.location_rules = tuple(rule for rule in in_target if rule.is_shared)
+        self.creation_rules = tuple(
+            r for r in in_target if not r.is_shared and (r.learn or not self._pool_hashes)
+        )
+        self.reads_locations = bool(self.location_rules or self.creation_rules)
+
+        named = dict.fromkeys((*self._application_rules, *self._protocol_rules))
+        self._field_rules = tuple(r for r in named if r.kind.carrier is KeyCarrier.FIELD)
+        self.key_fields = tuple(rule.token for rule in self._field_rules)
+        if self.location_rules:
+            self.key_fields += (b"location",)
+        in_cookies = (r for r in self._application_rules if r.kind.carrier in _SET_BY_COOKIES)
+        self.key_cookies = tuple(rule.token.lower() for rule in in_cookies)
+        self.soap_names = tuple(r.name for r in self._application_rules if r.by is StickyBy.SOAP)
+
+        self.has_configured_keys = bool(
+            self._application_rules or self.reads_locations or self.learning_rules
+        )
+        self.has_protocol_ids = bool(self._protocol_rules)
+
+    def propose_pins(
+        self, lines: bytes, backend: B, now: float, new_ids: Mapping[str, bytes] = NO_IDS
+    ) -> list[Proposal]:
+        """Return the claims to make because `backend` has started a session.
+
+        The session exists only on that backend. Without these claims, a client that comes back with
+        its key would get any backend, and most of them do not know the session.
+
+        Args:
+            lines: the field lines of the response, each with its CRLF.
+            now: table time, which is close to wall-clock time, in seconds.
+            new_ids: the session ids in the body of the response; see `extract_given`,
+                `location_in`, `issued_session_ids` and `json_ids`.
+        """
+        proposals: list[Proposal] = []
+        cookies = cookies_given(lines, now) if self._application_rules else []
+        block = b"\n" + lines
+        found = [
+            (rule, [value])
+            for rule in self._field_rules
+            if (value := field_value(block, rule.token)) is not None
+        ]
+        if not (backend.is_sticky and (cookies or new_ids or found)):
+            return proposals
+        found += [(rule, extract_given(rule, cookies, new_ids)) for rule in self._application_rules]
+        found += [
+            (rule, [new_ids[rule.name]]) for rule in self._protocol_rules if rule.name in new_ids
+        ]
+        old = self._old_cookie
+        for rule, values in found:
+            for issued in filter(None, values):
+                value = issued
+                if old is not None and (rule.by, rule.token) == (StickyBy.APP_COOKIE, old.name):
+                    # The client gets the cookie as the old proxy would have edited it.
+                    value = old.edit_value(issued, backend.name)
+                if not (value := rule.form.key_in(value)):
+                    continue
+                if rule.is_shared and self._has_begun(rule, value, now):
+                    continue  # Any backend may name a room that another one has.
+                key = self._hasher.hash(rule, value)
+                if self._table.look_up(key, now) is None:
+                    proposals += self._pins_for(rule, value, key, backend)
+        if new_ids and (self.reads_locations or self.learning_rules):
+            for rule, value in self._created_keys(new_ids):
+                if not self._has_begun(rule, value, now):
+                    key = self._hasher.hash(rule, value)
+                    proposals += self._pins_for(rule, value, key, backend)
+        return proposals
+
+    def _pins_for(self, rule: KeyRule, value: bytes, key: SessionKey, backend: B) -> list[Proposal]:
+        """Return the pin of `key` to `backend`, and for each split a version pin to this pool."""
+        proposals = [propose_pin(self._pool, rule, key, backend.name)]
+        for split in self.splits:  # The client may reach another node before that pin does.
+            version_key = self._hasher.hash_in(split, rule, value)
+            proposals.append(first_version_pin(version_key, self._pool, rule))
+        return proposals
+
+    def location_in(self, status: int, lines: bytes, target: bytes) -> Mapping[str, bytes]:
+        """Return `new_ids` for `propose_pins`, if the response to `target` may create a key.
+
+        A redirect may also lead to a closed document, which must return to the backend of its hash.
+        """
+        may_create = status in CREATED or (status in REDIRECTS and not self._pool_hashes)
+        location = field_value(b"\n" + lines, b"location") if may_create else None
+        if not location:
+            return NO_IDS
+        names = (LOCATION, CREATED_AT) if status in CREATED else (LOCATION,)
+        return dict.fromkeys(names, target_of(location, target))
+
+    def _created_keys(self, new_ids: Mapping[str, bytes]) -> Iterator[tuple[KeyRule, bytes]]:
+        """Yield the keys that a response names in its JSON or in `Location`, with their rules."""
+        yield from self._ids_in_json(new_ids)
+        for name, rules in ((LOCATION, self.location_rules), (CREATED_AT, self.creation_rules)):
+            for rule in rules:
+                if value := key_in_target(rule, new_ids.get(name, b"")):
+                    yield rule, value
+                    break
+
+    def _ids_in_json(self, new_ids: Mapping[str, bytes]) -> list[tuple[KeyRule, bytes]]:
+        """Return the ids that rules with `learn` have found in a JSON body."""
+        return [(r, new_ids[r.label]) for r in self.learning_rules if r.label in new_ids]
+
+    def with_issued(self, decision: Decision[B], new_ids: Mapping[str, bytes]) -> Decision[B]:
+        """Return `decision` for an exchange whose response has issued `new_ids`."""
+        ids = [
+            (r, r.form.key_in(new_ids[r.name])) for r in self._protocol_rules if r.name in new_ids
+        ]
+        ids += self._ids_in_json(new_ids)
+        decision = copy(decision)
+        decision.other_keys += tuple((rule, self._hasher.hash(rule, value)) for rule, value in ids)
+        return decision
+
+    def other_issuer(self, new_ids: Mapping[str, bytes], backend: B, now: float) -> Pin | None:
+        """Return the pin of an id that `backend` has issued, if that pin names another backend.
+
+        Only rules with `learn` count, and not shared ones: any server may name another's room.
+        """
+        for rule, value in self._created_keys(new_ids):
+            if rule.is_shared or not rule.learn:
+                continue
+            for each in self.versions or (self,):
+                pin = each._sessions.pin_of(rule, value, now)
+                if pin is None or pool_named_by(pin.backend):
+                    continue
+                if pin.backend != backend.name or each._pool != self._pool:
+                    return pin
+        return None
+
+    def _has_begun(self, rule: KeyRule, name: bytes, now: float) -> bool:
+        """Return whether a key has a pin here, or has begun in any pool of a split."""
+        for split in self.splits:
+            pin = self._table.look_up(self._hasher.hash_in(split, rule, name), now)
+            if pin is not None and pin.by is not KeySource.COOKIE:  # Inquiries have that source.
+                return True
+        return any(each._sessions.pin_of(rule, name, now) for each in self.versions or (self,))
+
+    def has_moved_here(self, session: FoundSession, now: float) -> bool:
+        """Return whether another pool of a split has passed the key of `session` to this one."""
+        pins = (each._sessions.pin_of(session.rule, session.value, now) for each in self.versions)
+        return any(pin is not None and pool_named_by(pin.backend) == self._pool for pin in pins)

@@ -1,0 +1,45 @@
+"""Turns the value that a sticky rule has found, such as a cookie's, into a session key.
+
+Spec: protocol/spec/sealing.md, "The hash key".
+"""
+
+from collections.abc import Iterator
+
+from meshlb.core.affinity.room_names import RoomNames
+from meshlb.core.affinity.session_key import KeyRule, hash_key
+from meshlb.model import PoolName, SessionKey
+
+
+class KeyHasher:
+    """Computes the session keys of one pool.
+
+    Attributes:
+        secret: keys the hash; it is the same on all nodes, and may be replaced.
+        room_names: the forms in which the names of the pool's rooms are hashed, or have been.
+    """
+
+    room_names = RoomNames()
+
+    def __init__(self, pool: PoolName, owner: PoolName | None, secret: bytes) -> None:
+        """Hash under the name of `owner`, or else of `pool`; see `BackendChooser`."""
+        self.secret = secret
+        self._pool = pool
+        self._owner = owner
+
+    def hash(self, rule: KeyRule, value: bytes, pool: PoolName | None = None) -> SessionKey:
+        """Return the session key of a value that a rule found, here or in a related `pool`."""
+        pool = pool or self._owner or self._pool
+        if rule.merged is None:
+            return hash_key(self.secret, pool, rule.kind.recorded_as, rule.name, value)
+        return hash_key(self.secret, pool, *rule.merged.parts(value))
+
+    def hash_in(self, split: str, rule: KeyRule, value: bytes) -> SessionKey:
+        """Return the key of a value's version pin, which all pools of `split` share."""
+        return self.hash(rule, value, PoolName(f"+{split}"))
+
+    def earlier_keys(self, rule: KeyRule, name: bytes) -> Iterator[SessionKey]:
+        """Yield the keys under which the room `name` may have been pinned in another form."""
+        pools = [pool for pool, _ in rule.related] if self._owner else [self._pool]
+        for parts in self.room_names.spellings(name):
+            for pool in pools:
+                yield hash_key(self.secret, pool, *parts)
