@@ -2,7 +2,22 @@
 
 The state has two sources: health checks (`healthy`), and what an operator has set for the whole
 cluster (`admin_state`). `takes_new` and `takes_pinned` are recomputed when either changes, so a
-request only reads them. A draining backend, for example, takes pinned sessions but no new ones.
+request only reads them. In this table, `is_ready` equals `takes_new`:
+
+| healthy | admin_state | and             | state       | takes_pinned | takes_new | is_in_service |
+|---------|-------------|-----------------|-------------|--------------|-----------|---------------|
+| yes     | UP          |                 | UP          | yes          | yes       | yes           |
+| yes     | UP          | asks_for_drain  | DRAINING    | yes          | no        | yes           |
+| yes     | UP          | weight 0        | UP          | yes          | no        | no            |
+| yes     | UP          | is_falling      | UP          | yes          | no        | no            |
+| yes     | DRAINING    |                 | DRAINING    | yes          | no        | no            |
+| no      | UP/DRAINING |                 | DOWN        | no           | no        | no            |
+| any     | MAINTENANCE |                 | MAINTENANCE | no           | no        | no            |
+
+Two conditions override the table. For a backend that `is_retired`, all four predicates are false.
+For one that `is_cut_off`, `takes_pinned` and `takes_new` are false, but `is_ready` and
+`is_in_service` are unaffected. `may_return` is `takes_pinned`, except that it also holds before the
+first probe of a backend that is not retired. `is_full` depends only on the load.
 
 A *visit* is one use of the backend by a request, tunnel or UDP flow. It begins with `enter` and
 ends with `leave`, which keeps connection counts and passive health checks in one place. Only the
@@ -46,9 +61,9 @@ ALL_ADDRESSES: Final = ("*",)
 """The value of `Backend.cut_off_at` that stands for the whole backend."""
 
 FAILURE_STATUS_MIN: Final = 500
-"""The lowest status that counts as a failure of the backend, except for those in `ABLE`."""
+"""The lowest status that counts as a failure of the backend, except for `UNSUPPORTED`."""
 
-ABLE: Final = frozenset((501, 505))
+UNSUPPORTED: Final = frozenset((501, 505))
 """Statuses of a healthy backend for unsupported requests, as in HAProxy's `observe layer7`."""
 
 _NONE: Final = BackendVerdict.NONE
@@ -87,58 +102,73 @@ class Occupancy(Protocol):
 class Backend:
     """A backend, its state and its connections.
 
-    Attributes:
-        connections: exchanges and tunnels of this process that use the backend now.
-        elsewhere: exchanges and tunnels of other nodes that use it, as far as they are known.
-        waiting_elsewhere: requests of other nodes that wait for it, as far as they are known.
-        occupancy: the count shared by several processes of a node; None if there is one process.
-        shared_count: `occupancy.own`, this process's counter, which each visit changes.
-        weight: the weight in force: `weight_override` if there is one, else `configured_weight`.
-        configured_weight: the weight from the configuration, or from discovery.
-        weight_override: the weight that an operator has set for the whole cluster, or None.
-        warmth: the part of its full share of new sessions that it gets; see `slow_start`.
-        takes_new: whether a new pin, or a request without one, may be sent here.
-        takes_pinned: whether a request that is pinned here may be sent here.
-        cut_off_at: the IP addresses at which no connection may stay open; see `failover`.
-        is_falling: it has failed, and is marked down once all processes have disconnected.
+    Attributes from the configuration:
         pool: the name of its pool; empty until that is in use.
+        is_sticky: whether sessions are pinned here.
         precedence: the `backup` number, and whether the backend is in another zone than this node;
             the backends with the lowest precedence take new sessions.
-        is_sticky: whether sessions are pinned here.
+        announces: the version of the PROXY header that names the client, for all endpoints; None if
+            none is sent.
+        health: the health check settings that differ from those of the pool.
+
+    Attributes of its state:
+        takes_new: whether a new pin, or a request without one, may be sent here.
+        takes_pinned: whether a request that is pinned here may be sent here.
         state_since: when `state` last changed, in seconds of the monotonic clock.
-        drained_at: the wall-clock time at which an operator ordered its drain; else 0.
         reason: the fault that the last probe has found; empty if there was none.
         asks_for_drain: whether the latest probe that it passed got the `drain_status`. This is not
             an `admin_state`, since no operator has allowed its sessions to move.
         stands_by: whether it passed the latest check for standbys; see `is_standby`.
         starts_until: until when it may still be starting, in seconds of the monotonic clock.
-        idle: keep-alive connections that wait for a request; the most recently used one is last.
-        reserved: the HTTP/2 connections in use, by the client that may send more requests there.
-        announces: the version of the PROXY header that names the client, for all endpoints; None if
-            none is sent.
-        health: the health check settings that differ from those of the pool.
+        drained_at: the wall-clock time at which an operator ordered its drain; else 0.
+        presence: see `DnsPresence`; `set_presence` changes it.
+        is_falling: it has failed, and is marked down once all processes have disconnected.
+        cut_off_at: the IP addresses at which no connection may stay open; see `failover`.
+
+    Attributes of its share of new sessions:
+        weight: the weight in force: `weight_override` if there is one, else `configured_weight`.
+        configured_weight: the weight from the configuration, or from discovery.
+        weight_override: the weight that an operator has set for the whole cluster, or None.
+        warmth: the part of its full share of new sessions that it gets; see `slow_start`.
+
+    Attributes of its addresses:
         is_named: whether the address is a host name, so that connections belong to `endpoints`.
         place: the address to connect to; None if `is_named`.
         endpoints: the addresses of the host name; empty before it has been looked up.
+        whole: for an endpoint, the backend that it belongs to; else the backend itself.
         spreads: whether the name has ever had several addresses, so that each session is pinned to
             one of them.
         turn: counts requests without a session, which use the endpoints in turn; None before the
             first one.
-        presence: see `DnsPresence`; `set_presence` changes it.
-        whole: for an endpoint, the backend that it belongs to; else the backend itself.
+
+    Attributes of its load:
+        connections: exchanges and tunnels of this process that use the backend now.
+        elsewhere: exchanges and tunnels of other nodes that use it, as far as they are known.
+        waiting_elsewhere: requests of other nodes that wait for it, as far as they are known.
+        occupancy: the count shared by several processes of a node; None if there is one process.
+        shared_count: `occupancy.own`, this process's counter, which each visit changes.
         capacity: the queue before the backend; None if connections are not limited.
-        on_share: called when its share of new sessions has changed, or `takes_new` or `spreads`.
-        on_update: called with this backend after each probe and each change of its state.
-        on_state: like `on_update`, for its pool.
+
+    Attributes for the reuse of connections:
+        idle: keep-alive connections that wait for a request; the most recently used one is last.
+        reserved: the HTTP/2 connections in use, by the client that may send more requests there.
+
+    Attributes for passive health checks:
         failures: how many visits in a row have failed, not counting those without a verdict.
         patience: `on_failure` is called after this many failures in a row, and after each further
             multiple of it; 0: never.
         outage: the time in which the backend refuses connections, for instance while it restarts.
         udp_port: the replies and refusals that datagrams have got.
+
+    Callbacks, in addition to the `on_change` of the constructor:
+        on_share: called when its share of new sessions has changed, or `takes_new` or `spreads`.
+        on_update: called with this backend after each probe and each change of its state.
+        on_state: like `on_update`, for its pool.
         on_failure: called with this backend, or one of its endpoints, when that has refused a
             connection, or has failed `patience` visits in a row.
     """
 
+    # The C code reads these slots; see `proxy/native/slots.h`.
     name: BackendName
     whole: "Backend"
     takes_pinned: bool
@@ -211,51 +241,60 @@ class Backend:
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
         """Create a backend, assumed healthy; `on_change` is called when its state changes."""
+        # Configuration
         self.name = BackendName(settings.name)
         self.address: Address = settings.address
+        self.pool = PoolName("")
+        self.is_sticky: bool = settings.sticky
+        self.precedence = int(settings.backup), False
+        self.announces = settings.proxy_protocol
+        self.health: BackendHealthSettings | None = settings.health
+        # State
+        self._healthy = True
+        self._admin_state = BackendState.UP
+        self._retired = self.is_falling = False
+        self.takes_new = self.takes_pinned = False
+        self._dated_state = BackendState.UP  # The state to which `state_since` refers.
+        self.state_since = time.monotonic()
+        self.reason = ""
+        self.asks_for_drain = self.stands_by = False
+        self.starts_until = time.monotonic() + STARTING_S
+        self.drained_at = 0.0
+        self.presence = DnsPresence.PRESENT
+        self.cut_off_at: tuple[str, ...] = ()
+        # Share of new sessions
         self.weight = self.configured_weight = settings.weight
         self.weight_override: int | None = None
         self.warmth = 1.0
-        self.precedence = int(settings.backup), False
-        self.is_sticky: bool = settings.sticky
-        self.announces = settings.proxy_protocol
-        self.health: BackendHealthSettings | None = settings.health
-        self.connections = 0
-        self.elsewhere = self.waiting_elsewhere = 0
-        self.occupancy = occupancy
-        self.shared_count = None if occupancy is None else occupancy.own
-        self._on_change: Callable[[], None] = lambda: None
-        self.reason = ""
-        self.asks_for_drain = False
-        self.stands_by, self.starts_until = False, time.monotonic() + STARTING_S
-        self.idle = []
-        self.reserved = {}
+        # Addresses
         self.place: SocketAddress | UnixSocketAddress | None = known_place(settings.address)
         self.is_named = self.place is None
         self.endpoints: list[Endpoint] = []
+        self.whole = self
         self.spreads = False
         self.turn: int | None = None
-        self.whole = self
+        # Load
+        self.connections = self.elsewhere = self.waiting_elsewhere = 0
+        self.occupancy = occupancy
+        self.shared_count = None if occupancy is None else occupancy.own
         self.capacity = None
-        self._healthy = True
-        self._admin_state = BackendState.UP
-        self.drained_at = 0.0
-        self.presence = DnsPresence.PRESENT
-        self._retired = False
-        self._dated_state, self.state_since = BackendState.UP, time.monotonic()
-        self.takes_new = self.takes_pinned = False
-        self.on_share: Callable[[], None] = lambda: None
-        self.on_update: Callable[[Backend], None] = lambda backend: None
-        self.on_state = self.on_update
-        self.cut_off_at: tuple[str, ...] = ()
-        self.is_falling = False
-        self.pool = PoolName("")
+        # Reuse of connections
+        self.idle = []
+        self.reserved = {}
+        # Passive health checks
         self.failures = self.patience = 0
         self.outage = Outage()
         self.udp_port = UdpPort()
+        # Callbacks; `on_change` is set last, so that it is not called for the initial state.
+        self.on_share: Callable[[], None] = lambda: None
+        self.on_update: Callable[[Backend], None] = lambda backend: None
+        self.on_state = self.on_update
         self.on_failure: Callable[[Backend], None] = lambda backend: None
+        self._on_change: Callable[[], None] = lambda: None
         self._derive()
         self._on_change = on_change
+
+    # State
 
     @property
     def state(self) -> BackendState:
@@ -301,17 +340,17 @@ class Backend:
         """
         endpoints = self.endpoints
         # While an IPv4 address is healthy, IPv6 ones affect neither `reason` nor a drain.
-        has_four = any(endpoint.healthy and ":" not in endpoint.ip for endpoint in endpoints)
-        faults = [e for e in endpoints if e.reason and not (has_four and ":" in e.ip)]
+        has_ipv4 = any(endpoint.healthy and ":" not in endpoint.ip for endpoint in endpoints)
+        faults = [e for e in endpoints if e.reason and not (has_ipv4 and ":" in e.ip)]
         if len(endpoints) == 1:
             self.reason = endpoints[0].reason  # The reason includes its name.
         else:
             self.reason = "; ".join(f"{fault.ip}: {fault.reason}" for fault in faults)
-        if serving := [e for e in endpoints if e.healthy and not (has_four and ":" in e.ip)]:
+        if serving := [e for e in endpoints if e.healthy and not (has_ipv4 and ":" in e.ip)]:
             self.asks_for_drain = all(endpoint.asks_for_drain for endpoint in serving)
-        is_new = any(endpoint.reason == NOT_PROBED for endpoint in endpoints)
+        has_unprobed = any(endpoint.reason == NOT_PROBED for endpoint in endpoints)
         self.set_healthy(
-            any(endpoint.healthy for endpoint in endpoints) or (is_new and self.healthy)
+            any(endpoint.healthy for endpoint in endpoints) or (has_unprobed and self.healthy)
         )
 
     def set_admin_state(self, state: BackendState, ordered_at: float = 0.0) -> None:
@@ -327,7 +366,8 @@ class Backend:
     def apply_ranking(self, settings: BackendSettings, *, zone: str | None) -> None:
         """Apply the settings that decide about new sessions, on a node in `zone`."""
         self.is_sticky = settings.sticky
-        precedence = settings.backup, zone is not None and settings.zone not in (None, zone)
+        is_in_other_zone = zone is not None and settings.zone not in (None, zone)
+        precedence = settings.backup, is_in_other_zone
         if precedence != self.precedence:
             self.precedence = precedence
             self.on_share()
@@ -386,9 +426,27 @@ class Backend:
             and not (self._retired or self.is_falling)
         )
 
+    @property
+    def is_retired(self) -> bool:
+        """Whether nothing begins here any more, whatever the probes find."""
+        return self._retired
+
+    @property
+    def may_return(self) -> bool:
+        """Whether it is worth waiting for the backend while it refuses connections."""
+        return self.takes_pinned or (self.reason == NOT_PROBED and not self._retired)
+
+    @property
+    def admin_state(self) -> BackendState:
+        """The state set by an operator; `DRAINING` also while the backend arrives or leaves."""
+        if self._admin_state is BackendState.UP and self.presence is not DnsPresence.PRESENT:
+            return BackendState.DRAINING
+        return self._admin_state
+
     def _derive(self) -> None:
         """Recompute `weight`, `takes_new` and `takes_pinned`, and notify the callbacks."""
-        state, before = self.state, (self.takes_new, self.takes_pinned, self.weight)
+        state = self.state
+        before = self.takes_new, self.takes_pinned, self.weight
         override = self.weight_override
         self.weight = self.configured_weight if override is None else override
         self.takes_new = self.is_ready
@@ -396,7 +454,8 @@ class Backend:
         if self.is_cut_off:
             self.takes_new = self.takes_pinned = False
         if state is not self._dated_state:
-            self._dated_state, self.state_since = state, time.monotonic()
+            self._dated_state = state
+            self.state_since = time.monotonic()
         if not self.takes_pinned:
             self.close_idle()
         if (self.takes_new, self.takes_pinned, self.weight) != before:
@@ -406,6 +465,8 @@ class Backend:
             self.capacity.wake_next()
         self._on_change()
         self.on_state(self)
+
+    # Load
 
     def set_capacity(
         self,
@@ -430,23 +491,6 @@ class Backend:
         """Whether new requests have to wait."""
         capacity = self.whole.capacity
         return capacity is not None and capacity.is_full
-
-    @property
-    def is_retired(self) -> bool:
-        """Whether nothing begins here any more, whatever the probes find."""
-        return self._retired
-
-    @property
-    def may_return(self) -> bool:
-        """Whether it is worth waiting for the backend while it refuses connections."""
-        return self.takes_pinned or (self.reason == NOT_PROBED and not self._retired)
-
-    @property
-    def admin_state(self) -> BackendState:
-        """The state set by an operator; `DRAINING` also while the backend arrives or leaves."""
-        if self._admin_state is BackendState.UP and self.presence is not DnsPresence.PRESENT:
-            return BackendState.DRAINING
-        return self._admin_state
 
     @property
     def idle_count(self) -> int:
@@ -488,9 +532,9 @@ class Backend:
         if whole.capacity is not None:
             whole.capacity.wake_next()
         status = outcome.status
-        if status >= FAILURE_STATUS_MIN and status not in ABLE:
+        if status >= FAILURE_STATUS_MIN and status not in UNSUPPORTED:
             self.record(BackendVerdict.FAILED)
-        elif status:
+        elif status:  # Any other response shows that the backend works.
             self.failures = 0
         elif outcome.verdict is not _NONE:
             self.record(outcome.verdict)
@@ -539,8 +583,8 @@ class Endpoint(Backend):
 
     def __init__(self, whole: Backend, ip: str, since_ms: int) -> None:
         """Create an endpoint that has not been probed yet."""
-        place = {"name": whole.name, "address": str(whole.address)}
-        super().__init__(BackendSettings.model_validate(place))
+        settings = {"name": whole.name, "address": str(whole.address)}
+        super().__init__(BackendSettings.model_validate(settings))
         self.address = ResolvedAddress(whole.address.host, whole.address.port, ip)
         self.place = known_place(self.address)
         self.is_named = False
@@ -572,7 +616,7 @@ def probe_targets(backends: Iterable[Backend]) -> Iterator[Backend]:
             yield backend
 
 
-def set_addresses(backend: Backend, places: Sequence[tuple[str, int]]) -> None:
+def set_addresses(backend: Backend, addresses: Sequence[tuple[str, int]]) -> None:
     """Give `backend` an endpoint for each of these addresses, which its host name has now.
 
     Endpoints of other addresses retire: exchanges in progress continue there, and no new ones
@@ -580,25 +624,26 @@ def set_addresses(backend: Backend, places: Sequence[tuple[str, int]]) -> None:
 
     Args:
         backend: a backend with a host name.
-        places: each IP address, and since when the name has had it, in wall-clock ms.
+        addresses: each IP address, and since when the name has had it, in wall-clock ms.
     """
     known = {endpoint.ip: endpoint for endpoint in backend.endpoints}
     before = backend.endpoints
     after: dict[BackendName, Endpoint] = {}
-    for ip, since_ms in places:
+    for ip, since_ms in addresses:
         if (code := code_of(ip)) not in after:
             after[code] = known.get(ip) or Endpoint(backend, ip, since_ms)
     backend.endpoints = list(after.values())
-    sixes = sum(":" in endpoint.ip for endpoint in backend.endpoints)
+    ipv6_count = sum(":" in endpoint.ip for endpoint in backend.endpoints)
+    ipv4_count = len(after) - ipv6_count
     # One IPv4 and one IPv6 address may be the same machine. So count the IPv4 addresses, and the
     # IPv6 ones only if there are no others.
-    if not backend.spreads and (len(after) - sixes > 1 or (sixes > 1 and sixes == len(after))):
+    if not backend.spreads and (ipv4_count or ipv6_count) > 1:
         backend.spreads = True
         backend.on_share()
     for endpoint in before:
         if endpoint not in backend.endpoints:
             endpoint.retire()
-    if places:
+    if addresses:
         backend.derive_health()
 
 
