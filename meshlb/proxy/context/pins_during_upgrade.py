@@ -134,17 +134,18 @@ class PinsDuringUpgrade:
         if self._table is not None:
             self._table.touch_unseen(key, ttl_s)
 
-    async def decide(self, route: Callable[[], T]) -> T:
+    async def decide(self, route: Callable[[float], T]) -> T:
         """Call `route` and return its result, fetching the pins that it looks up while paused.
 
         `route` is interrupted at each key that has to be fetched, and is called again. So it must
-        change nothing before its last look-up.
+        change nothing before its last look-up. Its argument is the table time of each call, because
+        a pin may expire during a fetch.
         """
         fetched: dict[SessionKey, Pin | None] = {}
         while True:
             self._fetched = fetched
             try:
-                return route()
+                return route(self._now())
             except _UnknownKeyError as error:
                 key = error.key
             finally:

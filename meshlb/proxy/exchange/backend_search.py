@@ -51,15 +51,14 @@ class BackendSearch:
         """Let `split` choose the pool, at once unless the cluster has to be asked."""
         context, choice = self._context, None
         if not context.table.is_paused and split.inquiry(self._request, context.table_now) is None:
-            choice = pool, proposal = self._choose_version(split)
+            choice = pool, proposal = self._choose_version(split, context.table_now)
             if proposal is None:
                 self._use_version(pool)
                 return
         self._exchange.wait_in_task(AWAITING_PIN, partial(self._ask_version, split, choice))
 
-    def _choose_version(self, split: Split[Pool]) -> tuple[Pool, Proposal | None]:
+    def _choose_version(self, split: Split[Pool], now: float) -> tuple[Pool, Proposal | None]:
         near = None if self._exchange.kept is None else self._exchange.kept.pool_among(split.pools)
-        now = self._context.table_now
         failed = () if self._state.dispatch is None else self._state.dispatch.failed_pools
         return split.choose(self._request, self._client, now, near=near, failed=failed)
 
@@ -101,7 +100,7 @@ class BackendSearch:
         context, self._state.connector = self._context, pool.connector
         if not context.table.is_paused:
             if has_inquired or pool.chooser.inquiry(self._request, context.table_now) is None:
-                self._follow(self._route(pool))
+                self._follow(self._route(pool, context.table_now))
             else:
                 self._exchange.wait_in_task(AWAITING_PIN, partial(self._route_after_inquiry, pool))
         elif (
@@ -115,7 +114,7 @@ class BackendSearch:
     async def _inquire(self, chooser: Split[Pool] | BackendChooser[Backend], pool: Pool) -> bool:
         """Ask the cluster about each unknown id in the request; return whether it may go on."""
         asked: list[SessionKey] = []
-        next_inquiry = partial(chooser.inquiry, self._request, self._context.table_now, asked)
+        next_inquiry = partial(chooser.inquiry, self._request, asked=asked)
         while (inquiry := await self._context.table.decide(next_inquiry)) is not None:
             asked.append(inquiry.key)
             error = await pool.connector.learner.inquire(inquiry)
@@ -131,8 +130,8 @@ class BackendSearch:
         if await self._inquire(pool.chooser, pool):
             self._exchange.await_pin(self._request, has_inquired=True)
 
-    def _route(self, pool: Pool) -> Decision[Backend]:
-        kept, now = self._exchange.kept, self._context.table_now
+    def _route(self, pool: Pool, now: float) -> Decision[Backend]:
+        kept = self._exchange.kept
         if kept is not None and (endpoint := kept.login_endpoint) is not None:
             return pool.chooser.route_favouring(endpoint.whole, self._request, self._client, now)
         return pool.chooser.route(self._request, self._client, now)

@@ -173,7 +173,7 @@ async def _follow_with_old_settings(exchange: RoomExchange, forwarded_at: float)
     rooms = context.clients.tunnels.rooms
     if (place := rooms.places.get(exchange)) is None:
         return
-    pin = await context.table.decide(partial(context.table.look_up, place.key, context.table_now))
+    pin = await context.table.decide(partial(context.table.look_up, place.key))
     context.reactor.catch_up()
     upstream, request = exchange.upstream, state.request
     if upstream is None or request is None or upstream.answering:

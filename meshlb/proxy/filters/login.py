@@ -66,7 +66,7 @@ class Login(Filter):
                 variables=state.variables(),
                 fd=waiting.fd,
                 ends=waiting.ends,
-                now=state.table_now,
+                table_now=lambda: state.table_now,
                 scheduler=waiting.reactor.scheduler,
                 asker=waiting.receiver,
                 hand_over=waiting.hand_over,

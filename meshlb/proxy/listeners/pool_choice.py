@@ -55,5 +55,5 @@ async def agreed_pool(
         return target if dispatch.recheck() else None
     table = context.table
     failed = dispatch.failed_pools
-    choice = await table.decide(lambda: target.choose(None, client, table.now(), failed=failed))
+    choice = await table.decide(lambda now: target.choose(None, client, now, failed=failed))
     return await confirm_pool(context, target, choice, dispatch)

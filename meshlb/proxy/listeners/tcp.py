@@ -254,8 +254,8 @@ class TcpClient(ReactorStream):
 
     async def _route(self, pool: Pool) -> Decision[Backend]:
         table = self._context.table
-        route = partial(pool.chooser.route, None, self._client, self._context.table_now)
-        decision = await table.decide(route) if table.is_paused else route()
+        route = partial(pool.chooser.route, None, self._client)
+        decision = await table.decide(route) if table.is_paused else route(self._context.table_now)
         self._plan.count(pool, decision)
         return decision
 

@@ -145,7 +145,7 @@ class ServiceLogin:
     async def _decide(self, login: LoginRequest, target: bytes) -> LoginDecision | None:
         """Do as `decide`, for one reading of the requested path."""
         pool, settings = self._pool, self._settings
-        decision = pool.chooser.route(login.request, login.client, login.now)
+        decision = pool.chooser.route(login.request, login.client, login.table_now())
         head = login.traced(self.head(login, target))
         subrequest = AuthRequest(login, pool, decision, passes_401=settings.sign_in is None)
         reason = "did not answer in time"

@@ -55,7 +55,7 @@ class LoginRequest:
         lines: describe the client to a backend, each with its CRLF.
         variables: the values that header fields may refer to.
         fd, ends: describe the client's connection; see `ClientConnection`.
-        now: table time.
+        table_now: returns the table time, which passes while a service is asked.
         scheduler: gives expensive work its turns.
         asker: gets the response of a login service that does not admit the request.
         hand_over: gives `asker` the login service's connection and pool, to forward its response.
@@ -70,7 +70,7 @@ class LoginRequest:
     variables: RequestVariables
     fd: int
     ends: AddressPair | None
-    now: float
+    table_now: Callable[[], float]
     scheduler: Scheduler
     asker: ResponseReceiver
     hand_over: Callable[[Upstream, Pool], None]

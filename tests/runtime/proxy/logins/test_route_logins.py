@@ -466,6 +466,20 @@ async def test_the_service_judges_each_path_that_a_backend_may_serve(
     await backend.answer(client, b"", b"Connection: close")
 
 
+async def test_a_pin_at_the_service_that_expires_between_two_readings_is_replaced(
+    tmp_path, unhurried
+):
+    sticky = 'sticky = [{ by = "source-ip", ttl = "4s" }]'
+    async with asking(tmp_path, ', timeout = "30s"', sticky) as rig:
+        client, service, _ = await asked(rig, get(b"/app//a"))
+        unhurried.jump(10)
+        await service.say(LETS_IN)
+        await service.message()
+        assert [pin.is_live(rig.table.now()) for pin in rig.table.pins.values()] == [True]
+        await service.say(LETS_IN)
+        await (await rig.accept_request()).answer(client, b"", b"Connection: close")
+
+
 async def test_a_path_is_refused_if_any_of_its_readings_is_refused(rig: Rig):
     client, service, _ = await asked(rig, get(b"/app/public/..%2Fprivate"))
     await service.say(LETS_IN)

@@ -64,9 +64,23 @@ async def test_a_claim_that_the_next_process_refuses_is_refused_with_its_reason(
         await old.claim(proposal())
 
 
+async def test_a_decision_gets_the_time_at_which_its_wait_has_ended(nursery, autojump_clock):
+    table = DictTable()
+    pin = await table.claim(proposal())
+    paused = plane_table(table, is_paused=True)
+
+    async def fail_upgrade() -> None:
+        await trio.sleep(pin.expires_at - table.now() + 1)
+        paused.use(table, table.now)
+
+    nursery.start_soon(fail_upgrade)
+    assert await paused.decide(lambda now: paused.look_up(KEY, now)) is None, "it has expired"
+
+
 async def test_a_decision_finds_the_pins_of_all_keys_that_it_looks_up(old, theirs):
     pin = await theirs.claim(proposal(key=OTHER))
-    assert await old.decide(lambda: [old.look_up(key, 0) for key in (KEY, OTHER)]) == [None, pin]
+    found = await old.decide(lambda now: [old.look_up(key, now) for key in (KEY, OTHER)])
+    assert found == [None, pin]
     assert old.look_up(OTHER, 0) is None, "outside of a decision, nothing is known"
 
 
