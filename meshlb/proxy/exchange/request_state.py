@@ -1,8 +1,8 @@
 """Holds the state of a client's current request: its phase, route, backend and timings.
 
 The `Exchange` moves the request from phase to phase, as the table `NEXT` allows, and reuses this
-object for each request. `reset` begins a request, and `answer_begins` notes its status. The state
-counts and logs no request: the functions in `reporting` read it for that.
+object for each request. `reset` begins a request, and `answer_begins` notes its status. The
+functions in `reporting` read the state to count and log the finished request.
 
 A failure is described in three forms. For a backend that closes its connection too early:
 
