@@ -36,7 +36,7 @@ from meshlb.outcomes import Reason
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.claimant import Claimant
 from meshlb.upstream.connections.http1 import Upstream
-from meshlb.upstream.discovery.endpoint_affinity import EndpointChooser
+from meshlb.upstream.discovery.endpoint_affinity import endpoint_proposals
 from meshlb.upstream.session_meter import SessionMeter
 
 LOG_EVERY_S = 10.0
@@ -58,7 +58,6 @@ class SessionLearner:
         pool: PoolName,
         *,
         chooser: BackendChooser[Backend],
-        endpoints: EndpointChooser,
         meter: SessionMeter,
         table: StickTable,
         table_now: Callable[[], float],
@@ -70,7 +69,6 @@ class SessionLearner:
         self.reads_locations = self._keys.reads_locations
         self._pool = pool
         self._chooser = chooser
-        self._endpoints = endpoints
         self._meter = meter
         self._table = table
         self._table_now = table_now
@@ -157,7 +155,7 @@ class SessionLearner:
             Whether `claimant.claimed` will be called, once all claims are decided.
         """
         proposals = self._keys.propose_pins(lines, backend, self._table_now(), new_ids)
-        proposals += self._endpoints.endpoint_proposals(proposals, backend)
+        proposals += endpoint_proposals(proposals, backend)
         undecided = len(proposals)
         waits = False
         checks_issuer = new_ids and self._keys.learning_rules

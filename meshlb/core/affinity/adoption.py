@@ -32,7 +32,6 @@ class OldProxySessions(Generic[B]):
 
     Attributes:
         cookie: the old proxy's cookie that names a backend, if it has one.
-        hash: the hash by which the old proxy distributes clients, if it does.
     """
 
     def __init__(
@@ -49,7 +48,7 @@ class OldProxySessions(Generic[B]):
     ) -> None:
         """Take the arguments of `BackendChooser`; `usable_backend` maps a pin to its backend."""
         self.cookie = cookie
-        self.hash = old_hash
+        self._hash = old_hash
         self._pool = pool
         self._backends = backends
         self._table = table
@@ -71,8 +70,8 @@ class OldProxySessions(Generic[B]):
             backend = self.named_by_cookie(rule, request, now, session.value)
         if backend is None and session.rule.old_key_length is not None:
             backend = self._by_truncated_key(session, request, now)
-        if backend is None and self.hash is not None:
-            backend = self.hash.find(client, _as_sent(session, request), self._backends)
+        if backend is None and self._hash is not None:
+            backend = self._hash.find(client, _as_sent(session, request), self._backends)
         return backend
 
     def named_by_cookie(

@@ -212,7 +212,7 @@ class Balancer(Generic[B]):
         if not failed:
             self._candidates = candidates
         # A call with `failed` sees only some candidates, so it must not clear the flag. It may set
-        # it: in a node with workers, the main process makes no other calls.
+        # it, because with workers the main process may never call without `failed`.
         if not (failed and self._has_other_zones):
             self._has_other_zones = any(b.precedence[1] for b in candidates)
         return candidates

@@ -37,25 +37,25 @@ class CookieWriter(Generic[B]):
         draw: Callable[[int], bytes],
         meets_tls: bool,
         old_cookie: OldCookie | None,
-        first_visit_rule: KeyRule | None,
+        keyless_rule: KeyRule | None,
     ) -> None:
         """Create a writer; `BackendChooser` describes most arguments.
 
         Args:
             pool: the pool in whose name cookies are set.
             old_cookie: the old proxy's cookie, which may have to be set together with ours.
-            first_visit_rule: the `cookie` rule, if it makes the key of a request that has none.
+            keyless_rule: the `cookie` rule, if it makes the key of a request that has none.
         """
         self._pool = pool
         self._sealer = sealer
         self._draw = draw
         self._meets_tls = meets_tls
         self._old_cookie = old_cookie
-        self._first_visit_rule = first_visit_rule
+        self._keyless_rule = keyless_rule
         self._around_first_cookie = [
-            around_value(first_visit_rule, pool, secure, False, meets_tls)
+            around_value(keyless_rule, pool, secure, False, meets_tls)
             for secure in (False, True)
-            if first_visit_rule is not None
+            if keyless_rule is not None
         ]
         """The text around the value of a first cookie, indexed by whether the client uses TLS."""
 
@@ -121,7 +121,7 @@ class CookieWriter(Generic[B]):
         sealer = self._sealer
         if decision.cookie is None or decision.rule is None or sealer is None:
             return b""
-        if decision.rule is self._first_visit_rule and not (beside_others or request.lb_cookies):
+        if decision.rule is self._keyless_rule and not (beside_others or request.lb_cookies):
             return self.first_visit_lines(decision, secure)
         return self._old_cookie_line(decision) + set_cookie_lines(
             decision.rule,

@@ -14,7 +14,8 @@ which kind it is:
 | no backend  |           | any   | any      |            | none is left, or `refusal` says why   |
 
 Only the flag `minted` tells a minted decision from a pinned one once its pin is stored. If a
-stand-in has a pin, that pin normally names another backend.
+stand-in has a pin, that pin normally names another backend. There is also no backend if this pool
+may not move the key; see `redirect` and `without_pin` of the chooser.
 """
 
 from typing import Generic, TypeVar
@@ -41,7 +42,7 @@ class Decision(Generic[B]):
     key: SessionKey | None = None
     """The session key; None with plain balancing."""
     pin: Pin | None = None
-    """The pin to follow; None while a claim is due, or if only the cookie names the backend."""
+    """The pin to follow, move or confirm; None if the key has no usable one yet."""
     proposal: Proposal | None = None
     """The proposal to claim first; None if no claim is due."""
     minted: bool = False

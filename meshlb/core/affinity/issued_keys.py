@@ -4,7 +4,8 @@ Suppose web2 responds with `Set-Cookie: JSESSIONID=abc`. That session exists onl
 key has to be pinned there before the client comes back with it. A response can issue:
 
 * the key of a configured rule, in a cookie, a header field or a SOAP Header;
-* the id of a protocol such as Socket.IO, which needs no rule of its own (`issued_session_ids`);
+* the id of a protocol such as Socket.IO, which needs no rule of its own if the pool has a `cookie`
+  rule (`issued_session_ids`);
 * the id of a rule with `learn`, in its JSON body (`json_ids`);
 * a key in the target of its `Location`.
 

@@ -2,8 +2,8 @@
 
 The pool's sticky rules are tried in order, and the first one that finds a key wins. But suppose a
 request has a load-balancer cookie for web1, and a Socket.IO `sid` that web2 has issued. Only web2
-knows that id, so it outranks the cookie. This module only reads the stick table; `backend_chooser`
-makes pins.
+knows that id, so it outranks the cookie. This module only reads the stick table; `backend_chooser`,
+`pin_keeper` and `issued_keys` make pins.
 
 `SessionFinder.find` does both steps: `by_rules`, and then the search for such an *issued id*. A
 *room* is a key that many clients share (`shared = true`), such as a document's name. *Related*

@@ -158,9 +158,10 @@ class Connector:
         endpoints: chooses among the addresses of a backend.
         announces: whether some backends get the client's address in a PROXY header.
         names_hosts: whether the server name for TLS is the host of each request.
-        learner, meter, samples: the pool's parts that pin the sessions which responses begin, and
-            that measure whether sessions stick. They are here because a request, and a cached
-            decision, refer to their pool by its connector.
+        learner, meter: the pool's parts that pin the sessions which responses begin, and that
+            measure whether sessions stick. They are here because a request, and a cached decision,
+            refer to their pool by its connector.
+        samples: the samples of sessions, which all pools share.
     """
 
     def __init__(
@@ -186,7 +187,6 @@ class Connector:
         self.learner = SessionLearner(
             pool,
             chooser=chooser,
-            endpoints=self.endpoints,
             meter=self.meter,
             table=context.table,
             table_now=context.table_now,

@@ -176,16 +176,6 @@ class EndpointChooser:
         now = self._table_now()
         return now < self._first_seen.made_at(pin.stamp_ms / MS_PER_S, now) + NEWS_MS / MS_PER_S
 
-    def endpoint_proposals(self, proposals: Iterable[Proposal], backend: Backend) -> list[Proposal]:
-        """Return the pins to the endpoint, for sessions that the endpoint itself has begun."""
-        if not isinstance(backend, Endpoint) or not backend.whole.spreads:
-            return []
-        return [
-            Proposal(endpoint_key(p.key), p.pool, backend.code, p.by, p.ttl_s, p.max_age_s)
-            for p in proposals
-            if not pool_named_by(p.backend)
-        ]
-
     def _proposal(self, decision: Decision[Backend], chosen: Endpoint, pin: Pin | None) -> Proposal:
         rule, key = decision.rule, decision.key
         assert rule is not None
@@ -250,3 +240,14 @@ def _choose(
         since_ms = max(pinned_ms - NEWS_MS, min(endpoint.since_ms for endpoint in here))
         here = [endpoint for endpoint in here if endpoint.since_ms <= since_ms]
     return max(_not_draining(here), key=lambda endpoint: score(key, endpoint.ip, 1))
+
+
+def endpoint_proposals(proposals: Iterable[Proposal], backend: Backend) -> list[Proposal]:
+    """Return the pins to the endpoint, for sessions that the endpoint itself has begun."""
+    if not isinstance(backend, Endpoint) or not backend.whole.spreads:
+        return []
+    return [
+        Proposal(endpoint_key(p.key), p.pool, backend.code, p.by, p.ttl_s, p.max_age_s)
+        for p in proposals
+        if not pool_named_by(p.backend)
+    ]

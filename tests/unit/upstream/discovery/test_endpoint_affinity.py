@@ -19,7 +19,12 @@ from meshlb.upstream.backend import (
     set_addresses,
     use_endpoints,
 )
-from meshlb.upstream.discovery.endpoint_affinity import NEWS_MS, EndpointChooser, best_endpoints
+from meshlb.upstream.discovery.endpoint_affinity import (
+    NEWS_MS,
+    EndpointChooser,
+    best_endpoints,
+    endpoint_proposals,
+)
 from tests.runtime.proxy.rig import DictTable
 
 A, B, C, SIX = "192.0.2.1", "192.0.2.2", "192.0.2.3", "2001:db8::1"
@@ -204,7 +209,7 @@ async def test_a_session_that_an_endpoint_issues_is_pinned_to_that_endpoint() ->
         proposal = node.chooser._proposal(decision, endpoint, None)
         assert decision.key is not None
         object.__setattr__(proposal, "key", decision.key)
-        (also,) = node.chooser.endpoint_proposals([proposal], endpoint)
+        (also,) = endpoint_proposals([proposal], endpoint)
         assert also.key == endpoint_key(decision.key)
         await node.table.claim(also)
         assert await node.place(number) == endpoint.ip
