@@ -214,7 +214,7 @@ class RedisServer:
                 nursery.start_soon(keep_running, PART, self._keep_cutting_held_up, way)
             if way >= ClientExit.ALONG_SUBSCRIBED:
                 # Subscribers go last, so that they get all that the others publish until then.
-                others = {each for each in self._connections if not each.has_subscriptions}
+                others = {each for each in self._connections if not each.client.has_subscriptions}
                 await self.send_away(way, timeout_s=timeout_s, only=others)
             await self.send_away(way, timeout_s=timeout_s)
             nursery.cancel_scope.cancel()
@@ -241,7 +241,7 @@ class RedisServer:
             await trio.sleep(POLL_HELD_UP_S)
 
     def _is_held_up(self, connection: Connection, way: ClientExit) -> bool:
-        return connection in self._connections and connection.is_held_up(way)
+        return connection in self._connections and connection.drain.is_held_up(way)
 
     async def _keep_cutting_held_up(self, way: ClientExit) -> None:
         while True:
@@ -302,9 +302,9 @@ class RedisServer:
                 passed_s = trio.current_time() - began_at
                 for number, each in enumerate(connections, 1):
                     try:
-                        each.ask_to_go(way).note_time(passed_s / timeout_s)
+                        each.drain.ask_to_go(way).note_time(passed_s / timeout_s)
                         if passed_s >= patience_s:
-                            each.go_at_pause()
+                            each.drain.go_at_pause()
                     except Exception:
                         end_failed(each)
                     if number % GO_AT_A_TIME == 0:
@@ -329,10 +329,10 @@ class RedisServer:
     def close_surplus(self, count: int) -> None:
         """Disconnect this many clients for a rebalance, between their commands."""
         if self._clients is not None and self.is_accepting:
-            free = (each for each in self._connections if each.may_reconnect)
-            chosen = sorted(free, key=attrgetter("surplus_rank"))[:count]
+            free = (each for each in self._connections if each.drain.may_reconnect)
+            chosen = sorted(free, key=attrgetter("drain.rebalance_rank"))[:count]
             for each in chosen:
-                each.ask_to_go(ClientExit.BACK)
+                each.drain.ask_to_go(ClientExit.BACK)
             self._clients.start_soon(run_once, PART, self._close_surplus, chosen)
 
     async def _close_surplus(self, chosen: Collection[Connection]) -> None:
@@ -346,7 +346,7 @@ class RedisServer:
             await self.send_away(ClientExit.BACK, timeout_s=math.inf, only=chosen)
         staying = [each for each in chosen if each in self._connections and not each.is_finished]
         for each in staying:
-            each.let_stay()
+            each.drain.let_stay()
         return len(chosen) - len(staying)
 
     def prefer_other_nodes(self, is_sick: bool, floating: Collection[str]) -> None:
@@ -369,7 +369,7 @@ class RedisServer:
             if is_fit_again.is_set() or not self.is_accepting:
                 return
             remote = (it for it in self._connections if it.host not in (it.address, *floating))
-            await self._let_reconnect([it for it in remote if it.may_reconnect])
+            await self._let_reconnect([it for it in remote if it.drain.may_reconnect])
 
     def use_password(self, password: str | None, earlier: bytes | None = None) -> None:
         """Require this password from now on, or the one with the digest `earlier`.
@@ -391,7 +391,9 @@ class RedisServer:
         digests = self._password_digests
         for connection in self._connections:
             connection.use_passwords(digests)
-        outdated = frozenset(it for it in self._connections if it.password_given not in digests)
+        outdated = frozenset(
+            it for it in self._connections if it.client.password_given not in digests
+        )
         if self._clients is not None and digests and outdated:
             log.info("Redis password changed; clients must log in again", clients=len(outdated))
             self._clients.start_soon(keep_running, PART, self._dismiss, outdated)
@@ -562,9 +564,9 @@ class RedisServer:
 
     async def _run_connection(self, connection: Connection, state: dict[str, Any] | None) -> None:
         if state is not None:
-            connection.restore_tally(state)
+            connection.tally.restore(state)
         if not self._may_go_on(connection, state or {}):
-            self._log(connection.log_line()._replace(failure=None, error=None))
+            self._log(connection.tally.log_line()._replace(failure=None, error=None))
             await connection.close()
             return
         if state is not None:
@@ -577,7 +579,7 @@ class RedisServer:
         finally:
             if connection.parked is None:
                 self._connections.remove(connection)
-                self._log(connection.log_line())
+                self._log(connection.tally.log_line())
 
 
 def _address_of(stream: trio.SocketStream) -> str:

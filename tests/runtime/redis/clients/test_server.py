@@ -526,8 +526,8 @@ async def test_a_client_that_has_just_left_has_no_address_and_is_not_waited_for(
                 (gone,) = server_._connections
             await until(lambda: not server_.counters.clients)
             assert (gone.host, gone.is_finished) == ("", True)
-            gone.ask_to_go(server.ClientExit.ALONG)
-            gone.go_at_pause()
+            gone.drain.ask_to_go(server.ClientExit.ALONG)
+            gone.drain.go_at_pause()
             assert gone.parked is None
 
 
