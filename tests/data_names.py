@@ -55,7 +55,7 @@ NAMED_ENUMS |= {"Rank", "Reason"}
 CODECS = {"Topic", "PayloadCodec", "record_codec", "Inquiry", "Setting"}
 LOG_CALL = re.compile(r"log\.(debug|info|warning|error|exception|critical)$|report_bug|contextvars")
 KEYWORDS_BECOME_KEYS = {"put", "ask", "_ask", "send", "_send", "fetch", "remark"}
-SENDERS = r"cli/|node/(serving|upgrade)|workers/"
+SENDERS = r"cli/|node/(addresses/address_drain|serving|upgrade)|workers/"
 ORDINARY_KEYWORDS = {None, "timeout_s", "body", "exc_info", "flush"}
 
 

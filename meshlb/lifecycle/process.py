@@ -167,7 +167,7 @@ async def _run(
 
 def _is_handing_over(parts: ProcessParts) -> bool:
     """Return whether a new process is taking over, or has failed and this one has yet to resume."""
-    is_paused = parts.serving is not None and parts.serving.is_paused
+    is_paused = parts.serving is not None and parts.serving.handover.is_paused
     return is_paused or parts.upgrader.successor is not None
 
 
@@ -262,7 +262,7 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
                 node.close()
         finally:
             if parts.serving is not None:
-                parts.serving.detach_table()
+                parts.serving.handover.detach_table()
             store.close()
         settings, parts.loaded_at = node.reloader.settings, node.reloader.loaded_at
         parts.reload_failure = node.reloader.last_failure
@@ -289,7 +289,7 @@ async def _linger(parts: ProcessParts, heir: SuccessorProcess | None) -> None:
     """Serve the connections that could not move until they end, or leave that to the workers."""
     assert parts.serving is not None
     parts.upgrader.successor = None  # Its exit status is for the process that is watched.
-    earlier = await parts.serving.linger()
+    earlier = await parts.serving.handover.linger()
     if earlier is None:
         return
     stop = partial(earlier.stop, parts.serving.plane.settings.node.shutdown_timeout_s)

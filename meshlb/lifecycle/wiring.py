@@ -213,7 +213,7 @@ class Node:
         if parts.serving is None:
             parts.serving = self._new_serving()
         else:
-            parts.serving.attach_table(store, self.mesh.table, self.mesh.clock.now)
+            parts.serving.handover.attach_table(store, self.mesh.table, self.mesh.clock.now)
         self.serving = parts.serving
         self._watch_sessions()
         self._watch_fitness()
@@ -222,7 +222,7 @@ class Node:
         self._share_listed_backends()
         self._share_slow_start()
         self.usage = self._new_usage()
-        self._limits = ClusterLimits(self.mesh, self.serving)
+        self._limits = ClusterLimits(self.mesh, self.serving.limits)
         self.programs, self.zones = self._new_tags()
         self.verdict = ClusterVerdict(self.mesh)
         self.voting = values = self._open_values()
@@ -292,7 +292,10 @@ class Node:
         self.mesh.table.why_unusable = self._why_unusable
         plane = self.serving.plane
         self._opinions = SecondOpinions(
-            self.mesh, lambda: plane.pools, plane.backend_watch, is_in_use=self.serving.is_in_use
+            self.mesh,
+            lambda: plane.pools,
+            plane.backend_watch,
+            is_in_use=self.serving.backend_counts.is_in_use,
         )
         table = self.mesh.table
         table.check_move = self._opinions.check_move
@@ -497,7 +500,7 @@ class Node:
 
     def _new_upgrades(self) -> RequestedUpgrades:
         def why_not_ready() -> str:
-            if self.is_taking_over or self.serving.is_paused:
+            if self.is_taking_over or self.serving.handover.is_paused:
                 return UPGRADING
             minority = "" if self.mesh.is_quorate else "it is not in the majority"
             return why_closed(self.mesh, self.serving) or self.readiness.lacks() or minority
@@ -536,7 +539,7 @@ class Node:
         reason = self.readiness.why_not_ready() or self.readiness.why_unfit()
         if self._leaving.is_set():
             reason = "the node is leaving"
-        elif self.serving.is_paused or self.is_taking_over:
+        elif self.serving.handover.is_paused or self.is_taking_over:
             reason = "the node is being upgraded"
         elif not self.mesh.is_quorate:
             reason = "the node has lost the majority"
@@ -716,7 +719,7 @@ class Node:
         await self.serving.wait_accepting()
         with Contained("monitoring"):
             self._inherit_times()
-        self.serving.resume()
+        self.serving.handover.resume()
         self.redis.open(parts.state.redis)
         with Contained("monitoring"):
             outcomes = parts.state.port_outcomes or {}
@@ -864,7 +867,7 @@ class Node:
         if opening.has_failed:  # The handover then fails, and this process resumes.
             await successor.give_up()
             lines = []
-        await self.serving.pause(lines)
+        await self.serving.handover.pause(lines)
         await self.mesh.leave(for_good=False)
         self.addresses.rest()
         parts.state = self._state()
@@ -881,7 +884,7 @@ class Node:
             is_drained=self.addresses.is_away,
             pinged=[*self._sensors.pings.worked],
             backends=self.serving.plane.backend_watch.pack(),
-            admitted=self.serving.known_admitted(),
+            admitted=self.serving.limits.known_admitted(),
             redis=self.redis.state(),
             reloads=(self.reloader.succeeded, self.reloader.failed),
             revoked=[*self.reloader.credentials.revoked],
@@ -902,13 +905,13 @@ class Node:
     async def _reload(self) -> None:
         """Reload on SIGHUP; the log has the faults. During an upgrade, the next process does it."""
         self._reloads_due += 1
-        if self.serving.is_paused and self.serves.is_set():
+        if self.serving.handover.is_paused and self.serves.is_set():
             return
         sd_notify.tell_reloading()
         try:
             await self.reloader.reload()
         except ConfigError:
-            if self.serving.is_paused and self.serves.is_set():
+            if self.serving.handover.is_paused and self.serves.is_set():
                 return
         finally:
             sd_notify.tell_ready()

@@ -72,7 +72,7 @@ class PoolViews:
     def _views_of(self, pools: Collection[Pool], *, with_loads: bool) -> tuple[PoolView, ...]:
         counts, covered = self._store.counts(), covered_pools(plane := self._serving.plane)
         loads = self.usage.everywhere() if with_loads else {}
-        lately, waiting = self._traffic.answers.everywhere(), self._serving.waiting()
+        lately, waiting = self._traffic.answers.everywhere(), self._serving.backend_counts.waiting()
         protocols = protocols_by_pool(plane.settings.listeners)
         failing = failing_backends(self._verdict.current() if with_loads else ())
         of_pool = self._outages.clients.by("pool") if with_loads else {}

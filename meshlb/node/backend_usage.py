@@ -40,16 +40,21 @@ class BackendUsage:
         self._connections = BackendLoads(
             mesh,
             CONNECTIONS,
-            here=serving.connections,
-            on_change=serving.set_elsewhere,
-            urgent=serving.limited_connections,
+            here=serving.backend_counts.connections,
+            on_change=serving.backend_counts.set_elsewhere,
+            urgent=serving.backend_counts.limited_connections,
             reports_none=True,
         )
-        self._tunnels = BackendLoads(mesh, TUNNELS, here=serving.tunnels)
+        self._tunnels = BackendLoads(mesh, TUNNELS, here=serving.backend_counts.tunnels)
         self._waiting = BackendLoads(
-            mesh, WAITING, here=serving.waiting, on_change=serving.set_waiting_elsewhere
+            mesh,
+            WAITING,
+            here=serving.backend_counts.waiting,
+            on_change=serving.backend_counts.set_waiting_elsewhere,
         )
-        self.survey = BackendSurvey(mesh, here=self._here, close=serving.close_tunnels)
+        self.survey = BackendSurvey(
+            mesh, here=self._here, close=serving.tunnel_closing.close_tunnels
+        )
         self.moved_sessions = MovedSessions(mesh, serving)
 
     async def run(self) -> None:
@@ -61,9 +66,12 @@ class BackendUsage:
 
     def everywhere(self) -> dict[BackendId, ClusterLoadView]:
         """Return the load of the nodes in `counted` on each backend, without asking them."""
-        tunnels_here, waiting_here = self._serving.tunnels(), self._serving.waiting()
+        tunnels_here, waiting_here = (
+            self._serving.backend_counts.tunnels(),
+            self._serving.backend_counts.waiting(),
+        )
         found = {}
-        for backend, connections in self._serving.connections().items():
+        for backend, connections in self._serving.backend_counts.connections().items():
             connections += self._connections.elsewhere(backend)
             # The two numbers are taken at slightly different moments.
             tunnels = tunnels_here.get(backend, 0) + self._tunnels.elsewhere(backend)
@@ -105,17 +113,17 @@ class BackendUsage:
             return sum(counts.get(each, 0) for each in places)
 
         is_upgrading = (
-            serving.is_paused
+            serving.handover.is_paused
             or self._is_taking_over()
             or not all(each.pid and each.listeners for each in serving.earlier.all)
         )
-        tunnels = total(serving.tunnels())
+        tunnels = total(serving.backend_counts.tunnels())
         return BackendUse(
             state="" if backend is None else backend.state.value,
             is_drained=all(each.admin_state is not BackendState.UP for each in backends),
-            in_flight=max(0, total(serving.connections()) - tunnels),
+            in_flight=max(0, total(serving.backend_counts.connections()) - tunnels),
             tunnels=tunnels,
-            waiting=total(serving.waiting()),
+            waiting=total(serving.backend_counts.waiting()),
             pins=total(self._store.counts()),
             doubt="it is being upgraded" if is_upgrading else serving.why_behind,
             writing=tuple(sorted(serving.rooms.writing_at(places))[:WRITING_MAX]),

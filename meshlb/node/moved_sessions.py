@@ -75,7 +75,7 @@ class MovedSessions:
         return [name for name in live if name != self._mesh.name and name not in confirmed]
 
     def _answer(self, sender: NodeName, announced: Announcement) -> None:
-        if not self._serving.is_paused:  # The next process would not know these keys.
+        if not self._serving.handover.is_paused:  # The next process would not know these keys.
             self._watch((announced.pool, announced.backend), announced.keys)
             self._mesh.best_effort.post(WATCHING, announced.number, to=sender)
 
@@ -95,7 +95,7 @@ class MovedSessions:
                 self._has_keys = trio.Event()
                 await self._has_keys.wait()
             await trio.sleep(POLL_S)
-            if not self._serving.is_paused:
+            if not self._serving.handover.is_paused:
                 self._close_moved(trio.current_time())
 
     def _close_moved(self, now: float) -> None:
@@ -107,7 +107,7 @@ class MovedSessions:
                 self._watched[backend, key] = watch._replace(due_at=now + AGAIN_S)
                 moved.setdefault(backend, []).append(key)
         for backend, keys in moved.items():
-            self._serving.close_sessions(backend, tuple(keys))
+            self._serving.tunnel_closing.close_sessions(backend, tuple(keys))
 
     def _has_left(self, key: SessionKey, backend: BackendName) -> bool:
         pin = self._mesh.table.look_up(key, self._mesh.clock.now())

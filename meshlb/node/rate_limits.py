@@ -23,7 +23,7 @@ from meshlb.core.load import rate_limits
 from meshlb.core.membership.members import Member
 from meshlb.model import BootId, MemberState, NodeName
 from meshlb.net import alarms
-from meshlb.node.serving import PLACES, Serving
+from meshlb.node.process_limits import PLACES, ProcessLimits
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
@@ -57,9 +57,10 @@ def _round_robin_offset(name: NodeName, reachable: Collection[Member]) -> int:
 class ClusterLimits:
     """The cluster-wide limits of a node, during one membership."""
 
-    def __init__(self, mesh: Mesh, serving: Serving) -> None:
-        """Count the clients of `serving` together with those of the other members in `mesh`."""
-        self._mesh, self._serving = mesh, serving
+    def __init__(self, mesh: Mesh, limits: ProcessLimits) -> None:
+        """Count this node's clients together with those of the other members in `mesh`."""
+        self._mesh = mesh
+        self._limits = limits
         self._reported_at: dict[NodeName, float] = {}
         self._missing: frozenset[NodeName] = frozenset()
         self._share = 1.0
@@ -78,16 +79,17 @@ class ClusterLimits:
 
     def _tick(self) -> float:
         """Follow the members, report requests, and return the period until the next call."""
-        mesh, serving = self._mesh, self._serving
+        mesh = self._mesh
+        limits = self._limits
         silent = mesh.silent
-        inputs = mesh.members(), silent, mesh.is_quorate, serving.accepting_processes
+        inputs = mesh.members(), silent, mesh.is_quorate, limits.accepting_processes
         is_stable = inputs == self._last_inputs and self._share == 1 and mesh.is_quorate
         if not is_stable or mesh.ended or silent:
             self._last_inputs = inputs
             self.count_nodes(trio.current_time())
             self.inform_newcomers(trio.current_time())
-        serving.report_admitted(self._broadcast)
-        return TICK_S if is_stable and not serving.has_shared_limits else rate_limits.REPORT_EVERY_S
+        limits.report_admitted(self._broadcast)
+        return TICK_S if is_stable and not limits.has_shared_limits else rate_limits.REPORT_EVERY_S
 
     def _note_stream(self, peer: NodeName) -> None:
         self._connected.add(peer)
@@ -121,7 +123,7 @@ class ClusterLimits:
             missing - self._missing, now
         )
         self._missing = missing
-        self._serving.share_limits(
+        self._limits.share_limits(
             part=self._share,
             nodes=len(reachable),
             owed_s=owed_s,
@@ -147,7 +149,7 @@ class ClusterLimits:
         """Add the previous process's counts, unless a member up to 0.4.1 may send them again."""
         if not self._mesh.lacking(Feature.TOTALS):
             for payload in totals:
-                self._serving.receive_admitted(Payload(payload), is_total=True)
+                self._limits.receive_admitted(Payload(payload), is_total=True)
 
     def inform_newcomers(self, now: float) -> None:
         """Send the current counts to members that start after this node, once they can serve."""
@@ -162,7 +164,7 @@ class ClusterLimits:
                 self._joined_at[start] = now
                 if self._must_inform(peer, ready.values(), now):
                     topic = TOTALS if Feature.TOTALS in peer.versions.features else ADMITTED
-                    known = self._serving.known_admitted(is_exact=False)
+                    known = self._limits.known_admitted(is_exact=False)
                     self._mesh.best_effort.post(topic, *known, to=peer.name)
 
     def _must_inform(self, newcomer: Member, ready: Iterable[Member], now: float) -> bool:
@@ -183,9 +185,9 @@ class ClusterLimits:
 
     def _receive(self, sender: NodeName, payload: Payload) -> None:
         rate_limits.ADMITTED.unpack(payload)  # Other nodes may report only whole requests.
-        self._serving.receive_admitted(payload)
+        self._limits.receive_admitted(payload)
         self._reported_at[sender] = trio.current_time()
 
     def _receive_totals(self, _sender: NodeName, payload: Payload) -> None:
         rate_limits.ADMITTED.unpack(payload)
-        self._serving.receive_admitted(payload, is_total=True)
+        self._limits.receive_admitted(payload, is_total=True)

@@ -28,4 +28,4 @@ def close_surplus(serving: Serving, redis: RedisService, kind: ConnectionKind, c
     if kind is ConnectionKind.REDIS:
         redis.close_surplus(count)
     else:
-        serving.close_surplus(count, kind)
+        serving.tunnel_closing.close_surplus(count, kind)

@@ -458,7 +458,7 @@ class FakeNode:
             serving=SimpleNamespace(
                 counters=lambda: WorkerCounters(_proxy_counters()),
                 backends=lambda: [((POOL, "s1"), SimpleNamespace(state="down", is_standby=True))],
-                connections=lambda: {(POOL, "s1"): 2},
+                backend_counts=SimpleNamespace(connections=lambda: {(POOL, "s1"): 2}),
                 idle_upstreams=lambda: 0,
                 precedences=lambda: {POOL: (1, False)},
                 loop_lags=[LoopLag()],

@@ -130,10 +130,10 @@ class _NodeClients:
 
     @property
     def are_changing_process(self) -> bool:
-        return self.serving.is_paused or self.is_taking_over()
+        return self.serving.handover.is_paused or self.is_taking_over()
 
     async def least_used(self, hosts: Sequence[str]) -> str:
-        cuts = await self.serving.count_lasting()
+        cuts = await self.serving.address_drain.count_lasting()
         cuts.update(client.host for client in self.redis.clients_at(hosts))
         flows = await count_flows(self.serving.plane)
         # UDP flows only break a tie, because they continue at the next holder.
@@ -141,21 +141,24 @@ class _NodeClients:
 
     async def wait_for_long_requests(self, hosts: Collection[str]) -> None:
         long_s = max(0.0, self.patience_s() - LAST_REQUESTS_S - UNDER_WAY_S - DELIVERY_S)
-        await self.serving.wait_for_long_requests(hosts, timeout_s=long_s)
+        await self.serving.address_drain.wait_for_long_requests(hosts, timeout_s=long_s)
 
     @asynccontextmanager
     async def drained(self, hosts: Collection[str]) -> AsyncIterator[None]:
         serving = self.serving
-        serving.close_after_response()
+        serving.address_drain.close_after_response()
         try:
             await trio.sleep(LAST_REQUESTS_S)
             with self.newcomers_waiting(hosts):
                 async with trio.open_nursery() as nursery:
-                    for drain in (self.redis.leave_addresses, serving.drain_addresses):
+                    for drain in (
+                        self.redis.leave_addresses,
+                        serving.address_drain.drain_addresses,
+                    ):
                         nursery.start_soon(partial(drain, hosts, timeout_s=UNDER_WAY_S))
                 yield
         finally:
-            serving.keep_connections()
+            serving.address_drain.keep_connections()
 
     async def close_stranded(self, hosts: Collection[str]) -> None:
         await self._cut(hosts, delivery_s=0.0)
@@ -167,7 +170,7 @@ class _NodeClients:
     async def _cut(self, hosts: Collection[str], *, delivery_s: float) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._cut_redis_clients, hosts, delivery_s)
-            await self.serving.cut_addresses(hosts, delivery_s=delivery_s)
+            await self.serving.address_drain.cut_addresses(hosts, delivery_s=delivery_s)
 
     async def _cut_redis_clients(self, hosts: Collection[str], delivery_s: float) -> None:
         clients = self.redis.clients_at(hosts)

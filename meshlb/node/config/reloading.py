@@ -245,7 +245,9 @@ class Reloader:
             if self._is_partly_applied:
                 settings = _for_full_reload(settings)
             change = await self._serving.plane.prepare(settings)
-            if self._serving.is_paused:  # The next membership, if there is one, applies them.
+            if (
+                self._serving.handover.is_paused
+            ):  # The next membership, if there is one, applies them.
                 change.close()
                 return
             await self._commit_or_undo(change)
@@ -270,7 +272,7 @@ class Reloader:
                 return False
             settings, cluster, credentials, _ = await in_own_thread(self._read, load)
             change = await plane.prepare(self._complete(settings), tries_writing=False)
-            if self._serving.is_paused:
+            if self._serving.handover.is_paused:
                 change.close()
                 return False
             await self._commit_or_undo(change)
@@ -321,7 +323,7 @@ class Reloader:
         for left in reversed(range(SETTLE_TRIES_MAX)):
             async with self._turn:
                 plane = self._serving.plane
-                if plane.is_settled or plane.draining or self._serving.is_paused:
+                if plane.is_settled or plane.draining or self._serving.handover.is_paused:
                     return
                 try:
                     with errors_as_faults():
@@ -448,7 +450,7 @@ class Reloader:
     def _refuse_if_leaving(self) -> None:
         if self._serving.plane.draining:
             raise ConfigError(["the node is leaving and cannot change its configuration"])
-        if self._serving.is_paused:
+        if self._serving.handover.is_paused:
             raise ConfigError(["another process is about to take over; reload after the upgrade"])
 
     def _read(

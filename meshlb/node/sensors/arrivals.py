@@ -226,7 +226,11 @@ class ClientArrivals:
         if not self._gateways.has_worked(subject):  # A node with clients does not need it then.
             monitors = MONITORS_MAX + (trio.current_time() - self._began_at) / MONITOR_EVERY_S
             is_used = sum(self._accepted[name] for name in used) > monitors
-            return 0 if is_used or are_near or any(self._serving.connections().values()) else 100
+            return (
+                0
+                if is_used or are_near or any(self._serving.backend_counts.connections().values())
+                else 100
+            )
         places = self._serving.plane.addresses
         names = {name for name, at in places.items() if (":" in at.host) == (subject == "IPv6")}
         is_unneeded = are_near or bool(names and used & places.keys() and not names & used)

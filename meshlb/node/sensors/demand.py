@@ -99,7 +99,7 @@ class Demand:
     def _count(self) -> _Counts:
         counts, plane = _Counts(Counter(), Counter(), Counter(), Counter()), self._serving.plane
         self._connected = Counter()
-        for (pool, _), connections in self._serving.connections().items():
+        for (pool, _), connections in self._serving.backend_counts.connections().items():
             self._connected[pool] += connections
         parents = {each.name: parents_of(each) for each in plane.settings.listeners}
         for name, counters in self._serving.counters().proxy.listeners.items():

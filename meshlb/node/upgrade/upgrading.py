@@ -286,7 +286,9 @@ class Successor:
             deadline = trio.current_time() + timeout_s
             lines = await self._connect(serving.accepting_processes, ready.facts["hands"])
             lingers = self.knows_earlier
-            hindered = await serving.send_connections(lines, timeout_s=timeout_s, lingers=lingers)
+            hindered = await serving.handover.send_connections(
+                lines, timeout_s=timeout_s, lingers=lingers
+            )
             if lingers:
                 await self._send_lines(await serving.earlier.next_lines())
             await self._service.send(Parcel("done"))
@@ -503,7 +505,7 @@ class NodeHandoff:
                         nursery.start_soon(
                             run_once,
                             "upgrades",
-                            serving.receive_connections,
+                            serving.handover.receive_connections,
                             parcel.facts,
                             parcel.sockets[0],
                         )

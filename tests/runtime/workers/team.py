@@ -81,10 +81,10 @@ class Team:
         return self.parts.serving
 
     def go_on(self) -> None:
-        """After `serving.pause`, with the table from before."""
+        """After `serving.handover.pause`, with the table from before."""
         mesh = self.parts.mesh
-        self.serving.attach_table(self.parts.stores.store, mesh.table, mesh.clock.now)
-        self.serving.resume()
+        self.serving.handover.attach_table(self.parts.stores.store, mesh.table, mesh.clock.now)
+        self.serving.handover.resume()
 
     def leave(self) -> None:
         for wire in self.clients:

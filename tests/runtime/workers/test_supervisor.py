@@ -83,14 +83,16 @@ async def test_clients_of_all_workers_go_before_an_address_moves(tmp_path, nurse
         await answer(team, nursery)
         clients = await clients_at_every_worker(team)
         serving = team.serving
-        serving.close_after_response()
-        await serving.drain_addresses([team.address.host], timeout_s=PATIENCE_S)
+        serving.address_drain.close_after_response()
+        await serving.address_drain.drain_addresses([team.address.host], timeout_s=PATIENCE_S)
         for client in clients:
             await client.gone()
-        serving.keep_connections()
+        serving.address_drain.keep_connections()
         clients = await clients_at_every_worker(team)
-        assert await serving.count_lasting() == {}, "a move costs idle clients nothing"
-        await serving.cut_addresses([team.address.host], delivery_s=0)
+        assert await serving.address_drain.count_lasting() == {}, (
+            "a move costs idle clients nothing"
+        )
+        await serving.address_drain.cut_addresses([team.address.host], delivery_s=0)
         for client in clients:
             await client.gone()
         assert await ask(await team.client())
@@ -102,9 +104,9 @@ async def test_the_answer_to_a_cancelled_command_is_not_taken_for_the_next(tmp_p
         await team.settle(1)
         hosts = (team.address.host,)
         with trio.move_on_after(0.05):
-            await team.serving.drain_addresses(hosts, timeout_s=0.2)
+            await team.serving.address_drain.drain_addresses(hosts, timeout_s=0.2)
         with trio.move_on_after(0.5) as waiting:
-            await team.serving.drain_addresses(hosts, timeout_s=PATIENCE_S)
+            await team.serving.address_drain.drain_addresses(hosts, timeout_s=PATIENCE_S)
         assert waiting.cancelled_caught, "the request is still in progress"
 
 
@@ -380,7 +382,7 @@ async def test_workers_that_were_paused_go_on_with_all_whom_they_have(tmp_path, 
         await answer(team, nursery)
         clients = await clients_at_every_worker(team)
         pids = team.pids
-        await team.serving.pause(())
+        await team.serving.handover.pause(())
         waiting = await team.exchange()
         for client in clients:
             await client.say(get(b"/", KEYED))
@@ -394,7 +396,7 @@ async def test_workers_that_were_paused_go_on_with_all_whom_they_have(tmp_path, 
 async def test_a_worker_that_ends_while_paused_is_replaced_afterwards(tmp_path, nursery) -> None:
     async with working(tmp_path) as team:
         await answer(team, nursery)
-        await team.serving.pause(())
+        await team.serving.handover.pause(())
         victim, survivor = team.pids
         assert victim is not None
         os.kill(victim, signal.SIGKILL)
@@ -419,7 +421,7 @@ async def test_a_worker_that_is_being_started_during_a_pause_begins_after_it(
         for pid in (standby._spare.pid, *team.pids):
             os.kill(pid, signal.SIGKILL)
         await eventually(lambda: team.pids == [None])
-        await team.serving.pause(())
+        await team.serving.handover.pause(())
         # Where the spare was taken for the new worker before it died, the template was given up.
         with contextlib.suppress(ProcessLookupError):
             os.kill(template, signal.SIGCONT)
@@ -439,7 +441,7 @@ async def test_a_worker_that_does_not_pause_in_time_is_ended(
         victim, survivor = team.pids
         assert victim is not None
         os.kill(victim, signal.SIGSTOP)
-        await team.serving.pause(())
+        await team.serving.handover.pause(())
         await eventually(lambda: team.pids == [None, survivor])
         team.go_on()
         assert await ask(await team.client()) == "s1"
@@ -449,11 +451,13 @@ async def test_connections_that_nobody_takes_stay_where_they_are(tmp_path, nurse
     async with working(tmp_path) as team:
         await answer(team, nursery)
         clients = await clients_at_every_worker(team)
-        await team.serving.pause(())
+        await team.serving.handover.pause(())
         lines = [socket.socketpair() for _ in range(3)]
         for _, theirs in lines:
             theirs.close()
-        hindered = await team.serving.send_connections([ours for ours, _ in lines], timeout_s=5)
+        hindered = await team.serving.handover.send_connections(
+            [ours for ours, _ in lines], timeout_s=5
+        )
         assert len(hindered) == 2
         assert "no process is left" in hindered[0]
         team.go_on()

@@ -14,7 +14,7 @@ MOVES, STAYS = b"m" * 16, b"s" * 16
 
 async def test_only_sessions_whose_pins_have_left_are_closed(nursery, autojump_clock) -> None:
     pins = dict.fromkeys((MOVES, STAYS), a_pin("s1"))
-    mesh, serving = FakeMesh("a", "b"), Mock(is_paused=False)
+    mesh, serving = FakeMesh("a", "b"), Mock(handover=Mock(is_paused=False))
     mesh.table = SimpleNamespace(look_up=lambda key, now: pins[key])
     mesh.clock = SimpleNamespace(now=trio.current_time)
     nursery.start_soon(MovedSessions(mesh, serving).run)
@@ -22,10 +22,10 @@ async def test_only_sessions_whose_pins_have_left_are_closed(nursery, autojump_c
     await trio.sleep(1)
     pins[MOVES] = a_pin("s2")
     await trio.sleep(AGAIN_S / 2)
-    serving.close_sessions.assert_called_once_with(("app", "s1"), (MOVES,))
+    serving.tunnel_closing.close_sessions.assert_called_once_with(("app", "s1"), (MOVES,))
 
     await trio.sleep(WATCH_S)
     serving.reset_mock()
     pins[STAYS] = a_pin("s2")
     await trio.sleep(WATCH_S)
-    serving.close_sessions.assert_not_called()
+    serving.tunnel_closing.close_sessions.assert_not_called()

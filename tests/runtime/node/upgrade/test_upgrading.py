@@ -235,7 +235,9 @@ async def test_a_successor_that_falls_silent_is_ended(autojump_clock, is_ready: 
 
     program = MagicMock(pid=0, end=AsyncMock())
     successor = Successor(program, MagicMock(send=AsyncMock(), receive=receive))
-    serving = MagicMock(accepting_processes=1, send_connections=send_connections)
+    serving = MagicMock(
+        accepting_processes=1, handover=MagicMock(send_connections=send_connections)
+    )
     with trio.fail_after(READY_S_MAX + GOODBYE_S_MAX), pytest.raises(UpgradeError, match="in time"):
         await successor.take_over(
             serving, MagicMock(), MagicMock(), [], state=MagicMock(pack=dict), timeout_s=1

@@ -40,7 +40,7 @@ class ListeningNode:
         )
         self.serving = SimpleNamespace(
             plane=plane,
-            connections=dict,
+            backend_counts=SimpleNamespace(connections=dict),
             counters=lambda: WorkerCounters(ProxyCounters(listeners=self.counters)),
             listener_counters=lambda name: [self.counters[name]],
         )

@@ -35,7 +35,9 @@ class Node:
         )
         counters = WorkerCounters(ProxyCounters(listeners={"web": self.counters}))
         serving = SimpleNamespace(
-            plane=plane, connections=self.open.copy, counters=lambda: counters
+            plane=plane,
+            backend_counts=SimpleNamespace(connections=self.open.copy),
+            counters=lambda: counters,
         )
         serving.backend = lambda _, name: SimpleNamespace(is_sticky=name != "sorry")
         fitness = SimpleNamespace(

@@ -1,0 +1,91 @@
+"""Gives each process of a node its share of the rate limits, and passes on what was admitted.
+
+`rate_limits` decides the share of the node, and exchanges the counts with the other nodes.
+"""
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import trio
+
+from meshlb.node.data_planes import DataPlanes
+from meshlb.wire.messages import Payload
+from meshlb.workers.control import apply
+from meshlb.workers.messages import Admitted, ShareLimits
+
+PLACES: Final = 1 << 16
+"""The range of numbers from which the nodes of a cluster may start their round robin."""
+
+
+class ProcessLimits:
+    """The rate limits of all data planes of a node.
+
+    Attributes:
+        accepting_processes: the number of processes among which the node's share is divided.
+    """
+
+    def __init__(self, planes: DataPlanes, accepting_processes: int) -> None:
+        """Start as a node that has no peers, and so has each limit to itself."""
+        self._planes = planes
+        self._plane = planes.own
+        self.accepting_processes = accepting_processes
+        self._send_to_nodes: Callable[[Sequence[Payload]], None] = lambda payloads: None
+        self._shares: ShareLimits | None = None
+        # The rank is random, so that a single node that is restarted often does not always start at
+        # one backend.
+        self.share_limits(part=1.0, nodes=1, owed_s=0.0, place=random.randrange(PLACES))
+        planes.workers.on_admitted = self._receive_from_worker
+        planes.workers.known_admitted = self.known_admitted
+
+    @property
+    def has_shared_limits(self) -> bool:
+        """Whether the nodes share a limit on requests or on connections."""
+        pools = self._plane.pools.values()
+        return self._plane.limits.has_any or any(pool.settings.max_connections for pool in pools)
+
+    def share_limits(self, *, part: float, nodes: int, owed_s: float, place: int = 0) -> None:
+        """Share the request limits with other nodes.
+
+        Args:
+            part: the share of each limit that these nodes have together.
+            nodes: the number of nodes that reach each other, including this one.
+            owed_s: see `Limits.share`.
+            place: this node's rank among them, which staggers their round robin; the ranks need
+                not start at 0.
+        """
+        processes = self.accepting_processes
+        shares = ShareLimits(part, nodes * processes, place=place * processes)
+        if shares != self._shares:  # A change of `owed_s` alone is not sent.
+            self._shares = shares
+            self._planes.notify(shares._replace(owed_s=owed_s))
+
+    def receive_admitted(self, payload: Payload, *, is_total: bool = False) -> None:
+        """Count the requests that another node has admitted; see `Limits.receive`.
+
+        Raises:
+            ValueError: the payload is malformed.
+        """
+        self._planes.notify(Admitted(payload, is_total))
+
+    def known_admitted(self, *, is_exact: bool = True) -> list[Payload]:
+        """Return the counts that a newly started process needs; see `Limits.known`."""
+        return self._plane.limits.known(trio.current_time(), is_exact=is_exact)
+
+    def report_admitted(self, send: Callable[[Sequence[Payload]], None]) -> None:
+        """Call `send` with the requests that this process has admitted since the last call.
+
+        From the first call on, workers report theirs on their own.
+        """
+        self._send_to_nodes = send
+        if payloads := self._plane.limits.news():
+            send(payloads)
+
+    def stop_reporting(self) -> None:
+        """Forget the function that `report_admitted` was given."""
+        self._send_to_nodes = lambda payloads: None
+
+    def _receive_from_worker(self, payload: Payload) -> None:
+        """Pass on the requests admitted by a worker, and count them for later processes."""
+        apply(self._plane, Admitted(payload))
+        self._send_to_nodes([payload])

@@ -1,0 +1,83 @@
+"""Closes tunnels in all processes of a node, so that their clients connect again.
+
+That is needed for a rebalance, for a backend that is drained, and for sessions that have moved.
+"""
+
+import random
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+
+from meshlb.core.load.rebalancing import ConnectionKind
+from meshlb.model import BackendId, BackendName, BackendState, PoolName, SessionKey
+from meshlb.node.data_planes import DataPlanes
+from meshlb.node.upgrade.earlier_processes import EarlierProcesses
+from meshlb.node.upgrade.serving_handover import ServingHandover
+from meshlb.proxy.upgrade.staying_connections import BackendPlace
+from meshlb.upstream.backend import Backend
+from meshlb.workers.messages import CloseSurplus, CloseTunnels
+from meshlb.workers.worker_slot import WorkerSlot
+
+
+def _close_surplus_in(worker: WorkerSlot, count: int, kind: ConnectionKind) -> None:
+    worker.send(CloseSurplus(count, kind.value))
+
+
+class TunnelClosing:
+    """Closes tunnels in this process, in its workers, and in earlier processes."""
+
+    def __init__(
+        self,
+        planes: DataPlanes,
+        earlier: EarlierProcesses,
+        handover: ServingHandover,
+        *,
+        find_backend: Callable[[PoolName, BackendName], Backend | None],
+    ) -> None:
+        self._planes = planes
+        self._plane = planes.own
+        self._workers = planes.workers
+        self._earlier = earlier
+        self._handover = handover
+        self._find_backend = find_backend
+
+    def close_surplus(self, count: int, kind: ConnectionKind) -> None:
+        """Close `count` tunnels for a rebalance, spread over the processes by their share."""
+
+        def of_kind(websockets: int, others: Counter[str]) -> int:
+            return websockets if kind is ConnectionKind.WEBSOCKETS else others[kind]
+
+        own = self._plane.surplus
+        # Each process has a function that closes its tunnels, and the number of those.
+        processes: list[tuple[Callable[[int, ConnectionKind], object], int]] = [
+            (own.close, of_kind(self._plane.tunnels.websockets, own.counts()))
+        ]
+        for slot in self._workers.slots:
+            tunnels = of_kind(slot.counters.websockets, slot.counters.tunnels_of)
+            processes.append((partial(_close_surplus_in, slot), tunnels))
+        for process in self._earlier.all:
+            tunnels = of_kind(process.websockets, process.tunnels_of)
+            processes.append((partial(self._earlier.close_surplus, process), tunnels))
+        closers, counts = zip(*processes, strict=True)
+        if sum(counts) > 0 and not self._handover.is_paused:
+            drawn = random.sample(closers, min(count, sum(counts)), counts=counts)
+            for close, share in Counter(drawn).items():
+                close(share, kind)
+
+    def close_tunnels(self, name: BackendId, upto: int) -> None:
+        """Close tunnels to a backend in all processes, if it is drained; see `BackendClosing`."""
+        backend = self._find_backend(*name)
+        if backend and backend.admin_state is not BackendState.UP and not self._handover.is_paused:
+            self._planes.notify(CloseTunnels(name, upto))
+            self._earlier.close_tunnels(BackendPlace(*name, str(backend.address)), upto)
+
+    def close_sessions(self, name: BackendId, keys: tuple[SessionKey, ...]) -> None:
+        """Close the tunnels of sessions that have left a backend, in all pools that share them."""
+        pool_name, backend_name = name
+        pool = self._plane.pools.get(pool_name)
+        if pool is None or backend_name not in pool.backends:
+            return
+        for each in pool.sharing(backend_name):
+            place = BackendPlace(each.name, backend_name, str(each.backends[backend_name].address))
+            self._planes.notify(CloseTunnels((each.name, backend_name), 0, keys))
+            self._earlier.close_tunnels(place, 0, keys)

@@ -1,0 +1,146 @@
+"""Passes the clients of all data planes of a node to the next process in an upgrade.
+
+    the old process    `pause`, `detach_table`, `send_connections`, and then `linger`
+    if that fails      `attach_table` and `resume`
+    the new process    `receive_connections`
+
+A *line* is a Unix socket between an old and a new process. An *earlier process* is an old one that
+lingers to serve connections which could not move.
+"""
+
+import gc
+from collections.abc import Callable, Sequence
+from socket import socket
+
+import trio
+
+from meshlb.core.affinity.table import StickTable
+from meshlb.counters import WorkerCounters, total
+from meshlb.net.fd_passing import ParcelService
+from meshlb.node.data_planes import DataPlanes
+from meshlb.node.rooms import Rooms
+from meshlb.node.upgrade.earlier_processes import EarlierProcesses
+from meshlb.proxy.upgrade import handover
+from meshlb.store import LmdbPins
+from meshlb.workers.control import carry_out
+from meshlb.workers.messages import SendConnections
+from meshlb.workers.upgrade.earlier_process import EarlierProcess, pause
+
+
+class ServingHandover:
+    """The steps of an upgrade in this process and its workers.
+
+    Attributes:
+        is_paused: whether new work is held back because another process is about to take over.
+        nursery: the nursery of `Serving.run`, once that runs.
+    """
+
+    def __init__(
+        self,
+        planes: DataPlanes,
+        earlier: EarlierProcesses,
+        rooms: Rooms,
+        *,
+        on_linger: Callable[[], None],
+    ) -> None:
+        """Store the dependencies; `on_linger` is called if this process stays for its clients."""
+        self._plane = planes.own
+        self._workers = planes.workers
+        self._earlier = earlier
+        self._rooms = rooms
+        self._on_linger = on_linger
+        self.is_paused = False
+        self.nursery: trio.Nursery | None = None
+        self._as_earlier: EarlierProcess | None = None
+        """This process as the next one sees it, from `pause` until `resume`."""
+        self._next_table: tuple[StickTable, Callable[[], float]] | None = None
+        """The stick table and its clock, from `attach_table` until `resume`."""
+
+    async def pause(self, lines: Sequence[socket]) -> None:
+        """Accept no clients; the stick table and its store are not used once this returns.
+
+        Args:
+            lines: sockets to the next process, one for each of `Serving.processes`; none for a
+                release that has no `earlier_line`.
+        """
+        assert self.nursery is not None
+        self.is_paused = True
+        of_ended_workers = self._workers.ended_counters()
+
+        def counters() -> WorkerCounters:
+            return total(
+                [WorkerCounters(self._plane.counters), of_ended_workers, self._earlier.counted()]
+            )
+
+        own_line = lines[0] if lines else None
+        self._as_earlier = pause(self._plane, own_line, counters, self.nursery)
+        await self._workers.pause(lines[1:])
+
+    def detach_table(self) -> None:
+        """Ignore workers that still query the stick table, as its store is about to be closed."""
+        self._workers.detach_table()
+
+    def attach_table(
+        self, store: LmdbPins, table: StickTable, table_now: Callable[[], float]
+    ) -> None:
+        """Use this table and its `store` from `resume` on; call this after `pause`."""
+        self._next_table = table, table_now
+        self._workers.attach_table(store=store, table=table, table_now=table_now)
+
+    def resume(self) -> None:
+        """Continue after `pause` with the remaining clients; do nothing without a `pause`."""
+        if self._next_table is not None:
+            if self._as_earlier is not None:
+                self._as_earlier.give_up()
+            self._plane.use_table(*self._next_table)
+            self.is_paused = False
+            self._as_earlier = None
+            self._next_table = None
+            handover.resume(self._plane)
+            self._workers.resume()
+            self._rooms.review_all()
+
+    async def send_connections(
+        self, lines: Sequence[socket], *, timeout_s: float, lingers: bool = False
+    ) -> list[str]:
+        """Hand over all connections after `pause`, and return the errors.
+
+        Args:
+            lines: sockets to the processes that receive them; at least as many as this node has
+                processes that accept clients.
+            timeout_s: how long exchanges may take to end.
+            lingers: whether `linger` follows, for the connections that cannot move.
+        """
+        if self._workers.size:
+            return await self._workers.send_connections(lines, timeout_s=timeout_s, lingers=lingers)
+        services = [ParcelService(line) for line in lines]
+        error = await carry_out(
+            self._plane, SendConnections(len(lines), timeout_s, lingers), services
+        )
+        return [error] if error else []
+
+    async def linger(self) -> EarlierProcess | None:
+        """Keep the old processes for connections that could not move; `pause` must have had lines.
+
+        Returns:
+            This process as an `EarlierProcess`, whose `linger` the caller has to await; None if
+            workers have the clients.
+        """
+        assert self._as_earlier is not None
+        await self._earlier.release()
+        if self._workers.size:
+            await self._workers.release()
+            await self._as_earlier.linger()
+            return None
+        self._on_linger()
+        self._workers.forget_table()
+        self._rooms.follow(None)
+        gc.unfreeze()  # Not in workers, where a collection would copy the pages that they share.
+        return self._as_earlier
+
+    async def receive_connections(self, number: int, line: socket) -> None:
+        """Take over the connections from `line`; processes take turns by `number`."""
+        if self._workers.size:
+            self._workers.receive_connections(number, line)
+        else:
+            await handover.receive_connections(self._plane, ParcelService(line))
