@@ -183,7 +183,7 @@ class Rooms:
     def _collect_due(self) -> None:
         if not self._plane.table.is_paused:  # Otherwise the next process gets the reports.
             for report in self._register.take_reports():
-                self.receive(self._plane, report)
+                self.receive(self._plane.room_connections, report)
         if trio.current_time() >= self._renew_at:
             self._due.update(self._rooms)
             self._renew_at = math.inf

@@ -184,7 +184,7 @@ class Serving:
     def counters(self) -> WorkerCounters:
         """Return the counters of all processes that serve clients, without `idle_upstreams()`."""
         own = WorkerCounters(
-            self.plane.counters,
+            self.plane.stats.counters,
             tunnels=len(self.plane.tunnels),
             websockets=self.plane.tunnels.websockets,
             tunnels_of=self.plane.surplus.counts(),
@@ -198,7 +198,10 @@ class Serving:
 
     def listener_counters(self, name: str) -> list[ListenerCounters]:
         """Return a listener's `raw_counters` in each running process, without adding them up."""
-        counters = self.plane.raw_counters, *(slot.counters.proxy for slot in self._workers.slots)
+        counters = (
+            self.plane.stats.raw_counters,
+            *(slot.counters.proxy for slot in self._workers.slots),
+        )
         return [each.listeners[name] for each in counters if name in each.listeners]
 
     @property

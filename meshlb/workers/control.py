@@ -80,7 +80,7 @@ def apply(plane: DataPlane, notice: Notice) -> None:
         case KeepConnections():
             address_draining.keep_connections(plane)
         case CloseRooms(places):
-            plane.close_rooms(places)
+            plane.room_connections.close_rooms(places)
         case CloseSurplus(tunnels, kind):
             plane.surplus.close(tunnels, ConnectionKind(kind))
         case CloseTunnels((pool, name), upto, keys):

@@ -260,7 +260,7 @@ class Supervisor:
     def ended_counters(self) -> WorkerCounters:
         """Return the sum of the counters of the workers that have ended so far."""
         if self._plane is not None:
-            self._plane.forget_removed(self._ended.proxy)
+            self._plane.stats.forget_removed(self._ended.proxy)
         return total([self._ended])
 
     # Life --------------------------------------------------------------------------------

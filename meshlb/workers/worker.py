@@ -164,7 +164,7 @@ class Worker:
             ),
         )
         self._plane.use_issued(setup.issued)
-        self._counters.proxy = self._plane.counters
+        self._counters.proxy = self._plane.stats.counters
         self._may_listen = trio.Event()
         self._earlier: EarlierProcess | None = None
         self._lingers = False
@@ -342,7 +342,7 @@ class Worker:
                 backend.set_admin_state(order, since)
                 backend.override_weight(weight)
                 backend.set_warmth(warmth)
-                self._plane.cut_off(backend, cut_off_at)
+                self._plane.cut_offs.cut_off(backend, cut_off_at)
 
     async def _reload(self, change: messages.Reload) -> None:
         sockets = map(_socket_of, self._channel.take_fds(len(change.listeners)))
@@ -394,7 +394,7 @@ class Worker:
         self._channel.put(messages.Done(self._command_number, ""))
 
     def _own_counters(self) -> WorkerCounters:
-        self._counters.proxy = self._plane.counters
+        self._counters.proxy = self._plane.stats.counters
         return self._counters
 
     def _resume(self, directory: str, clock_ahead_s: float) -> None:
@@ -454,7 +454,7 @@ class Worker:
         """Bring the counters up to date, and send admitted requests and log events."""
         if self._plane.accepting.is_set() and not self._plane.draining:
             self._share.show()
-        self._counters.proxy = self._plane.counters
+        self._counters.proxy = self._plane.stats.counters
         self._counters.proxy.log_lines_dropped = log_output.dropped()
         self._counters.tunnels = len(self._plane.tunnels)
         self._counters.websockets = self._plane.tunnels.websockets

@@ -207,8 +207,8 @@ class EarlierProcesses:
         process = EarlierProcessRecord(EarlierLine(sock))
         self.all.append(process)
         self.has_had_any = True
-        self._plane.on_expiry = self._review
-        self._plane.on_cut_off = self._cut_off
+        self._plane.access_review.on_expiry = self._review
+        self._plane.cut_offs.on_cut_off = self._cut_off
         self._has_some.set()
         process.line.put("review", answers_questions=True)
         self._nursery.start_soon(run_once, _PART, self._serve, process)
@@ -327,7 +327,7 @@ class EarlierProcesses:
 
     def counted(self) -> WorkerCounters:
         """Return the earlier processes' counters for listeners and backends that still exist."""
-        self._plane.forget_removed(self._counted.proxy)
+        self._plane.stats.forget_removed(self._counted.proxy)
         return total([self._counted])
 
     def counters(self) -> WorkerCounters:

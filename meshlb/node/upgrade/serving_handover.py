@@ -69,7 +69,11 @@ class ServingHandover:
 
         def counters() -> WorkerCounters:
             return total(
-                [WorkerCounters(self._plane.counters), of_ended_workers, self._earlier.counted()]
+                [
+                    WorkerCounters(self._plane.stats.counters),
+                    of_ended_workers,
+                    self._earlier.counted(),
+                ]
             )
 
         own_line = lines[0] if lines else None

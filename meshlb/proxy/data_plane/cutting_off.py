@@ -4,15 +4,20 @@
 reset in one step, because after an orderly close the kernel would still deliver queued data.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable
+from functools import partial
+
+import structlog
 
 from meshlb.model import BackendName, PoolName
 from meshlb.net.containment import end_failed
-from meshlb.proxy.admission.client_register import Client
+from meshlb.net.reactor import Reactor
+from meshlb.proxy.admission.client_register import ClientRegister
 from meshlb.records import dataclass
 from meshlb.tunnel.backend_closing import leads_to
-from meshlb.tunnel.registry import Tunnels
-from meshlb.upstream.backend import ALL_ADDRESSES, Backend, Endpoint
+from meshlb.upstream.backend import ALL_ADDRESSES, Backend, Endpoint, probe_targets
+
+log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,20 +55,61 @@ class CutOffServer:
         return str(whole.address) == self.address
 
 
-def reset_connections(server: CutOffServer, tunnels: Tunnels, clients: Iterable[Client]) -> None:
-    """Reset the tunnels, requests and UDP flows that lead to `server`."""
-    for tunnel in tunnels.where(lambda terms: terms.backend in server):
-        try:
-            if leads_to(tunnel, server.ips):
-                tunnel.abort()
-        except Exception:
-            end_failed(tunnel)
-    for client in clients:
-        try:
-            for exchange in getattr(client, "exchanges", ()):  # Only clients of HTTP have any.
-                if exchange.upstream is not None and exchange.upstream.backend in server:
-                    exchange.upstream.cut_off()
-            if hasattr(client, "cut_off"):  # A UDP flow has its own socket to the backend.
-                client.cut_off(server)
-        except Exception:
-            end_failed(client)
+class CutOffs:
+    """Cuts one data plane off from backends.
+
+    Attributes:
+        on_cut_off: called when the connections to a server have to be reset.
+    """
+
+    def __init__(self, reactor: Reactor, clients: ClientRegister, *, decides: bool) -> None:
+        """Store the dependencies. Only the process that `decides` on failovers logs them."""
+        self._reactor = reactor
+        self._clients = clients
+        self._decides = decides
+        self.on_cut_off: Callable[[CutOffServer], None] = lambda server: None
+
+    def cut_off(self, backend: Backend, ips: tuple[str, ...]) -> None:
+        """Reset and prevent connections to these `ips` of `backend`; see `Backend.cut_off_at`."""
+        if ips == backend.cut_off_at:
+            return
+        backend.set_cut_off(ips)
+        if not ips:  # The backend may be used again.
+            return
+        server = CutOffServer.of(backend)
+        in_use = backend.in_use
+        self.on_cut_off(server)
+        if any(each.is_exhausting and not each.healthy for each in probe_targets([backend])):
+            # This call comes from a failing request, whose handling has to finish first.
+            self._reactor.call_after_batch(partial(self.reset_connections, server))
+        else:
+            self.reset_connections(server)
+        if in_use and self._decides:
+            is_backup = backend.healthy and backend.is_cut_off and not backend.is_falling
+            log.info(
+                "closing the connections to a backend",
+                pool=backend.pool,
+                backend=backend.name,
+                option="close_backups" if is_backup else "close_when_down",
+            )
+
+    def reset_connections(self, server: CutOffServer) -> None:
+        """Reset this process's tunnels, requests and UDP flows that lead to `server`."""
+        self._reactor.catch_up()
+        tunnels = self._clients.tunnels
+        clients = self._clients.without_idle_in_c()
+        for tunnel in tunnels.where(lambda terms: terms.backend in server):
+            try:
+                if leads_to(tunnel, server.ips):
+                    tunnel.abort()
+            except Exception:
+                end_failed(tunnel)
+        for client in clients:
+            try:
+                for exchange in getattr(client, "exchanges", ()):  # Only clients of HTTP have any.
+                    if exchange.upstream is not None and exchange.upstream.backend in server:
+                        exchange.upstream.cut_off()
+                if hasattr(client, "cut_off"):  # A UDP flow has its own socket to the backend.
+                    client.cut_off(server)
+            except Exception:
+                end_failed(client)

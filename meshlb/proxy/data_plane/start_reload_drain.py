@@ -1,8 +1,8 @@
 """Runs the data plane of one process: pools, probes and listeners in one nursery.
 
 A reload has two steps: `prepare` builds the new parts (see `reload_preparation`) and may fail;
-`commit` swaps them in at once and cannot fail. Below, *guards* are a listener's access rules, a
-*site* is a host from Kubernetes objects, and a *room* is a session key that several clients share.
+`commit` swaps them in at once and cannot fail. Below, a *site* is a host from Kubernetes objects,
+and a *room* is a session key that several clients share.
 
 Kubernetes changes sites often, so such a reload is partial: `only` lists the changed hosts, pools
 and listeners, and `among` names just those pools. Both are None in a full reload. A listener's
@@ -16,12 +16,9 @@ The plane ends with `drain` when the node leaves. An upgrade calls `pause_table`
 import socket
 import sys
 import threading
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from operator import itemgetter
-from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
@@ -29,27 +26,25 @@ import structlog
 import trio
 
 from meshlb.config.changes import SitesChange, may_be_absent
-from meshlb.config.schema import BackendSettings, ListenerSettings, RouteSettings, Settings
-from meshlb.config.schema.sites import split_key
+from meshlb.config.schema import BackendSettings, ListenerSettings, Settings
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.affinity.split import Split, SplitOverride, Splits
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.configuration.acme_schedule import IssuedCertificates
-from meshlb.core.load.rate_limits import LimitPlan, Limits
+from meshlb.core.load.rate_limits import Limits
 from meshlb.core.pins.pin import Proposal
-from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.counters import ProxyCounters
-from meshlb.errors import ConfigError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import Address, BackendName, PoolName
 from meshlb.net.containment import Contained, call_until_done, keep_running, run_once
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of
-from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.admission.client_register import ClientRegister, ListenerClients
 from meshlb.proxy.buffers.memory_and_disk_limits import BufferLimits, try_directory
 from meshlb.proxy.context.pins_during_upgrade import PinsDuringUpgrade
-from meshlb.proxy.data_plane.cutting_off import CutOffServer, reset_connections
+from meshlb.proxy.data_plane.access_review import AccessReview
+from meshlb.proxy.data_plane.cutting_off import CutOffs
+from meshlb.proxy.data_plane.listener_resources import ListenerResources
 from meshlb.proxy.data_plane.reload_preparation import (
     ALONE,
     DataPlaneFactory,
@@ -58,30 +53,23 @@ from meshlb.proxy.data_plane.reload_preparation import (
     note_uses,
 )
 from meshlb.proxy.data_plane.room_changes import close_gates
+from meshlb.proxy.data_plane.room_connections import RoomConnections
+from meshlb.proxy.data_plane.route_building import RouteBuilder
+from meshlb.proxy.data_plane.stats import PlaneStats
 from meshlb.proxy.exchange.event_stream_draining import end_event_streams
-from meshlb.proxy.exchange.exchange import Exchange
-from meshlb.proxy.exchange.room_streams import end_stream, join_earlier_streams
 from meshlb.proxy.fast_path.loading import speed_up, speed_up_tls
 from meshlb.proxy.filters.rate_limit import contested
-from meshlb.proxy.listeners.forward_proxy import ForwardRoutes
 from meshlb.proxy.listeners.listener import ASK_S, StreamListener
 from meshlb.proxy.listeners.listener_set import Listener, ListenerSet
 from meshlb.proxy.listeners.sockets_in_reload import find_sockets, is_bound
-from meshlb.proxy.logins.login_settings import users_of
-from meshlb.proxy.logins.password_check import Users
 from meshlb.proxy.logs.access_log import AccessLogs, try_out
-from meshlb.proxy.logs.request_counts import forget_outcomes, still_there
-from meshlb.proxy.rewriting.certificate_fields import identity_fields_of
-from meshlb.proxy.routing.route_matching import RouteTable
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
 from meshlb.tunnel.backend_closing import BackendClosing, IsLeaving
-from meshlb.tunnel.registry import Tunnels, tunnel_of
-from meshlb.tunnel.room_census import RoomCensus
-from meshlb.tunnel.room_register import RoomPlace
+from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.surplus_closing import SurplusClosing
 from meshlb.tunnel.websocket_closing import close_websockets
-from meshlb.upstream.backend import Backend, is_endpoint, probe_targets
+from meshlb.upstream.backend import Backend, is_endpoint
 from meshlb.upstream.backend_watch import BackendWatch
 from meshlb.upstream.connections.reuse import IdleReaper
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
@@ -100,12 +88,16 @@ log = structlog.get_logger()
 
 
 class DataPlane:
-    """All parts between the clients and the backends.
+    """Starts, reloads and drains all parts between the clients and the backends.
 
     Attributes:
         accepting: set once clients are accepted.
         table: the stick table, for all parts.
         clients: all connections, flows and tunnels.
+        access_review: rechecks connected clients when access rules change.
+        cut_offs: resets the connections to a backend after a failover.
+        room_connections: finds and closes the connections of rooms.
+        stats: the counters for the metrics.
         surplus: closes tunnels for a rebalance.
         backend_closing: closes the tunnels to a drained backend.
         limits: count clients' requests for routes with a rate limit.
@@ -127,21 +119,24 @@ class DataPlane:
         role: ProcessRole = ALONE,
         known_backends: Mapping[str, Any] | None = None,
     ) -> None:
-        """Build the data plane; `run` opens its sockets.
+        """Build the data plane for a process with this `role`; `run` opens its sockets.
 
         Args:
             reactor: the reactor of the whole node; the caller runs and closes it.
             table_now: the table's clock, in seconds.
             cookie_secrets: the first seals load-balancer cookies and TLS tickets, all open them.
             sockets: bound sockets by the names of their listeners; the plane owns them from now on.
-            role: the part of the work that this process does.
             known_backends: what `BackendWatch.pack` has returned in the previous process.
 
         Raises:
             ConfigError: certificates or an access log cannot be used.
         """
-        self._role, self._settings, self._reactor = role, settings, reactor
-        self._given, self._counters, self.limits = dict(sockets), ProxyCounters(), Limits()
+        self._role = role
+        self._settings = settings
+        self._reactor = reactor
+        self._inherited_sockets = dict(sockets)
+        self._counters = ProxyCounters()
+        self.limits = Limits()
         self.place = 0
         self.table = PinsDuringUpgrade(table, table_now)
         tunnels = Tunnels(reactor, self._counters, self.table, self.table.now)
@@ -167,12 +162,9 @@ class DataPlane:
         )
         self.splits = Splits(self.table, self._factory.find_place)
         self.pools: Mapping[PoolName, Pool] = self._factory.first_pools(settings)
-        listeners, sites = settings.listeners, settings.sites
-        self._tls: Mapping[str, ServerTls] = self._factory.tls(listeners, {}, sites)
-        self._forward: Mapping[str, ForwardRoutes] = self._factory.forward(settings, before={})
-        self._users: Mapping[Path, Users] = users_of(listeners, {}, sites)
+        self._resources = ListenerResources(self._factory, settings)
         self._try_files(settings)
-        self._factory.tracers.prepare(listeners)
+        self._factory.tracers.prepare(settings.listeners)
         self._prepare_run(known_backends)
 
     def _clients_by_listener(self) -> list[ListenerClients]:
@@ -210,17 +202,31 @@ class DataPlane:
         )
         self.surplus = SurplusClosing(self._reactor, self.tunnels, lambda: self.settings.listeners)
         self.backend_closing = BackendClosing(self._reactor, self.tunnels, self._end_streams)
-        self._census = RoomCensus(self.tunnels, self.table, self.table.now)
+        self.room_connections = RoomConnections(
+            self._reactor, self.clients, self.table, self.backend_closing
+        )
         self.tunnels.rooms.find_pool = lambda name: self.pools.get(name)
         self._idle_reaper = IdleReaper(self._reactor, self._backends)
         accepts = bool(self._role.accepts_max)
         self.listeners = ListenerSet(self._reactor, self._counters, accepts=accepts)
         self._nursery: trio.Nursery | None = None
-        self.on_expiry: Callable[[], None] = lambda: None
-        """Called when the certificate of a connected client may have expired."""
-        self.on_cut_off: Callable[[CutOffServer], None] = lambda server: None
-        """Called when the connections to a server have to be reset."""
-        self.accepting, self.draining = trio.Event(), False
+        self.accepting = trio.Event()
+        self.draining = False
+        self.access_review = AccessReview(
+            self.listeners, self.clients, self._resources, lambda: self._settings
+        )
+        self.cut_offs = CutOffs(self._reactor, self.clients, decides=self._role.resolves)
+        self.stats = PlaneStats(
+            self._counters, self.tunnels, self.listeners, lambda: self.pools, self.accepting
+        )
+        self._routes = RouteBuilder(
+            self._factory,
+            self._resources,
+            self.listeners,
+            limits=self.limits,
+            splits=self.splits,
+            settings=lambda: self._settings,
+        )
         self._is_half_changed = False
         """Whether a bug has interrupted `commit`, so that the next change must renew all parts."""
 
@@ -270,17 +276,19 @@ class DataPlane:
         try:
             self._idle_reaper.watch()
             async with trio.open_nursery() as self._nursery:
+                self._routes.nursery = self._nursery
                 limits = self.limits.plan(contested(self._settings.listeners))
                 for settings in self._settings.listeners:
-                    sock = self._given.pop(settings.name, None) or self._role.bind(
+                    # The flags: the machine may lack the IP address; no old socket shares the port.
+                    sock = self._inherited_sockets.pop(settings.name, None) or self._role.bind(
                         settings, True, False
                     )
-                    pools = self._pools_of(settings, limits)
+                    pools = self._routes.for_listener(settings, self.pools, limits)
                     self.listeners.current.append(self._make_listener(settings, sock, pools))
                 limits.apply()
                 self._nursery.start_soon(keep_running, "rebalancing", self.surplus.run)
                 self._nursery.start_soon(keep_running, "draining", self.backend_closing.run)
-                self._nursery.start_soon(keep_running, "rooms", self._census.run)
+                self._nursery.start_soon(keep_running, "rooms", self.room_connections.census.run)
                 resolved: Collection[PoolName] = ()
                 with Contained("upgrades"):
                     resolved = self.backend_watch.inherit()
@@ -296,7 +304,7 @@ class DataPlane:
                 call_until_done(self._nursery, "failover", self._watch_failover)
                 for listener in self.listeners.current:
                     listener.acceptor.listen()
-                self._close_given()
+                self._close_inherited_sockets()
                 self.accepting.set()
         finally:
             self._close()
@@ -318,12 +326,15 @@ class DataPlane:
         """
         assert self._nursery is not None, "`run` comes first"
         sys.setswitchinterval(THREAD_TURN_S)
-        issued, only = self._factory.issued, SitesChange.between(self._settings, settings)
+        issued = self._factory.issued
+        only = SitesChange.between(self._settings, settings)
         if self._is_half_changed:
-            only = None
+            only = None  # Any part may be out of date, so all are renewed.
         among = None if only is None else only.pools
-        tls, forward = await self._prepare_listeners(settings, only, tries_writing=tries_writing)
-        users = await in_own_thread(self._users_of, settings, only)
+        tls, forward = await self._resources.load_tls_and_forward(settings, only)
+        if only is None and tries_writing:
+            await in_own_thread(partial(self._try_files, settings, creates=False))
+        users = await in_own_thread(self._resources.load_users, settings, only)
         pools = await self._factory.pools(settings, before=self.pools, among=among)
         sockets = find_sockets(
             settings.listeners,
@@ -333,7 +344,7 @@ class DataPlane:
             is_first=self._role.is_first,
             ending=self.listeners.ending_sockets,
         )
-        if sockets.unbound:
+        if sockets.unbound:  # The change applies without the listeners that have no socket.
             bound = tuple(each for each in settings.listeners if each.name in sockets.by_name)
             settings = settings.model_copy(update={"listeners": bound})
             only = only and replace(
@@ -348,7 +359,7 @@ class DataPlane:
             # Thousands of routes take a while. The thread keeps clients served.
             before = {each.name: each.pools for each in self.listeners.current}
             answering |= await in_own_thread(
-                self._answering_by, change, before, threading.get_ident()
+                self._routes.for_change, change, before, threading.get_ident()
             )
             await self.backend_watch.look_at_new(pools_among(pools, among), among)
         except BaseException:
@@ -356,46 +367,17 @@ class DataPlane:
             raise
         return change
 
-    async def _prepare_listeners(
-        self, settings: Settings, only: SitesChange | None, *, tries_writing: bool
-    ) -> tuple[Mapping[str, ServerTls], Mapping[str, ForwardRoutes]]:
-        """Load and try the listeners' files; return their TLS and their forward proxies' routes."""
-        tls, forward = self._tls, self._forward
-        if only is None:
-            # A thousand certificates take a second or two. The thread keeps clients served.
-            make_tls = partial(self._factory.tls, settings.listeners, tls, settings.sites)
-            tls = await in_own_thread(make_tls)
-            if any(each.tracing for each in settings.listeners):
-                await in_own_thread(self._factory.tracers.prepare, settings.listeners)
-            make_forward = partial(self._factory.forward, settings, before=forward)
-            forward = await in_own_thread(make_forward)
-            if tries_writing:
-                await in_own_thread(partial(self._try_files, settings, creates=False))
-        elif only.listeners:
-            added = filter(None, only.listeners.values())
-            tls = {name: each for name, each in tls.items() if name not in only.listeners}
-            tls |= await in_own_thread(self._factory.tls, added, {}, settings.sites)
-        return tls, forward
-
     def _bind(self, settings: Settings, listener: ListenerSettings, shares: bool) -> socket.socket:
         """Return a socket for a new listener. A Gateway's may be inherited from an upgrade."""
-        for sock in self._given.values():
+        for sock in self._inherited_sockets.values():
             if listener.scope and address_of(sock) == listener.bind:
                 return sock.dup()
         is_known = may_be_absent(listener.bind, self._settings, settings)
         return self._role.bind(listener, is_known, shares)
 
-    def _close_given(self) -> None:
-        while self._given:
-            self._given.popitem()[1].close()
-
-    def _users_of(self, settings: Settings, only: SitesChange | None) -> Mapping[Path, Users]:
-        """Load each `users_file`. If `only` sites have changed, other routes keep their users."""
-        if only is None:
-            return users_of(settings.listeners, self._users, settings.sites)
-        own = {route.users_file for each in settings.listeners for route in each.routes}
-        kept = {file: self._users[file] for file in own if file is not None}
-        return kept | users_of((), self._users, settings.sites)
+    def _close_inherited_sockets(self) -> None:
+        while self._inherited_sockets:
+            self._inherited_sockets.popitem()[1].close()
 
     def commit(self, change: PreparedChange) -> None:
         """Apply a prepared change in one step, which only a bug can interrupt.
@@ -408,8 +390,11 @@ class DataPlane:
         if self.draining:
             change.close()
             return
-        # `()` differs from any real guards, so `_review` rechecks every listener's clients.
-        guards = dict.fromkeys(self.addresses, ()) if self._is_half_changed else self._guards()
+        if self._is_half_changed:
+            # `()` differs from any real rules, so the clients of every listener are rechecked.
+            old_rules: Mapping[str, object] = dict.fromkeys(self.addresses, ())
+        else:
+            old_rules = self.access_review.rules_in_force()
         self._reactor.catch_up()
         self._is_half_changed = True
         change.sockets.begin()
@@ -422,7 +407,8 @@ class DataPlane:
         with Contained("reloads"):
             self.samples.unmade.run()
         note_uses(change.settings, change.pools)
-        before, self.pools = self.pools, change.pools
+        before = self.pools
+        self.pools = change.pools
         changed = pools_among(self.pools, change.among)
         try:
             for pool in changed:
@@ -433,29 +419,40 @@ class DataPlane:
         finally:  # Discovery must forget a removed pool, or it stays empty when it returns.
             follow = partial(self.backend_watch.follow_pools, change.among)
             call_until_done(self._nursery, "health checks", follow)
-        old, self._settings = self._settings, change.settings
+        old_settings = self._settings
+        self._settings = change.settings
         change.limits.apply()
         self._factory.buffers.settings = change.settings.node.buffers
-        # The secrets may have changed since the preparation.
-        made = self._factory
         for pool in changed:
-            pool.merge_names(merges=made.merges_names)
+            pool.merge_names(merges=self._factory.merges_names)
         with Contained("rooms"):
-            if close_gates(old, before, change, self.table.now()):
-                guards = dict.fromkeys(guards, ())  # The review finds the connections to move.
-        if change.only is None:
-            self._forget_destinations()
-            self._tls, self._forward = change.tls, change.forward
-            self.use_secrets(cookie_secrets=made.cookie_secrets, key_secret=made.key_secret)
-        else:
-            for pool in changed:
-                pool.use_secrets(cookie_secrets=made.cookie_secrets, key_secret=made.key_secret)
-            self._use_sites_in_tls(change, change.only)
-        self._users, self.listeners.unbound = change.users, change.sockets.unbound
+            if close_gates(old_settings, before, change, self.table.now()):
+                # The review finds the connections to move.
+                old_rules = dict.fromkeys(old_rules, ())
+        self._use_resources(change, changed)
+        self.listeners.unbound = change.sockets.unbound
         self.listeners.place(change.settings.listeners, partial(self._set_up_listener, change))
         self._is_half_changed = False
-        call_until_done(self._nursery, "access rules", partial(self._review, guards, change))
+        review = partial(self.access_review.review_changed, old_rules, change)
+        call_until_done(self._nursery, "access rules", review)
         call_until_done(self._nursery, "reloads", partial(self._follow_commit, change, before))
+
+    def _use_resources(self, change: PreparedChange, changed: Iterable[Pool]) -> None:
+        """Switch to the certificates, forward proxies and users that `change` has loaded."""
+        # The secrets may have changed since the preparation, so the new parts get them again.
+        factory = self._factory
+        if change.only is None:
+            self._resources.forget_destinations()
+            self._resources.tls = change.tls
+            self._resources.forward = change.forward
+            self.use_secrets(cookie_secrets=factory.cookie_secrets, key_secret=factory.key_secret)
+        else:
+            for pool in changed:
+                pool.use_secrets(
+                    cookie_secrets=factory.cookie_secrets, key_secret=factory.key_secret
+                )
+            self._resources.use_sites_in_tls(change, change.only)
+        self._resources.users = change.users
 
     def _follow_commit(self, change: PreparedChange, before: Mapping[PoolName, Pool]) -> None:
         """Do the follow-up work of a change that is in force. It is safe to repeat after a bug."""
@@ -465,107 +462,17 @@ class DataPlane:
         self.tracers.keep_only(self._settings.listeners)
         changed = pools_among(self.pools, change.among)
         if any(p.has_rooms and p.rules != before.get(p.name, p).rules for p in changed):
-            self._find_new_rooms()
+            self.room_connections.register_open()
         if self.accepting.is_set():
             self._watch_failover(change.among)
 
-    def _use_sites_in_tls(self, change: PreparedChange, only: SitesChange) -> None:
-        found = {}
-        for each in (each for each in change.settings.listeners if each.tls is not None):
-            is_new = each.name in only.listeners
-            tls = found[each.name] = (change.tls if is_new else self._tls)[each.name]
-            tls.use_sites(change.settings.sites.in_scope(each.scope), only.hosts_in(each.scope))
-            if is_new:
-                tls.use_secrets(self._factory.cookie_secrets)
-        self._tls = found
-
-    def _guards(self) -> dict[str, tuple[object, ...]]:
-        """Return the rules that decide who is admitted, by listener, to detect changes."""
-        return {
-            each.name: (
-                each,
-                self._tls[each.name].guard if each.name in self._tls else None,
-                self._forward[each.name].users if each.name in self._forward else None,
-                *(self._users.get(route.users_file) for route in each.routes if route.users_file),
-            )
-            for each in self._settings.listeners
-        }
-
-    def _review(self, before: Mapping[str, object], change: PreparedChange) -> None:
-        """Recheck the connected clients of each listener whose access rules have changed."""
-        guards = self._guards()
-        changed = {name for name in guards if before.get(name) not in (None, guards[name])}
-        changed |= {name for name, each in change.answering.items() if each.has_new_guards}
-        self.review_clients(changed)
-
-    def review_clients(self, listeners: Collection[str]) -> None:
-        """Check the connected clients of these listeners against the current access rules."""
-        changed = {
-            (each.name, type(each)): each
-            # A removed listener may still drain under the same name; the current one wins.
-            for each in reversed([*self.listeners])
-            if each.name in listeners
-        }
-        for each in self.stream_listeners:
-            if (successor := changed.get((each.name, type(each)), each)) is not each:
-                each.context.gate.follow(successor.context.gate.guards)
-        for listener in changed.values():
-            listener.review(*self.clients.of_listener(listener.name))
-
     def _watch_failover(self, among: Among = None) -> None:
-        for pool in pools_among(self.pools, among) if self._role.resolves else ():
-            watch_failover(pool, self.cut_off, self._reactor.call_after_batch)
-
-    def cut_off(self, backend: Backend, ips: tuple[str, ...]) -> None:
-        """Reset and prevent connections to these `ips` of `backend`; see `Backend.cut_off_at`."""
-        if ips == backend.cut_off_at:
-            return
-        backend.set_cut_off(ips)
-        if not ips:
-            return
-        server, in_use = CutOffServer.of(backend), backend.in_use
-        self.on_cut_off(server)
-        if any(each.is_exhausting and not each.healthy for each in probe_targets([backend])):
-            # This call comes from a failing request, whose handling has to finish first.
-            self._reactor.call_after_batch(partial(self.reset_connections, server))
-        else:
-            self.reset_connections(server)
-        if in_use and self._role.resolves:
-            is_backup = backend.healthy and backend.is_cut_off and not backend.is_falling
-            log.info(
-                "closing the connections to a backend",
-                pool=backend.pool,
-                backend=backend.name,
-                option="close_backups" if is_backup else "close_when_down",
-            )
-
-    def reset_connections(self, server: CutOffServer) -> None:
-        """Reset this process's connections to `server`."""
-        self._reactor.catch_up()
-        reset_connections(server, self.tunnels, self.clients.without_idle_in_c())
-
-    def _find_new_rooms(self) -> None:
-        """Register open connections with their rooms, after a sticky rule has become `shared`."""
-        self._census.hasten()
-        self._reactor.in_turns(self.clients.without_idle_in_c(), join_earlier_streams)
-
-    def close_rooms(self, places: Iterable[RoomPlace]) -> None:
-        """End the tunnels and streams of these rooms and backends, so that clients reconnect."""
-        rooms = self.tunnels.rooms
-
-        def close(connection: Any) -> None:
-            if isinstance(connection, Exchange):
-                if rooms.places.get(connection) in ordered:  # It may have its next request by now.
-                    end_stream(connection)
-            elif (tunnel := tunnel_of(connection)) is not None:
-                self.backend_closing.close_quickly(tunnel)
-
-        ordered = set(places)
-        found: list[Any] = [each for place in ordered for each in rooms.connections_at(place)]
-        self._reactor.catch_up()
-        self._reactor.in_turns(found, close)
+        if self._role.resolves:  # Any other process is told which backends are cut off.
+            for pool in pools_among(self.pools, among):
+                watch_failover(pool, self.cut_offs.cut_off, self._reactor.call_after_batch)
 
     def _end_streams(self, backend: Backend, is_leaving: IsLeaving) -> None:
+        """End the event streams and UDP flows to a backend that is being drained."""
         # In a worker from before an upgrade, only `connections` is up to date.
         if backend.connections or backend.in_use:
             end_event_streams(self.clients.busy_connections(), backend, is_leaving)
@@ -579,12 +486,13 @@ class DataPlane:
         """Return the listener for `settings` after `change`: `listener`, or else a new one."""
         if listener is not None and settings.name not in change.answering:
             return listener
-        sock, pools = change.sockets.by_name[settings.name], change.answering[settings.name]
+        sock = change.sockets.by_name[settings.name]
+        pools = change.answering[settings.name]
         if listener is None:
             listener = self._make_listener(settings, sock, pools)
         else:
             listener.acceptor.set_socket(sock)
-            listener.apply(settings, pools, tls=self._tls.get(settings.name))
+            listener.apply(settings, pools, tls=self._resources.tls.get(settings.name))
         if self.accepting.is_set():
             assert self._nursery is not None
             call_until_done(self._nursery, "listeners", listener.acceptor.listen)
@@ -598,117 +506,15 @@ class DataPlane:
             settings,
             sock,
             pools=pools,
-            tls=self._tls.get(settings.name),
+            tls=self._resources.tls.get(settings.name),
             nursery=self._nursery,
         )
         if isinstance(listener, StreamListener):
-            review = partial(self._review_expired, settings.name)
+            review = partial(self.access_review.review_expired, settings.name)
             listener.context.expiries.review = partial(
                 call_until_done, self._nursery, "access rules", review
             )
         return listener
-
-    def _review_expired(self, listener: str) -> None:
-        self.review_clients([listener])
-        self.on_expiry()
-
-    def _answering_by(
-        self, change: PreparedChange, before: Mapping[str, ListenerPools], loop_thread: int
-    ) -> dict[str, ListenerPools]:
-        """Return the pools and routes of the listeners that `change` concerns. Runs in a thread."""
-
-        def make_own(route: RouteSettings, pages: tuple[ErrorPages, ...]) -> Pool:
-            if threading.get_ident() == loop_thread:  # No thread could be started.
-                return self._make_own(route, pages)
-            return trio.from_thread.run_sync(self._make_own, route, pages)
-
-        identity_fields = identity_fields_of(change.settings)
-        listeners = change.settings.listeners
-        if change.only is not None and identity_fields == identity_fields_of(self._settings):
-            # Hundreds of Gateways must not make each change of a route slow.
-            only, scopes = change.only, {"", *(split_key(key)[0] for key in change.only.hosts)}
-            listeners = tuple(
-                each
-                for each in listeners
-                if each.scope in scopes
-                or each.name in only.listeners
-                or before[each.name].every.keys() & only.pools.keys()
-            )
-        made = {
-            listener.name: ListenerPools(
-                listener,
-                change.pools,
-                own=change.forward.get(listener.name),
-                challenges=change.issued.answers,
-                make_own=make_own,
-                limits=change.limits,
-                users=change.users,
-                admin=change.settings.admin,
-                splits=self.splits,
-                sites=change.settings.sites,
-                before=None
-                if change.only is None or listener.name in change.only.listeners
-                else (before[listener.name], change.only),
-                identity_fields=identity_fields,
-            )
-            for listener in listeners
-        }
-        for listener in listeners:
-            made[listener.name].routes.secure = partial(self._routes_by_tls, listener.scope)
-        return made
-
-    def _pools_of(
-        self, settings: ListenerSettings, limits: LimitPlan | None = None
-    ) -> ListenerPools:
-        own = self._forward.get(settings.name)
-        return self._listener_pools(settings, self.pools, own, limits)
-
-    def _listener_pools(
-        self,
-        settings: ListenerSettings,
-        pools: Mapping[PoolName, Pool],
-        own: RouteTable | None,
-        limits: LimitPlan | None = None,
-    ) -> ListenerPools:
-        made = ListenerPools(
-            settings,
-            pools,
-            own=own,
-            challenges=self._factory.issued.answers,
-            make_own=self._make_own,
-            limits=limits or self.limits,
-            users=self._users,
-            admin=self._settings.admin,
-            splits=self.splits,
-            sites=self._settings.sites,
-            identity_fields=identity_fields_of(self._settings),
-        )
-        made.routes.secure = partial(self._routes_by_tls, settings.scope)
-        return made
-
-    def _routes_by_tls(self, scope: str) -> list[RouteTable]:
-        """Return the routes to which redirects to HTTPS may lead, those at port 443 first."""
-        found = [
-            (listener.settings.bind.port != 443, listener.pools.routes)
-            for listener in self.listeners.current
-            if isinstance(listener, StreamListener)
-            and listener.tls is not None
-            and listener.settings.protocol == "http"
-            and listener.settings.scope == scope
-        ]
-        return [routes for _, routes in sorted(found, key=itemgetter(0))]
-
-    def _make_own(self, route: RouteSettings, pages: tuple[ErrorPages, ...]) -> Pool:
-        """Return the internal pool of a route that serves static files or the dashboard."""
-        assert self._nursery is not None
-        if route.files is None:
-            return self._factory.dashboard(self._settings.admin)
-        return self._factory.files(route, pages, self._nursery)
-
-    def _forget_destinations(self) -> None:
-        """Clear the forward proxies' caches of destinations, which may be outdated."""
-        for routes in self._forward.values():
-            routes.hops.forget()
 
     def set_backends(self, name: PoolName, backends: Sequence[BackendSettings]) -> None:
         """Replace the backends of a pool by those that another process has found."""
@@ -737,16 +543,17 @@ class DataPlane:
     def use_secrets(self, *, cookie_secrets: tuple[bytes, ...], key_secret: bytes) -> None:
         """Seal, open and hash with other secrets from now on; see `__init__`."""
         changes_keys = key_secret != self._factory.key_secret and self.accepting.is_set()
-        self._factory.cookie_secrets, self._factory.key_secret = cookie_secrets, key_secret
+        self._factory.cookie_secrets = cookie_secrets
+        self._factory.key_secret = key_secret
         for pool in self.pools.values():
             if changes_keys:
                 pool.chooser.gate.close(self.table.now())
             pool.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
         for listener in self.stream_listeners:
             listener.context.cache.clear()
-        for tls in self._tls.values():
+        for tls in self._resources.tls.values():
             tls.use_secrets(cookie_secrets)
-        self._forget_destinations()
+        self._resources.forget_destinations()
 
     def merge_names(self, *, merges: bool) -> None:
         """Begin or cease to merge the names of rooms; see `core.affinity.room_names`."""
@@ -782,68 +589,12 @@ class DataPlane:
         """
         answers_change = issued.answers != self._factory.issued.answers
         self._factory.issued = issued
-        for settings in self._settings.listeners:
-            if settings.tls is not None and settings.tls.acme is not None:
-                try:
-                    self._tls = {
-                        **self._tls,
-                        **self._factory.tls([settings], self._tls, self._settings.sites),
-                    }
-                except ConfigError as error:
-                    log.error(
-                        "cannot load a listener's new certificates; keeping the previous ones",
-                        reason=str(error),
-                    )
+        self._resources.load_issued(self._settings)
         for listener in self.listeners.current:
-            tls = self._tls.get(listener.name)
+            tls = self._resources.tls.get(listener.name)
             if isinstance(listener, StreamListener) and (answers_change or tls is not listener.tls):
-                listener.apply(listener.settings, self._pools_of(listener.settings), tls=tls)
-
-    @property
-    def counters(self) -> ProxyCounters:
-        """The counters for the metrics, brought up to date."""
-        self.tunnels.owned.sum_up()
-        for each in self.listeners:
-            each.clients.sum_up()
-            (each.context if isinstance(each, StreamListener) else each).sum_up()
-        if self.accepting.is_set():
-            self._forget_removed_routes(self._counters)
-        self._counters.queues = {
-            name: counted for pool in self.pools.values() for name, counted in pool.queues().items()
-        }
-        self._counters.sessions = Counter(
-            {
-                f"{pool.name}/{name}": count
-                for pool in self.pools.values()
-                if pool.rules
-                for name, count in pool.connector.meter.counts().items()
-            }
-        )
-        return self._counters
-
-    @property
-    def raw_counters(self) -> ProxyCounters:
-        """The `counters` without the latest requests, which take time to sum up."""
-        return self._counters
-
-    def forget_removed(self, counted: ProxyCounters) -> None:
-        """Drop what other processes have counted at listeners, pools and backends that are gone."""
-        if not self.accepting.is_set():  # The pools of Ingress objects may still be missing.
-            return
-        names = {listener.name for listener in self.listeners}
-        counted.listeners = {name: c for name, c in counted.listeners.items() if name in names}
-        counted.queues = still_there(counted.queues, self.pools)
-        for key in [key for key in counted.sessions if key.split("/")[0] not in self.pools]:
-            del counted.sessions[key]
-        for listener in counted.listeners.values():
-            listener.requests = still_there(listener.requests, self.pools)
-            forget_outcomes(listener, self.pools)
-        self._forget_removed_routes(counted)
-
-    def _forget_removed_routes(self, counted: ProxyCounters) -> None:
-        for each in self.listeners.current:
-            if each.name in counted.listeners:
-                each.pools.forget_removed_routes(counted.listeners[each.name])
+                pools = self._routes.for_listener(listener.settings, self.pools)
+                listener.apply(listener.settings, pools, tls=tls)
 
     @property
     def samples(self) -> SampleQueue:
@@ -870,22 +621,22 @@ class DataPlane:
         """Use another stick table from now on, also for the claims that wait."""
         self.table.use(table, table_now)
         self.tunnels.rooms.start_over()
-        self._forget_sessions()
+        self._pass_clock_to_listeners()
 
     def pause_table(self) -> None:
         """Leave claims and look-ups to another process until `use_table` (`PinsDuringUpgrade`)."""
         self.table.pause()
         self.tunnels.rooms.start_over()
-        self._forget_sessions()
+        self._pass_clock_to_listeners()
 
-    def _forget_sessions(self) -> None:
+    def _pass_clock_to_listeners(self) -> None:
         for listener in self.listeners:
             listener.context.use_clock(table_ahead_s=self._factory.table_ahead_s())
 
     def stand_down(self) -> None:
         """Stop all work except serving open TCP connections: a new process has taken over."""
         self.backend_watch.stop()
-        self._census.hasten()
+        self.room_connections.census.hasten()
         self.listeners.end_latecomers()
         for listener in self.listeners:
             listener.acceptor.stop_accepting()
@@ -915,7 +666,7 @@ class DataPlane:
         if scope.cancelled_caught:
             log.warning(
                 "drain timed out; closing the remaining connections",
-                clients=sum(c.connections for c in self.counters.listeners.values()),
+                clients=sum(c.connections for c in self.stats.counters.listeners.values()),
                 tunnels=len(self.tunnels),
             )
             self._stop_accepting()
@@ -933,14 +684,14 @@ class DataPlane:
     def _backends(self) -> Iterator[Backend]:
         for pool in self.pools.values():
             yield from pool.backends.values()
-        for routes in self._forward.values():
+        for routes in self._resources.forward.values():
             yield from routes.hops.backends()
 
     def _close(self) -> None:
         self._idle_reaper.stop()
         self.listeners.end_latecomers()
         self._disconnect()
-        self._close_given()
+        self._close_inherited_sockets()
         for backend in self._backends():
             backend.close_idle()
         self._access_logs.close()

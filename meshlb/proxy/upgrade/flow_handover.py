@@ -44,7 +44,7 @@ def adopt_flows(plane: DataPlane, parcels: Iterable[Parcel]) -> None:
         if (listener := by_address.get(parcel.facts["address"])) is None:
             parcel.close()
             if lost := sum(len(state["waiting"]) for state in parcel.facts["flows"]):
-                plane.counters.datagrams_dropped["waiting"] += lost
+                plane.stats.counters.datagrams_dropped["waiting"] += lost
             continue
         if "unread" in parcel.facts:
             listener.count_drops_after(parcel.facts["unread"])

@@ -243,7 +243,7 @@ class StayingConnections:
 
     def review(self) -> None:
         """Disconnect the clients that are known to be refused, and note those not yet judged."""
-        self._plane.review_clients(self._guards)
+        self._plane.access_review.review_clients(self._guards)
 
     def take_questions(self) -> list[tuple[str, Admission]]:
         """Return some admissions that have to be judged, with the names of their listeners."""

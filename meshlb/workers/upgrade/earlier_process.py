@@ -319,7 +319,7 @@ class EarlierProcess:
                     keys = frozenset(facts.get("keys", ()))
                     self._plane.backend_closing.close(backend, facts["upto"], keys)
             case "close_rooms":
-                self._plane.close_rooms(map(RoomPlace._make, facts["places"]))
+                self._plane.room_connections.close_rooms(map(RoomPlace._make, facts["places"]))
             case "cut_off":
                 self._cut_off(BackendPlace(*facts["backend"]), tuple(facts["ips"]))
             case "stop":
@@ -338,7 +338,7 @@ class EarlierProcess:
             self._plane.pools[place.pool].on_state = None
             backend.set_cut_off(ips)
         name = None if backend is None else backend.name
-        self._plane.reset_connections(CutOffServer(place.pool, name, place.address, ips))
+        self._plane.cut_offs.reset_connections(CutOffServer(place.pool, name, place.address, ips))
 
     def _note_verdicts(self, verdicts: Sequence[Sequence[Any]]) -> None:
         for (listener, admission), verdict in zip(self._asked.popleft(), verdicts, strict=True):

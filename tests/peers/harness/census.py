@@ -40,7 +40,7 @@ def _empty_small_tables() -> None:
     trio._core._run.GLOBAL_RUN_CONTEXT.runner.deadlines._prune()
     for each in _lasting_tables():
         if isinstance(each, DataPlane):
-            assert each.counters  # Reading them sums up the latest requests.
+            assert each.stats.counters  # Reading them sums up the latest requests.
             each.tunnels.shared.cache_clear()
             each.samples.take()
         else:  # A tunnel that has ended stays until its first check, after some seconds.

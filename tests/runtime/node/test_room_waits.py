@@ -120,7 +120,7 @@ async def test_a_tcp_client_follows_a_room_that_moves_while_it_connects(tmp_path
         await reload_with_green(rig, tmp_path, "split = { app = 1, green = 0 }", TCP_ROOMS)
         rig.origins["s1"].close()
         await rig.exchange(b"edit")
-        await eventually(lambda: rig.plane.counters.connect_failures > 0)
+        await eventually(lambda: rig.plane.stats.counters.connect_failures > 0)
         move_rooms(rig, version_name("green") if heir == "g1" else heir)
         rig.origins["s1"].open()
         await (await rig.accept(heir)).hear(b"edit")
@@ -132,7 +132,7 @@ async def test_a_request_follows_a_room_that_moves_while_it_connects(tmp_path, c
         await reload_with_green(rig, tmp_path, SPLIT)
         rig.origins["s1"].close()
         client = await rig.exchange(b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nedit")
-        await eventually(lambda: rig.plane.counters.connect_failures > 0)
+        await eventually(lambda: rig.plane.stats.counters.connect_failures > 0)
         move_rooms(rig, version_name("green") if heir == "g1" else heir)
         if comes_back:
             rig.origins["s1"].open()
@@ -184,7 +184,7 @@ async def test_a_reload_keeps_only_a_rooms_connecting_client_from_its_old_pool(t
     async with scripted(tmp_path, sticky=sticky, protocol="tcp") as rig:
         rig.origins["s1"].close()
         await rig.exchange(b"edit")
-        await eventually(lambda: rig.plane.counters.connect_failures > 0)
+        await eventually(lambda: rig.plane.stats.counters.connect_failures > 0)
         await reload_with_green(rig, tmp_path, 'pool = "green"', sticky)
         rig.origins["s1"].open()
         await (await rig.accept("g1" if is_room else "s1")).hear(b"edit")
@@ -213,7 +213,7 @@ async def test_a_client_from_before_a_reload_leaves_a_moved_room_where_it_is(
         await rig.reload()
         rig.origins["s1"].close()
         client = await rig.exchange(b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n")
-        await eventually(lambda: rig.plane.counters.connect_failures > 0)
+        await eventually(lambda: rig.plane.stats.counters.connect_failures > 0)
         rig.config.write_text(text)
         split = SPLIT if protocol == "http" else "split = { app = 1, green = 1 }"
         await reload_with_green(rig, tmp_path, split, TCP_ROOMS)

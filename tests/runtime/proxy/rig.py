@@ -164,7 +164,7 @@ class Rig:
 
     @property
     def tally(self):
-        return self.plane.counters.listeners["web"]
+        return self.plane.stats.counters.listeners["web"]
 
     def backend(self, name: str = "s1", pool: str = "app") -> Backend:
         return self.plane.pools[PoolName(pool)].backends[BackendName(name)]

@@ -65,7 +65,7 @@ async def stranded_client(rig: Rig, key: bytes = b"k") -> Wire:
 async def request_waits(rig: Rig, name: str = "s1") -> None:
     """Return once a request waits for a backend that refuses connections."""
     await eventually(lambda: rig.backend(name).outage.since < float("inf"))
-    await eventually(lambda: rig.plane.counters.connect_failures > 3)
+    await eventually(lambda: rig.plane.stats.counters.connect_failures > 3)
 
 
 def issued(rig: Rig) -> list[SessionKey]:

@@ -131,7 +131,7 @@ async def test_a_pin_brings_back_an_address_that_was_one_too_many(tmp_path):
     async with pinned(tmp_path) as service:
         for net in range(1, 4):
             await service.expect(ONE, dns=[f"127.0.{net}.{n}" for n in range(1, 200)])
-        (backend,) = service.rig.plane._forward["web"].hops.backends()
+        (backend,) = service.rig.plane._resources.forward["web"].hops.backends()
         assert len(backend.endpoints) == 2 * ADDRESSES_MAX
 
 
@@ -149,7 +149,7 @@ async def test_an_outage_of_all_addresses_moves_no_client(tmp_path):
 async def test_a_client_with_too_many_destinations_is_served_without_further_pins(tmp_path):
     async with pinned(tmp_path) as service:
         rig, service.names.answers["b.test"] = service.rig, [["127.0.0.1"]]
-        claims, later = rig.plane._forward["web"].hops.claims, trio.current_time() + 600
+        claims, later = rig.plane._resources.forward["web"].hops.claims, trio.current_time() + 600
         admitted = sum(claims.admit(b"127.0.0.1", "", later) for _ in range(CLAIMS_BURST + 1))
         assert admitted == CLAIMS_BURST
         assert claims.admit(b"127.0.0.1", "user", later)

@@ -31,7 +31,7 @@ async def impose(plane: DataPlane, rule: str) -> None:
 
 
 async def refusals_of_two(plane: DataPlane) -> Counter[str]:
-    (counters,) = plane.counters.listeners.values()
+    (counters,) = plane.stats.counters.listeners.values()
     await eventually(lambda: counters.accepted == 2)
     refusals = Counter({key.partition("/")[0]: times for key, times in counters.outcomes.items()})
     assert counters.unserved == refusals.total()

@@ -16,5 +16,5 @@ async def limit(rig: Rig, options: str) -> None:
 
 
 async def freed(rig: Rig) -> None:
-    counters = rig.plane.counters.buffers
+    counters = rig.plane.stats.counters.buffers
     await eventually(lambda: counters.memory_bytes == counters.disk_bytes == 0)

@@ -53,7 +53,7 @@ async def test_a_file_that_has_lost_bytes_is_reported(rig: Rig):
         context.buffers, context.reactor, context.nursery, owner, file_bytes_max=len(MEDIUM)
     )
     spool.append(MEDIUM)
-    await eventually(lambda: rig.plane.counters.buffers.written_bytes > 0)
+    await eventually(lambda: rig.plane.stats.counters.buffers.written_bytes > 0)
     spool._file.truncate(0)
     assert spool.read() == b""
     await eventually(lambda: "cannot be read back" in owner.lost)

@@ -83,7 +83,7 @@ async def test_a_head_that_a_backend_repeats_means_what_it_did_the_first_time(ri
         answer = await client.message(bodiless=method == b"HEAD")
         assert answer.body == body
         await client.silent(0.01)
-    assert rig.plane.counters.connects == 1
+    assert rig.plane.stats.counters.connects == 1
 
 
 async def test_interim_responses_go_to_the_client_as_they_come(rig: Rig):

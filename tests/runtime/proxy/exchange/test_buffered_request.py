@@ -26,7 +26,9 @@ async def test_a_backend_hears_nothing_before_the_body_is_complete(rig: Rig, wri
     request = write(body)
     client = await rig.exchange(request[:-1])
     await rig.origins["s1"].nobody()
-    await eventually(lambda: bool(rig.plane.counters.buffers.written_bytes) == (body is MEDIUM))
+    await eventually(
+        lambda: bool(rig.plane.stats.counters.buffers.written_bytes) == (body is MEDIUM)
+    )
     await client.say(request[-1:] + get(b"/next"))
     backend = await rig.accept()
     heard = await backend.message()
@@ -127,13 +129,13 @@ async def test_a_connection_with_a_login_gets_the_whole_body_after_an_early_answ
 async def test_a_body_beyond_the_limit_of_one_file_gets_413(rig: Rig, write):
     await limit(rig, 'body_disk = "1MiB"')
     assert (await rig.response_to(write(MEDIUM + b"!"))).status == 413
-    assert rig.plane.counters.buffers.refused == {BODY_LIMIT: 1}
+    assert rig.plane.stats.counters.buffers.refused == {BODY_LIMIT: 1}
     await freed(rig)
 
 
 async def test_bodies_share_the_memory_and_the_disk_of_the_node(rig: Rig):
     await limit(rig, 'memory = "0B", disk = "1MiB"')
-    counters = rig.plane.counters.buffers
+    counters = rig.plane.stats.counters.buffers
     await rig.exchange(post(MEDIUM)[:-1])
     await eventually(lambda: (counters.disk_bytes, counters.memory_bytes) == (MIB - 1, 0))
     answer = await rig.response_to(post(b"small")[:-1])
@@ -157,7 +159,7 @@ async def test_a_disk_that_fails_gives_a_request_503_and_the_log_the_reason(rig:
 
 async def test_an_upload_that_outlasts_a_reload_follows_the_new_settings(rig: Rig):
     client = await rig.exchange(post(b"ab")[:-1])
-    await eventually(lambda: rig.plane.counters.buffers.memory_bytes == 1)
+    await eventually(lambda: rig.plane.stats.counters.buffers.memory_bytes == 1)
     new = rig.origins["s2"] = Origin()
     old = f'"s1"\naddress = "127.0.0.1:{rig.origins["s1"].port}"'
     await rig.reload((old, f'"s2"\naddress = "127.0.0.1:{new.port}"'))
@@ -173,7 +175,7 @@ async def test_a_guard_that_a_reload_adds_refuses_an_upload_in_progress(
 ):
     (tmp_path / "users").write_text("ann:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\n")
     client = await rig.exchange(post(b"ab", path=b"/up")[:-1])
-    await eventually(lambda: rig.plane.counters.buffers.memory_bytes == 1)
+    await eventually(lambda: rig.plane.stats.counters.buffers.memory_bytes == 1)
     await rig.reload(("http2 = true", f'routes = [{{ path = "/up", {guard} }}]'))
     assert (await client.response_to(b"b")).status == status
     await freed(rig)

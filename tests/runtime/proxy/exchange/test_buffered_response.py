@@ -42,7 +42,7 @@ async def test_a_backend_is_free_before_its_client_reads(rig: Rig, write):
     client, backend = await slow_download(rig, get() + get(b"/next"))
     await backend.say(write(LARGE))
     await eventually(lambda: rig.backend().connections == 0)
-    assert rig.plane.counters.buffers.disk_bytes > 0
+    assert rig.plane.stats.counters.buffers.disk_bytes > 0
     is_whole = (await client.message()).body == LARGE
     assert is_whole
     await backend.message()
@@ -53,7 +53,7 @@ async def test_a_backend_is_free_before_its_client_reads(rig: Rig, write):
 @pytest.mark.parametrize("option", ["body_memory", "memory"])
 async def test_a_fast_backend_exceeds_a_limit_of_memory_by_at_most_one_read(rig: Rig, option):
     await limit(rig, f'{option} = "64KiB"')
-    counters, held = rig.plane.counters.buffers, [0]
+    counters, held = rig.plane.stats.counters.buffers, [0]
     client, backend = await slow_download(rig)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(backend.say, ok(LARGE))
@@ -114,7 +114,7 @@ async def test_a_stream_keeps_the_pace_of_its_client(rig: Rig, field):
     rig.nursery.start_soon(backend.say, MEDIUM)
     await trio.sleep(0.05)
     assert (await client.answer(stream)).body == MEDIUM
-    assert rig.plane.counters.buffers.written_bytes == 0
+    assert rig.plane.stats.counters.buffers.written_bytes == 0
 
 
 @pytest.mark.parametrize("why", ["body_limit", "node_limit", "disk_error"])
@@ -124,8 +124,8 @@ async def test_a_response_without_room_streams_and_arrives_whole(rig: Rig, why):
     client, backend = await slow_download(rig)
     with files_of_at_most(MIB + 1):
         rig.nursery.start_soon(backend.say, ok(LARGE))
-        await eventually(lambda: rig.plane.counters.buffers.streamed == {why: 1})
-    assert rig.plane.counters.buffers.memory_bytes < 2 * MIB
+        await eventually(lambda: rig.plane.stats.counters.buffers.streamed == {why: 1})
+    assert rig.plane.stats.counters.buffers.memory_bytes < 2 * MIB
     is_whole = (await client.message()).body == LARGE
     assert is_whole
     await freed(rig)

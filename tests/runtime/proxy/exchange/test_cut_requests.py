@@ -177,7 +177,7 @@ async def test_a_request_that_is_sent_again_after_a_reset_counts_as_seen(rig: Ri
     await client.ask(backend, get())
     backend.reset()
     with rig.swallowing():
-        await eventually(lambda: bool(rig.plane.counters.retries))
+        await eventually(lambda: bool(rig.plane.stats.counters.retries))
         await move_address(rig)
         await expect_reset(client)
 

@@ -110,7 +110,7 @@ async def test_a_client_that_leaves_while_its_backend_is_connected_to_is_not_wai
         with full_queue() as port:
             rig.backend().address = Address("127.0.0.1", port)
             client = await rig.exchange(post(b"body"))
-            await eventually(lambda: rig.plane.counters.connects == 1)
+            await eventually(lambda: rig.plane.stats.counters.connects == 1)
             client.close_now()
             await rig.settled()
         assert rig.tally.aborted == 1

@@ -106,7 +106,7 @@ async def test_a_request_that_starts_over_meets_a_lowered_max_body(
         await rig.reload((ONLY_APP, old + more))
         rig.origins["s1"].close()
         client = await rig.exchange(b"POST /a HTTP/1.1\r\nHost: a\r\n" + body)
-        await eventually(lambda: rig.plane.counters.connect_failures > 0)
+        await eventually(lambda: rig.plane.stats.counters.connect_failures > 0)
         await rig.reload(
             (old, f'max_body = "{max_body}", pool = "app"'),
             (f':{rig.origins["s1"].port}"', f':{rig.origins["spare"].port}"'),

@@ -202,7 +202,7 @@ async def test_a_known_session_opens_no_closed_path(tmp_path, target):
 async def test_requests_on_the_fast_path_are_counted(session: Known):
     await session.exchange()
     assert session.followed == 2
-    assert session.rig.plane.counters.pins_hit == 2
+    assert session.rig.plane.stats.counters.pins_hit == 2
     assert session.rig.tally.answered[2] == 3
     await session.rig.settled(clients=1, idle_upstreams=1, descriptors=2)
 
@@ -413,7 +413,7 @@ async def test_a_request_that_the_backend_has_not_heard_is_sent_again(session: K
     session.backend = await session.rig.accept()
     assert (await session.backend.message()).line == b"GET / HTTP/1.1"
     await session.answered()
-    assert session.rig.plane.counters.retries == 1
+    assert session.rig.plane.stats.counters.retries == 1
 
 
 async def test_bytes_that_a_backend_sends_unasked_are_not_taken_for_a_response(session: Known):

@@ -27,7 +27,7 @@ async def test_failures_and_the_response_after_them_are_judged_without_leaving_c
         for status, failures in ((500, 1), (503, 2), (200, 0), (502, 1), (501, 0), (404, 0)):
             await answer_in_c(session, status)
             assert session.rig.backend().failures == failures
-        assert session.rig.plane.counters.listeners["web"].requests["app/s1"].answered[5] == 4
+        assert session.rig.plane.stats.counters.listeners["web"].requests["app/s1"].answered[5] == 4
         await session.rig.settled(clients=1, idle_upstreams=1, descriptors=2)
 
 

@@ -197,7 +197,7 @@ async def test_a_request_behind_the_last_one_reaches_no_backend(tmp_path):
 @pytest.mark.parametrize("is_looked_for", [False, True])
 async def test_a_websocket_waits_for_a_backend_that_accepts_late(tmp_path, is_looked_for):
     async with connected(tmp_path, has_tls=False) as (rig, client):
-        (struct,), connects = clients_in_c(rig), rig.plane.counters.connects
+        (struct,), connects = clients_in_c(rig), rig.plane.stats.counters.connects
         with rig.swallowing():
             await client.say(get(b"/", *WEBSOCKET))
             await eventually(lambda: rig.backend().connections == 1)
@@ -207,7 +207,7 @@ async def test_a_websocket_waits_for_a_backend_that_accepts_late(tmp_path, is_lo
         backend = await rig.accept_request()
         await backend.accept_upgrade(client, switching())
         await talk(client, backend)
-        assert rig.plane.counters.connects == connects + 1
+        assert rig.plane.stats.counters.connects == connects + 1
         assert (struct.to_python() is not None) == is_looked_for
 
 
@@ -219,7 +219,7 @@ async def test_a_websocket_goes_elsewhere_if_its_backend_does_not_accept(tmp_pat
                 client = await rig.exchange(get(b"/", *WEBSOCKET))
                 await (await rig.accept_request("s2")).say(switching())
                 assert (await client.head()).status == 101
-        assert rig.plane.counters.redispatches
+        assert rig.plane.stats.counters.redispatches
 
 
 async def test_a_websocket_whose_backend_is_silent_times_out(tmp_path):
@@ -282,7 +282,7 @@ async def test_closing_the_connections_to_a_backend_leaves_idle_clients_in_c(tmp
         await client.until(b"data: 1")
         assert len(clients_in_c(rig)) == 2
         if is_down:
-            rig.plane.cut_off(rig.backend(), ALL_ADDRESSES)
+            rig.plane.cut_offs.cut_off(rig.backend(), ALL_ADDRESSES)
         else:
             rig.plane.backend_closing.close(rig.backend(), POSITIONS)
         await backend.gone()

@@ -37,7 +37,7 @@ async def test_metrics_count_connections_without_making_their_objects(tmp_path, 
     async with tcp(tmp_path, sticky=sticky) as rig:
         pairs = [await tcp_tunnel(rig) for _ in range(4)]
         tunnels = rig.plane.tunnels
-        assert (rig.tally.accepted, rig.plane.counters.relayed_up_bytes) == (4, 8)
+        assert (rig.tally.accepted, rig.plane.stats.counters.relayed_up_bytes) == (4, 8)
         assert tunnels.counts(rig.plane.pools.values()) == {"app/s1": 4}
         assert sum(tunnels.streams_at.values()) == rig.backend().connections == 4
         assert tunnels.owned.count == len(tunnels) == 4
@@ -45,7 +45,10 @@ async def test_metrics_count_connections_without_making_their_objects(tmp_path, 
         for pair in pairs:
             await part(*pair)
         await rig.settled()
-        assert (rig.plane.counters.connects, rig.plane.counters.relayed_down_bytes) == (4, 12)
+        assert (rig.plane.stats.counters.connects, rig.plane.stats.counters.relayed_down_bytes) == (
+            4,
+            12,
+        )
 
 
 async def test_the_c_code_accepts_no_more_clients_than_the_limit(tmp_path):
@@ -82,7 +85,7 @@ async def test_a_review_knows_the_address_that_a_proxy_header_gave(tmp_path):
         backend = await rig.accept()
         await backend.hear(b"hi")
         assert rig.plane.tunnels.owned.count == 1
-        rig.plane.review_clients(["web"])
+        rig.plane.access_review.review_clients(["web"])
         assert (rig.plane.tunnels.owned.count, len(rig.plane.tunnels)) == (0, 1)
         await part(client, backend)
     assert log_lines(tmp_path)[0]["client"] == "192.0.2.7"
@@ -93,7 +96,7 @@ async def test_a_reset_does_not_overtake_bytes_that_the_kernel_has_taken(tmp_pat
         client = await rig.exchange(b"hi", receive_bytes=1_024)
         backend = await rig.accept()
         await backend.say(bytes(10_000))
-        await eventually(lambda: rig.plane.counters.relayed_down_bytes == 10_000)
+        await eventually(lambda: rig.plane.stats.counters.relayed_down_bytes == 10_000)
         assert rig.plane.tunnels.owned.count == 1
         backend.reset()
         await eventually(lambda: not rig.plane.tunnels.owned.count)
@@ -166,7 +169,7 @@ async def test_python_may_take_a_tunnel_at_any_moment(tmp_path):
             expected.append((*sent, ("client", "backend")[ended[0]]))
             assert len(rig.plane.tunnels.owned.unlogged) < UNLOGGED_MAX
         await rig.settled()
-        assert rig.plane.counters.relayed_up_bytes == sum(each[0] for each in expected)
+        assert rig.plane.stats.counters.relayed_up_bytes == sum(each[0] for each in expected)
     logged = [
         (line["received_bytes"], line["bytes"], line["ended_by"]) for line in log_lines(tmp_path)
     ]
@@ -181,7 +184,7 @@ async def test_a_pause_of_the_node_does_not_use_up_the_time_of_a_backend(tmp_pat
         time.sleep(1.3)  # noqa: ASYNC251  # The second SYN is refused meanwhile.
         rig.origins["s1"].open()
         await eventually(lambda: len(rig.plane.tunnels) or rig.tally.unserved)
-        assert not rig.plane.counters.connect_failures
+        assert not rig.plane.stats.counters.connect_failures
 
 
 async def test_a_short_timeout_is_not_divided_between_two_attempts(tmp_path):

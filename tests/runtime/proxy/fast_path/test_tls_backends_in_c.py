@@ -35,7 +35,7 @@ async def test_exchanges_of_any_size_stay_in_c(tmp_path, version):
             assert session.phase is ConnectionPhase.FAST
             await session.backend.say(b"y")
             await session.client.hear(b"y")
-        assert session.rig.plane.counters.connects == 1
+        assert session.rig.plane.stats.counters.connects == 1
 
 
 async def test_an_upload_stays_in_c(tmp_path):

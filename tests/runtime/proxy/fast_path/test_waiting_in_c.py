@@ -67,7 +67,7 @@ async def test_a_request_waits_in_c_for_its_one_connection(tmp_path):
         assert session.phase is ConnectionPhase.FAST
         await session.answered()
         await session.exchange()
-        assert session.rig.plane.counters.connects == 2
+        assert session.rig.plane.stats.counters.connects == 2
 
 
 @pytest.mark.parametrize("size", [5, 3 * READ_BYTES])
@@ -80,7 +80,7 @@ async def test_a_body_goes_to_another_backend_if_the_connection_does_not_open(tm
             session.backend = await session.rig.accept("s2")
         assert (await session.backend.message()).body == body
         await session.answered()
-        assert session.rig.plane.counters.redispatches == 1
+        assert session.rig.plane.stats.counters.redispatches == 1
 
 
 async def test_a_client_that_leaves_ends_the_attempt_to_connect(tmp_path):
@@ -136,7 +136,7 @@ async def test_requests_wait_in_c_and_in_python_in_one_order(tmp_path):
             assert in_flight(rig) == in_c
             await backend.answer(client)
         assert session.queue == QueueCounters(0, 3, 0)
-        assert rig.plane.counters.connects == 1
+        assert rig.plane.stats.counters.connects == 1
 
 
 async def test_an_exchange_ends_in_c_while_others_wait(tmp_path):

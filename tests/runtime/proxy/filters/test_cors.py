@@ -157,6 +157,6 @@ async def test_a_preflight_is_answered_by_a_route_that_gets_cors_during_its_uplo
         rig.record()
         fields = b"Host: a", PUT, b"Origin: " + ALLOWED, b"Content-Length: 2"
         client = await rig.exchange(head(b"OPTIONS /up HTTP/1.1", *fields) + b"a")
-        await eventually(lambda: rig.plane.counters.buffers.memory_bytes == 1)
+        await eventually(lambda: rig.plane.stats.counters.buffers.memory_bytes == 1)
         await rig.reload((route, route + '\ncors = { origins = ["*"] }'))
         assert (await client.response_to(b"b")).status == 204

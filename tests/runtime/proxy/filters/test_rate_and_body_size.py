@@ -161,12 +161,12 @@ async def test_the_count_of_refusals_ends_with_its_route(tmp_path):
     async with limited(tmp_path) as running:
         await used_up(running)
         await refused(running, get(b"/a"))
-        plane, of_ended_worker = running.plane, deepcopy(running.plane.counters)
+        plane, of_ended_worker = running.plane, deepcopy(running.plane.stats.counters)
         (listener,) = plane.settings.listeners
         for routes, expected in ((listener.routes, {"rate /a": 1}), ((), {})):
             listeners = (listener.model_copy(update={"routes": routes}),)
             await plane.apply(plane.settings.model_copy(update={"listeners": listeners}))
-            plane.forget_removed(of_ended_worker)
+            plane.stats.forget_removed(of_ended_worker)
             assert running.tally.beyond_limits == expected
             assert of_ended_worker.listeners[listener.name].beyond_limits == expected
 

@@ -33,7 +33,7 @@ async def test_clients_take_turns_on_one_connection_to_the_backend(rig: Rig):
         backend = backend or await rig.accept()
         assert (await backend.message()).line == b"GET /%d HTTP/1.1" % number
         await backend.answer(client)
-    assert rig.plane.counters.connects == 1
+    assert rig.plane.stats.counters.connects == 1
 
 
 async def test_pipelined_requests_are_answered_in_order_one_at_a_time(rig: Rig):

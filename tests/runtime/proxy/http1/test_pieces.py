@@ -77,4 +77,4 @@ async def test_a_response_split_at_every_byte_is_the_same_response(rig: Rig, nam
         await backend.message()
         rig.nursery.start_soon(say_apart, backend, pieces)
         assert await client.exactly(len(message)) == message
-    assert rig.plane.counters.connects == 1
+    assert rig.plane.stats.counters.connects == 1

@@ -105,7 +105,7 @@ async def test_out_of_descriptors_no_backend_is_blamed_and_no_session_moves(tmp_
         assert answer.status == 503
         assert "retry-after" in answer
         assert not any(claim.moved_from for claim in rig.table.claims)
-        assert rig.plane.counters.connect_failures == 0
+        assert rig.plane.stats.counters.connect_failures == 0
         again = await rig.exchange(get(b"/", KEYED))
         backend = await rig.accept_request("s1")
         await backend.answer(again)

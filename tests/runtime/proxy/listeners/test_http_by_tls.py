@@ -49,7 +49,7 @@ async def test_a_get_is_repeated_when_the_backend_has_closed_a_kept_connection(
         new = await backends.accept()
         assert (await new.message()).line == b"GET /again HTTP/1.1"
         await new.answer(client, b"second")
-        assert rig.plane.counters.retries == 1
+        assert rig.plane.stats.counters.retries == 1
 
 
 @pytest.mark.parametrize("says_goodbye", [True, False])
@@ -75,7 +75,7 @@ async def test_a_post_is_not_repeated(tmp_path, site):
         assert (await old.message()).body == b"pay"
         old.stream.socket.close()
         assert (await client.message()).status == 502
-        assert rig.plane.counters.retries == 0
+        assert rig.plane.stats.counters.retries == 0
 
 
 @pytest.mark.parametrize("response", [ok(b"x" * 1_000), ok_chunked(b"x" * 500, b"y" * 500)])

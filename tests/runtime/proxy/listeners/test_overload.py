@@ -60,7 +60,7 @@ async def test_the_request_of_a_client_that_has_left_the_queue_reaches_no_backen
             await eventually(lambda: rig.tally.shed == {LEFT: 1})
         backend = await rig.accept_request()
         await backend.answer(staying, b"served", b"Connection: close")
-        assert (rig.plane.counters.connects, rig.tally.accepted) == (1, 2)
+        assert (rig.plane.stats.counters.connects, rig.tally.accepted) == (1, 2)
 
 
 @pytest.mark.parametrize("cookies", [b"JSESSIONID=1", b"theme=dark; lb=1"])
@@ -100,7 +100,7 @@ async def test_a_connection_to_a_backend_waits_for_its_turn_outside_its_time_out
             assert rig.backend().connections == 1
             await rig.origins["s1"].nobody()
         await (await rig.accept()).hear(b"all")
-        assert rig.plane.counters.connect_failures == 0
+        assert rig.plane.stats.counters.connect_failures == 0
 
 
 async def test_a_drain_serves_the_clients_that_wait(tmp_path, busy):

@@ -125,4 +125,4 @@ async def test_each_connection_that_finds_its_pin_is_a_hit(
         await rig.reload()  # It empties the cache of decisions.
         for _ in range(2):
             await rig.answered()
-        assert rig.plane.counters.pins_hit == hits
+        assert rig.plane.stats.counters.pins_hit == hits

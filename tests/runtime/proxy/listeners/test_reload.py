@@ -155,8 +155,8 @@ async def test_a_removed_listener_lets_its_clients_end_and_refuses_others(rig: R
     busy.close_now()
     await eventually(lambda: not rig.tally.connections)
     await rig.reload()
-    assert list(rig.plane.counters.listeners) == ["other"]
-    rig.plane.counters.listeners["web"] = rig.plane.counters.listeners["other"]
+    assert list(rig.plane.stats.counters.listeners) == ["other"]
+    rig.plane.stats.counters.listeners["web"] = rig.plane.stats.counters.listeners["other"]
 
 
 async def test_two_listeners_can_swap_their_addresses_and_a_renamed_one_keeps_its_own(rig: Rig):

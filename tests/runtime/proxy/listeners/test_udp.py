@@ -33,7 +33,11 @@ async def test_datagrams_of_any_size_go_both_ways_and_are_counted(bind):
             assert await client.hear() == b"a" * size
             assert client.peer[:2] == (host, rig.address.port)
         assert rig.flows == 1
-        assert rig.plane.counters.relayed_up_bytes == rig.plane.counters.relayed_down_bytes > 1_400
+        assert (
+            rig.plane.stats.counters.relayed_up_bytes
+            == rig.plane.stats.counters.relayed_down_bytes
+            > 1_400
+        )
 
 
 async def test_a_wildcard_listener_answers_from_the_address_that_was_asked():
@@ -77,7 +81,7 @@ async def test_datagrams_that_the_kernel_could_not_keep_are_counted():
     async with running() as rig:
         size, sent = 60_000, 300
         rig.send_at_once(rig.client(), *[bytes(size)] * sent)
-        counters = rig.plane.counters
+        counters = rig.plane.stats.counters
         await eventually(
             lambda: counters.relayed_up_bytes // size + rig.dropped.get("unread", 0) == sent
         )
@@ -177,7 +181,7 @@ async def test_flows_leave_a_backend_that_is_taken_out_of_service():
         rig.backend("s1").set_admin_state(BackendState.MAINTENANCE)
         await rig.exchange(client, "s2")
         assert rig.backend("s1").connections == 0
-        assert rig.plane.counters.sessions == {"app/known": 0, "app/new": 1, "app/keyless": 0}
+        assert rig.plane.stats.counters.sessions == {"app/known": 0, "app/new": 1, "app/keyless": 0}
 
 
 async def test_without_any_backend_datagrams_are_dropped_and_counted():

@@ -90,7 +90,7 @@ async def test_a_backlog_that_is_being_sent_survives(unhurried, event):
             backend = rig.backends["s2"]
         while await backend.hear() != LINES[149]:
             pass
-        assert rig.plane.counters.relayed_up_bytes == 150 * 4
+        assert rig.plane.stats.counters.relayed_up_bytes == 150 * 4
         assert not rig.dropped
 
 
@@ -101,7 +101,7 @@ async def test_drops_of_the_kernel_just_before_a_reload_are_counted():
         rig.send_at_once(rig.client(), *[bytes(3_000)] * 10)
         listener.set_socket(listener.sock)
         await rig.backends["s1"].hear()
-        assert rig.dropped == {"unread": 10 - rig.plane.counters.relayed_up_bytes // 3_000}
+        assert rig.dropped == {"unread": 10 - rig.plane.stats.counters.relayed_up_bytes // 3_000}
 
 
 async def test_replies_that_overflow_the_socket_of_a_flow_are_counted_once():
@@ -110,7 +110,9 @@ async def test_replies_that_overflow_the_socket_of_a_flow_are_counted_once():
         await rig.exchange(client, "s1")
 
         def accounted() -> int:
-            return rig.plane.counters.relayed_down_bytes // 30_000 + rig.dropped.get("unread", 0)
+            return rig.plane.stats.counters.relayed_down_bytes // 30_000 + rig.dropped.get(
+                "unread", 0
+            )
 
         for sent in (200, 400):
             with socket.fromfd(backend.sock.fileno(), socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -125,7 +127,11 @@ async def test_a_flow_that_is_cut_counts_the_backlog_that_it_cannot_send_at_once
         await send_before_claim(rig, LINES)
         await rig.backends["s1"].hear()
         rig.plane.listeners.current[0].clients.cut()
-        assert rig.dropped["waiting"] == len(LINES) - rig.plane.counters.relayed_up_bytes // 4 > 0
+        assert (
+            rig.dropped["waiting"]
+            == len(LINES) - rig.plane.stats.counters.relayed_up_bytes // 4
+            > 0
+        )
 
 
 async def test_a_flow_with_replies_keeps_few_datagrams_and_sends_them_at_once(unhurried):
@@ -145,11 +151,11 @@ async def test_a_held_flow_sends_nothing_to_the_closed_port_after_an_upgrade(unh
         (listener,) = rig.plane.listeners.current
         await send_while_stopped(rig, rig.client(), *LINES[:3])
         listener.park()
-        sent_bytes = rig.plane.counters.relayed_up_bytes
+        sent_bytes = rig.plane.stats.counters.relayed_up_bytes
         adopt_flows(rig.plane, release_flows(rig.plane))
         listener.closed_ports.clear()  # A new process knows of none.
         listener.unpark()
-        assert rig.plane.counters.relayed_up_bytes == sent_bytes
+        assert rig.plane.stats.counters.relayed_up_bytes == sent_bytes
         assert await start_again(rig).hear() == LINES[0]
 
 
@@ -165,4 +171,4 @@ async def test_drops_of_the_kernel_during_an_upgrade_are_counted():
         adopt_flows(rig.plane, parcels)
         listener.unpark()
         await rig.backends["s1"].hear()
-        assert rig.dropped == {"unread": 10 - rig.plane.counters.relayed_up_bytes // 3_000}
+        assert rig.dropped == {"unread": 10 - rig.plane.stats.counters.relayed_up_bytes // 3_000}

@@ -122,7 +122,7 @@ async def test_refused_datagrams_do_not_count_as_a_client_each(unhurried, source
             rig.send_at_once(rig.client(), *[b"x"] * each)
         while rig.dropped.get("refused", 0) + rig.dropped.get("unread", 0) < sources * each:
             await trio.lowlevel.checkpoint()
-        counters = rig.plane.counters.listeners["dns"]
+        counters = rig.plane.stats.counters.listeners["dns"]
         assert counters.accepted == counters.unserved == min(sources, REFUSED_MAX)
         assert rig.flows == 0
 
@@ -182,14 +182,14 @@ async def test_a_flow_ends_when_its_backend_is_cut_off():
     async with running("s1", "s2", is_probed=False) as rig:
         await rig.exchange(rig.client(), "s1")
         await rig.exchange(rig.client(), "s2")
-        rig.plane.cut_off(rig.backend("s1"), ALL_ADDRESSES)
+        rig.plane.cut_offs.cut_off(rig.backend("s1"), ALL_ADDRESSES)
         assert [rig.backend(name).connections for name in ("s1", "s2")] == [0, 1]
 
 
 async def test_datagrams_that_wait_for_a_backend_go_elsewhere_when_it_is_cut_off():
     async with running("s1", "s2", pool=BY_ADDRESS, is_probed=False) as rig:
         await send_while_stopped(rig, rig.client(), b"line")
-        rig.plane.cut_off(rig.backend("s1"), ALL_ADDRESSES)
+        rig.plane.cut_offs.cut_off(rig.backend("s1"), ALL_ADDRESSES)
         assert not rig.dropped.get("waiting")
         assert await rig.backends["s2"].hear() == b"line"
 
@@ -340,7 +340,7 @@ async def test_a_reload_that_is_dropped_gives_a_pool_no_tcp_clients():
 
 
 def unreachable_count(rig: UdpRig) -> int:
-    outcomes = rig.plane.counters.listeners["dns"].outcomes
+    outcomes = rig.plane.stats.counters.listeners["dns"].outcomes
     return sum(times for key, times in outcomes.items() if Reason.PORT_UNREACHABLE.label in key)
 
 

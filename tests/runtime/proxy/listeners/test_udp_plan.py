@@ -47,7 +47,7 @@ async def test_flows_are_counted_and_logged_without_objects(unhurried, tmp_path,
         await rig.send(rig.client(), b"ignored")
         await rig.backends["s1"].hear()
         await leap(unhurried, SILENT_S + 1)
-        counters = rig.plane.counters.listeners["dns"]
+        counters = rig.plane.stats.counters.listeners["dns"]
         assert counters.outcomes == {"served/app/s1/": 4, "unanswered/app/s1/": 1}
         assert counters.tunnel_bytes == {"upstream/app/s1": 39, "downstream/app/s1": 48}
         assert owned(rig) == rig.flows == counters.accepted == rig.backend("s1").connections == 5

@@ -29,7 +29,7 @@ async def test_the_listener_with_most_flows_makes_room_for_another_one():
         for _ in range(4):
             await rig.client().sock.sendto(b"time?", (other.host, other.port))
             assert await rig.backends["s1"].hear() == b"time?"
-        assert (rig.flows, rig.plane.counters.listeners["ntp"].connections) == (5, 4)
+        assert (rig.flows, rig.plane.stats.counters.listeners["ntp"].connections) == (5, 4)
 
 
 async def test_no_flow_gets_a_port_at_which_a_reply_is_outstanding():
@@ -61,4 +61,6 @@ async def test_two_listeners_have_a_quarter_of_the_descriptors_each():
                     await rig.backends["s1"].hear()
                     rig.clients.remove(client)
                     client.close()
-            assert rig.flows == rig.plane.counters.listeners["ntp"].connections == allowed() // 4
+            assert (
+                rig.flows == rig.plane.stats.counters.listeners["ntp"].connections == allowed() // 4
+            )

@@ -64,11 +64,11 @@ class UdpRig:
 
     @property
     def flows(self) -> int:
-        return self.plane.counters.listeners["dns"].connections
+        return self.plane.stats.counters.listeners["dns"].connections
 
     @property
     def dropped(self) -> dict[str, int]:
-        return self.plane.counters.datagrams_dropped
+        return self.plane.stats.counters.datagrams_dropped
 
     def backend(self, name: str) -> Backend:
         return self.plane.pools[PoolName("app")].backends[BackendName(name)]

@@ -535,7 +535,7 @@ async def test_only_a_changed_login_decides_again_on_a_buffered_upload(
     async with asking(tmp_path, asks=ASKS + "buffer_requests = true\n") as rig:
         client, service, _ = await asked(rig, post(b"ab", b"X-Name: eve", path=b"/app")[:-1])
         await service.say(LETS_IN)
-        await eventually(lambda: rig.plane.counters.buffers.memory_bytes == 1)
+        await eventually(lambda: rig.plane.stats.counters.buffers.memory_bytes == 1)
         await rig.reload(change)
         await client.say(b"b")
         if asks_again:
@@ -812,7 +812,7 @@ async def test_a_removed_login_adds_no_fields_to_a_buffered_upload(tmp_path):
     async with asking(tmp_path, asks=ASKS + "buffer_requests = true\n") as rig:
         client, service, _ = await asked(rig, post(b"ab", path=b"/app")[:-1])
         await service.say(LETS_IN)
-        await eventually(lambda: rig.plane.counters.buffers.memory_bytes == 1)
+        await eventually(lambda: rig.plane.stats.counters.buffers.memory_bytes == 1)
         await rig.reload(("auth =", "# auth ="))
         await client.say(b"b")
         backend = await rig.accept()

@@ -16,7 +16,7 @@ async def test_requests_are_counted_and_sampled_without_the_values_of_cookies(tm
         for value in (b"top-secret", b"top-secret", b"top-secret", b"made-up"):
             await client.ask(backend, get(b"/", b"Cookie: SID=" + value))
             await backend.answer(client, b"s1")
-        assert rig.plane.counters.sessions == {"app/known": 3, "app/new": 1, "app/keyless": 1}
+        assert rig.plane.stats.counters.sessions == {"app/known": 3, "app/new": 1, "app/keyless": 1}
         first, second, *_ = samples = rig.plane.samples.take()
         assert [each.is_known for each in samples] == [False, True, True, True, False]
         assert (first.key_cookie.flaw, first.given[0].value) == ("needs_tls", *second.sent)
@@ -30,7 +30,7 @@ async def test_each_tcp_connection_counts_once(tmp_path):
         for _ in range(4):
             await rig.exchange(get())
             await rig.accept_request()
-        assert rig.plane.counters.sessions == {"app/known": 3, "app/new": 1, "app/keyless": 0}
+        assert rig.plane.stats.counters.sessions == {"app/known": 3, "app/new": 1, "app/keyless": 0}
 
 
 async def test_a_reload_or_a_suspicion_ends_the_long_pause_of_sampling(tmp_path):

@@ -22,9 +22,9 @@ async def test_requests_go_on_while_the_collector_stalls(tmp_path, collector, mo
             await eventually(lambda: bool(collector.requests))
             for _ in range(10):
                 await exchange(client, backend, get())
-            assert rig.plane.counters.spans_lost == 6
+            assert rig.plane.stats.counters.spans_lost == 6
             collector.answers.set()
-            await eventually(lambda: rig.plane.counters.spans_lost == 11)
+            await eventually(lambda: rig.plane.stats.counters.spans_lost == 11)
             collector.status = 200
             await exchange(client, backend, get())
     failed, again = [each for each in logged if "spans" in each["event"]]

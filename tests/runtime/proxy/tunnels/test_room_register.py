@@ -36,7 +36,7 @@ def reported(rig) -> list[int]:
 
 
 def close_all_rooms(rig) -> None:
-    rig.plane.close_rooms(rig.plane.tunnels.rooms.places.values())
+    rig.plane.room_connections.close_rooms(rig.plane.tunnels.rooms.places.values())
 
 
 async def test_a_room_is_reported_when_clients_come_and_go(tmp_path):

@@ -27,7 +27,7 @@ async def test_the_oldest_is_asked_to_come_back_and_the_others_go_on(tmp_path, u
         await oldest[0].hear(COME_BACK)
         for end in oldest:
             await end.close()
-        await eventually(lambda: rig.plane.counters.websockets_rebalanced == 1)
+        await eventually(lambda: rig.plane.stats.counters.websockets_rebalanced == 1)
         assert rig.plane.tunnels.websockets == 2
         for each in others:
             await chat(*each)
@@ -70,7 +70,7 @@ async def test_of_tcp_tunnels_only_a_silent_one_is_closed(tmp_path, unhurried):
                 await chat(*busy)
                 rig.plane.surplus.close(30, ConnectionKind.TCP)
                 await trio.sleep(0.02)
-        assert rig.plane.counters.tunnels_rebalanced == {"tcp": 1}
+        assert rig.plane.stats.counters.tunnels_rebalanced == {"tcp": 1}
         await chat(*busy)
         await its_backend.pass_to(half_closed, b"late")
 

@@ -150,7 +150,7 @@ async def test_a_refused_connection_is_tried_elsewhere(tmp_path):
             backend = await rig.accept("s2")
             assert (await backend.message()).body == b"body"
             await backend.answer(client, b"", b"Connection: close")
-        assert rig.plane.counters.redispatches == 1
+        assert rig.plane.stats.counters.redispatches == 1
 
 
 @pytest.mark.parametrize("size", [0, 4, 60_000])
@@ -162,7 +162,7 @@ async def test_a_connection_that_nobody_accepts_is_tried_elsewhere(tmp_path, unh
                 backend = await rig.accept("s2")
                 assert (await backend.message()).body == b"x" * size
                 await backend.answer(client, b"", b"Connection: close")
-            assert rig.plane.counters.redispatches == 1
+            assert rig.plane.stats.counters.redispatches == 1
 
 
 async def test_a_backend_that_accepts_late_gets_the_request_whole(tmp_path, unhurried):
@@ -259,7 +259,7 @@ async def test_a_repeatable_request_survives_that_the_backend_closed_a_reused_co
     response = await client.message()
     assert response.status == 200
     assert "connection" not in response
-    assert rig.plane.counters.retries == 1
+    assert rig.plane.stats.counters.retries == 1
 
 
 async def test_a_retry_after_a_failed_write_keeps_the_clients_connection(rig: Rig):

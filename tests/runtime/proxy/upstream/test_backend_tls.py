@@ -38,7 +38,7 @@ async def test_a_connection_to_a_backend_is_secured_and_kept(tmp_path, site, ver
             await rig.settled(clients=1, idle_upstreams=1, descriptors=2)
             assert rig.backend().idle[0].is_quiet()
             await client.say(get())
-        assert rig.plane.counters.connects == 1
+        assert rig.plane.stats.counters.connects == 1
 
 
 async def test_a_backend_is_not_trusted_by_an_authority_that_has_left_its_file(tmp_path, site):
@@ -90,7 +90,7 @@ async def test_a_backend_that_is_not_believed_any_more_costs_a_502(tmp_path, sit
         stranger = site.authority.sign("stranger", names=("other.example",))
         backends.context = backend_context(stranger)
         assert (await rig.response_to(get())).status == 502
-        assert rig.plane.counters.connect_failures == 1
+        assert rig.plane.stats.counters.connect_failures == 1
 
 
 @pytest.mark.parametrize(
@@ -275,7 +275,7 @@ async def test_a_connection_has_the_host_of_its_requests_as_its_server_name(tmp_
             await client.say(f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
             if host == "unknown.test":  # That is not the backend's fault, so it stays up.
                 assert (await client.message()).status == 502
-                assert rig.plane.counters.redispatches == 0
+                assert rig.plane.stats.counters.redispatches == 0
                 client = await rig.client()
                 continue
             name = host.lower().partition(":")[0]

@@ -88,7 +88,9 @@ async def test_a_client_without_a_session_goes_to_the_first_backend_with_room(tm
         for backend in (s1, s2):
             await backend.message()
         others = [await rig.exchange(get()) for _ in range(3)]
-        await eventually(lambda: sum(q.waiting for q in rig.plane.counters.queues.values()) == 3)
+        await eventually(
+            lambda: sum(q.waiting for q in rig.plane.stats.counters.queues.values()) == 3
+        )
         for _ in others:
             await s2.say(ok(b"s2"))
             await s2.message()

@@ -97,7 +97,7 @@ async def test_clients_that_come_one_after_the_other_use_one_connection(rig: Rig
         backend = backend or await accepted(rig)
         await backend.say((await backend.request())[0], b"done")
         assert await client.body(asked) == b"done"
-    assert rig.plane.counters.connects == 1
+    assert rig.plane.stats.counters.connects == 1
     assert not rig.backend().reserved
 
 
@@ -125,7 +125,7 @@ async def test_one_connection_carries_no_more_than_its_limit(rig: Rig):
     asked = [await client.ask() for _ in range(STREAMS_MAX)]
     full = await accepted(rig, max_concurrent_streams=10_000)
     streams = [(await full.request())[0] for _ in asked]
-    assert rig.plane.counters.connects == 1, "they have waited for one connection"
+    assert rig.plane.stats.counters.connects == 1, "they have waited for one connection"
     asked.append(await client.ask())
     other = await accepted(rig)
     await other.say((await other.request())[0], b"other")
@@ -314,7 +314,7 @@ async def test_a_request_that_the_backend_has_not_begun_with_is_sent_again_with_
         await other.say(stream_id, b"sold", fields={b"content-length": b"4"})
         assert (await client.message()).body == b"sold"
         await other.leave(last_stream_id=stream_id)
-    assert rig.plane.counters.retries == 4
+    assert rig.plane.stats.counters.retries == 4
 
 
 async def test_a_retry_sends_the_beginning_of_an_http2_body_before_the_rest(rig: Rig):
@@ -392,7 +392,7 @@ async def test_a_handler_that_fails_runs_once(rig: Rig):
     backend.frames.reset_stream(stream_id, ErrorCodes.INTERNAL_ERROR)
     await backend.flush()
     assert (await client.message()).status == 502
-    assert rig.plane.counters.retries == 0
+    assert rig.plane.stats.counters.retries == 0
 
 
 async def test_a_backend_may_allow_fewer_requests_than_before(rig: Rig):

@@ -144,7 +144,7 @@ async def test_a_backend_that_is_dead_at_the_start_is_down_before_the_first_clie
             client = await rig.exchange(get(b"/", b"Connection: close"))
             backend = await rig.accept_request("s2")
             await backend.answer(client, b"", b"Connection: close")
-        assert rig.plane.counters.redispatches == 0
+        assert rig.plane.stats.counters.redispatches == 0
         assert "refused" in rig.backend("s1").reason
 
 

@@ -31,7 +31,7 @@ async def test_a_session_stays_at_a_backend_that_restarts(tmp_path: Path, reques
         assert (await backend.message()).raw.endswith(request_.partition(b"\r\n\r\n")[2])
         await backend.answer(client)
         assert [claim.moved_from for claim in rig.table.claims] == [""]
-        assert rig.plane.counters.redispatches == 0
+        assert rig.plane.stats.counters.redispatches == 0
 
 
 async def test_all_that_wait_go_on_once_one_of_them_has_got_through(tmp_path: Path):
@@ -98,7 +98,7 @@ async def test_a_request_waits_for_a_backend_with_a_host_name(tmp_path: Path):
         await eventually(lambda: bool(rig.backend().endpoints))
         origin.close()
         client = await rig.exchange(get(b"/", KEYED))
-        await eventually(lambda: rig.plane.counters.connect_failures > 3)
+        await eventually(lambda: rig.plane.stats.counters.connect_failures > 3)
         origin.open()
         backend = await origin.accept()
         await backend.message()
@@ -135,7 +135,7 @@ async def test_sessions_leave_a_backend_that_stays_away_and_only_the_first_one_w
     tmp_path: Path, unhurried: trio.testing.MockClock
 ):
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
-        client, counters = await stranded_client(rig), rig.plane.counters
+        client, counters = await stranded_client(rig), rig.plane.stats.counters
         (at_s1,) = rig.table.pins.values()
         await client.say(get(b"/", KEYED))
         await (await rig.accept_request("s2")).answer(client, b"", b"Connection: close")

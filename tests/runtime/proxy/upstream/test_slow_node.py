@@ -67,7 +67,7 @@ async def test_a_handshake_with_a_backend_outlasts_a_pause_of_the_node(
 ):
     async with before_http2(tmp_path) as rig:
         client = await rig.exchange(get())
-        await eventually(lambda: rig.plane.counters.connects == 1)
+        await eventually(lambda: rig.plane.stats.counters.connects == 1)
         await trio.sleep(0.2)
         unhurried.jump(20.0)
         await trio.sleep(0.2)

@@ -22,7 +22,7 @@ async def test_a_backend_that_speaks_http1_fails_all_waiting_requests_at_once(tm
             head = await client.next(events.ResponseReceived, each)
             assert dict(head.headers)[b":status"] == b"502"
         await backend.remains()
-        assert rig.plane.counters.connects == 1
+        assert rig.plane.stats.counters.connects == 1
 
 
 async def test_a_backend_that_does_not_answer_the_greeting_is_too_late(tmp_path: Path):

@@ -14,10 +14,10 @@ async def test_a_client_waits_for_its_destination_and_loses_no_byte(tmp_path, is
     async with forwarding(tmp_path, Names(), ALLOW) as rig:
         with rig.swallowing("there"):
             client = await rig.exchange(connect(rig, "127.0.0.1") + b"one")
-            await eventually(lambda: rig.plane.counters.connects == 1)
+            await eventually(lambda: rig.plane.stats.counters.connects == 1)
             await client.say(b"two")
         if is_refused:
-            await eventually(lambda: rig.plane.counters.connect_failures > 0)
+            await eventually(lambda: rig.plane.stats.counters.connect_failures > 0)
         assert not client.has_news()
         rig.origins["there"].open()
         await client.hear(ESTABLISHED)
@@ -31,4 +31,4 @@ async def test_the_attempt_ends_when_its_client_is_gone(tmp_path):
             await rig.settled(clients=1, descriptors=2)
             client.reset()
             await rig.settled()
-        assert rig.plane.counters.connects == 1
+        assert rig.plane.stats.counters.connects == 1

@@ -28,7 +28,7 @@ LOGGED_IN = head(b"HTTP/1.1 200 OK", b"Set-Cookie: SID=7", b"Content-Length: 0")
 
 
 def paused(rig: Rig, line: socket.socket, nursery: trio.Nursery) -> EarlierProcess:
-    earlier = pause(rig.plane, line, lambda: WorkerCounters(rig.plane.counters), nursery)
+    earlier = pause(rig.plane, line, lambda: WorkerCounters(rig.plane.stats.counters), nursery)
     assert earlier is not None
     return earlier
 

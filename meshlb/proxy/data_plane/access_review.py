@@ -1,0 +1,79 @@
+"""Rechecks the clients that are connected already, when access rules change or certificates expire.
+
+A reload takes `rules_in_force` before it changes anything, and passes them to `review_changed`
+afterwards. So only the listeners whose rules differ have to look at their clients.
+"""
+
+from collections.abc import Callable, Collection, Mapping
+
+from meshlb.config.schema import Settings
+from meshlb.proxy.admission.client_register import ClientRegister
+from meshlb.proxy.data_plane.listener_resources import ListenerResources
+from meshlb.proxy.data_plane.reload_preparation import PreparedChange
+from meshlb.proxy.listeners.listener import StreamListener
+from meshlb.proxy.listeners.listener_set import ListenerSet
+
+
+class AccessReview:
+    """Applies the current access rules of a data plane to its connected clients.
+
+    Attributes:
+        on_expiry: called when the certificate of a connected client may have expired.
+    """
+
+    def __init__(
+        self,
+        listeners: ListenerSet,
+        clients: ClientRegister,
+        resources: ListenerResources,
+        settings: Callable[[], Settings],
+    ) -> None:
+        self._listeners = listeners
+        self._clients = clients
+        self._resources = resources
+        self._settings = settings
+        self.on_expiry: Callable[[], None] = lambda: None
+
+    def rules_in_force(self) -> dict[str, tuple[object, ...]]:
+        """Return the rules that decide who is admitted, by listener, to detect changes."""
+        tls = self._resources.tls
+        forward = self._resources.forward
+        users = self._resources.users
+        return {
+            each.name: (
+                each,
+                tls[each.name].guard if each.name in tls else None,
+                forward[each.name].users if each.name in forward else None,
+                *(users.get(route.users_file) for route in each.routes if route.users_file),
+            )
+            for each in self._settings().listeners
+        }
+
+    def review_changed(self, old_rules: Mapping[str, object], change: PreparedChange) -> None:
+        """Recheck the connected clients of each listener whose access rules have changed."""
+        rules = self.rules_in_force()
+        # A listener that is missing from `old_rules` is new.
+        changed = {name for name in rules if old_rules.get(name) not in (None, rules[name])}
+        changed |= {name for name, each in change.answering.items() if each.has_new_guards}
+        self.review_clients(changed)
+
+    def review_expired(self, listener: str) -> None:
+        """Recheck the clients of a listener, as the certificate of one may have expired."""
+        self.review_clients([listener])
+        self.on_expiry()
+
+    def review_clients(self, listeners: Collection[str]) -> None:
+        """Check the connected clients of these listeners against the current access rules."""
+        changed = {
+            (each.name, type(each)): each
+            # A removed listener may still drain under the same name; the current one wins.
+            for each in reversed([*self._listeners])
+            if each.name in listeners
+        }
+        # The clients of a removed listener follow the rules of its successor.
+        stream_listeners = [each for each in self._listeners if isinstance(each, StreamListener)]
+        for each in stream_listeners:
+            if (successor := changed.get((each.name, type(each)), each)) is not each:
+                each.context.gate.follow(successor.context.gate.guards)
+        for listener in changed.values():
+            listener.review(*self._clients.of_listener(listener.name))

@@ -1,0 +1,100 @@
+"""Holds what the listeners of a data plane have loaded: certificates, users and forward proxies.
+
+Loading may fail and takes time, so a reload does it in threads, and without changing anything. The
+plane's `commit` then puts the results into the attributes. In a partial reload, `only` lists the
+Kubernetes sites and listeners that have changed; it is None in a full one.
+"""
+
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+
+import structlog
+
+from meshlb.config.changes import SitesChange
+from meshlb.config.schema import Settings
+from meshlb.errors import ConfigError
+from meshlb.files.disk_threads import in_own_thread
+from meshlb.net.tls.to_clients import ServerTls
+from meshlb.proxy.data_plane.reload_preparation import DataPlaneFactory, PreparedChange
+from meshlb.proxy.listeners.forward_proxy import ForwardRoutes
+from meshlb.proxy.logins.login_settings import users_of
+from meshlb.proxy.logins.password_check import Users
+
+log = structlog.get_logger()
+
+
+class ListenerResources:
+    """The loaded parts of the listeners that are in force.
+
+    Attributes:
+        tls: the certificates and keys of each listener that speaks TLS, by its name.
+        forward: the routes of each forward proxy, by the name of its listener.
+        users: the users whom routes admit, by the file that lists them.
+    """
+
+    def __init__(self, factory: DataPlaneFactory, settings: Settings) -> None:
+        """Load everything for the start of the process; raise `ConfigError` for a bad file."""
+        self._factory = factory
+        self.tls: Mapping[str, ServerTls] = factory.tls(settings.listeners, {}, settings.sites)
+        self.forward: Mapping[str, ForwardRoutes] = factory.forward(settings, before={})
+        self.users: Mapping[Path, Users] = users_of(settings.listeners, {}, settings.sites)
+
+    async def load_tls_and_forward(
+        self, settings: Settings, only: SitesChange | None
+    ) -> tuple[Mapping[str, ServerTls], Mapping[str, ForwardRoutes]]:
+        """Return `tls` and `forward` for new settings, and prepare the listeners' tracers."""
+        tls = self.tls
+        forward = self.forward
+        if only is None:
+            # A thousand certificates take a second or two. The thread keeps clients served.
+            make_tls = partial(self._factory.tls, settings.listeners, tls, settings.sites)
+            tls = await in_own_thread(make_tls)
+            if any(each.tracing for each in settings.listeners):
+                await in_own_thread(self._factory.tracers.prepare, settings.listeners)
+            make_forward = partial(self._factory.forward, settings, before=forward)
+            forward = await in_own_thread(make_forward)
+        elif only.listeners:
+            added = filter(None, only.listeners.values())  # None stands for a removed listener.
+            tls = {name: each for name, each in tls.items() if name not in only.listeners}
+            tls |= await in_own_thread(self._factory.tls, added, {}, settings.sites)
+        return tls, forward
+
+    def load_users(self, settings: Settings, only: SitesChange | None) -> Mapping[Path, Users]:
+        """Load each `users_file`. If `only` sites have changed, other routes keep their users."""
+        if only is None:
+            return users_of(settings.listeners, self.users, settings.sites)
+        own_files = {route.users_file for each in settings.listeners for route in each.routes}
+        kept = {file: self.users[file] for file in own_files if file is not None}
+        return kept | users_of((), self.users, settings.sites)
+
+    def use_sites_in_tls(self, change: PreparedChange, only: SitesChange) -> None:
+        """Apply a partial reload: give each listener the certificates of its changed sites."""
+        by_listener = {}
+        for each in (each for each in change.settings.listeners if each.tls is not None):
+            is_new = each.name in only.listeners
+            tls = by_listener[each.name] = (change.tls if is_new else self.tls)[each.name]
+            tls.use_sites(change.settings.sites.in_scope(each.scope), only.hosts_in(each.scope))
+            if is_new:
+                tls.use_secrets(self._factory.cookie_secrets)
+        self.tls = by_listener
+
+    def load_issued(self, settings: Settings) -> None:
+        """Renew `tls` for the listeners whose certificates the cluster obtains automatically."""
+        for listener in settings.listeners:
+            if listener.tls is not None and listener.tls.acme is not None:
+                try:
+                    self.tls = {
+                        **self.tls,
+                        **self._factory.tls([listener], self.tls, settings.sites),
+                    }
+                except ConfigError as error:
+                    log.error(
+                        "cannot load a listener's new certificates; keeping the previous ones",
+                        reason=str(error),
+                    )
+
+    def forget_destinations(self) -> None:
+        """Clear the forward proxies' caches of destinations, which may be outdated."""
+        for routes in self.forward.values():
+            routes.hops.forget()

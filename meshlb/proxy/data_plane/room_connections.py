@@ -1,0 +1,61 @@
+"""Finds the connections of rooms in one process, and closes them when a room has to move.
+
+A *room* is a session key that several clients share, all of which must be at the same backend.
+"""
+
+from collections.abc import Iterable
+from typing import Any
+
+from meshlb.net.reactor import Reactor
+from meshlb.proxy.admission.client_register import ClientRegister
+from meshlb.proxy.context.pins_during_upgrade import PinsDuringUpgrade
+from meshlb.proxy.exchange.exchange import Exchange
+from meshlb.proxy.exchange.room_streams import end_stream, join_earlier_streams
+from meshlb.tunnel.backend_closing import BackendClosing
+from meshlb.tunnel.registry import tunnel_of
+from meshlb.tunnel.room_census import RoomCensus
+from meshlb.tunnel.room_register import RoomPlace
+
+
+class RoomConnections:
+    """The tunnels and event streams of a data plane that belong to rooms.
+
+    Attributes:
+        census: finds the tunnels that are at another backend than their pin names.
+    """
+
+    def __init__(
+        self,
+        reactor: Reactor,
+        clients: ClientRegister,
+        table: PinsDuringUpgrade,
+        backend_closing: BackendClosing,
+    ) -> None:
+        self._reactor = reactor
+        self._clients = clients
+        self._backend_closing = backend_closing
+        self.census = RoomCensus(clients.tunnels, table, table.now)
+
+    def register_open(self) -> None:
+        """Register open connections with their rooms, after a sticky rule has become `shared`."""
+        self.census.hasten()
+        self._reactor.in_turns(self._clients.without_idle_in_c(), join_earlier_streams)
+
+    def close_rooms(self, places: Iterable[RoomPlace]) -> None:
+        """End the tunnels and streams of these rooms and backends, so that clients reconnect."""
+        rooms = self._clients.tunnels.rooms
+
+        def close(connection: Any) -> None:
+            if isinstance(connection, Exchange):
+                # The connection may have its next request by now.
+                if rooms.places.get(connection) in to_close:
+                    end_stream(connection)
+            elif (tunnel := tunnel_of(connection)) is not None:
+                self._backend_closing.close_quickly(tunnel)
+
+        to_close = set(places)
+        connections: list[Any] = [
+            each for place in to_close for each in rooms.connections_at(place)
+        ]
+        self._reactor.catch_up()
+        self._reactor.in_turns(connections, close)

@@ -1,0 +1,149 @@
+"""Builds the routes of listeners, together with the pools to which they lead.
+
+`for_listener` uses the settings in force. `for_change` uses those of a reload that is being
+prepared, and runs in a thread.
+"""
+
+import threading
+from collections.abc import Callable, Mapping
+from functools import partial
+from operator import itemgetter
+
+import trio
+
+from meshlb.config.schema import ListenerSettings, RouteSettings, Settings
+from meshlb.config.schema.sites import split_key
+from meshlb.core.affinity.split import Splits
+from meshlb.core.load.rate_limits import LimitPlan, Limits
+from meshlb.core.protocols.http.error_pages import ErrorPages
+from meshlb.model import PoolName
+from meshlb.proxy.data_plane.listener_resources import ListenerResources
+from meshlb.proxy.data_plane.reload_preparation import DataPlaneFactory, PreparedChange
+from meshlb.proxy.listeners.listener import StreamListener
+from meshlb.proxy.listeners.listener_set import ListenerSet
+from meshlb.proxy.rewriting.certificate_fields import identity_fields_of
+from meshlb.proxy.routing.route_matching import RouteTable
+from meshlb.proxy.routing.routes_from_settings import ListenerPools
+from meshlb.upstream.pool import Pool
+
+
+class RouteBuilder:
+    """Creates the `ListenerPools` of a data plane's listeners.
+
+    Attributes:
+        nursery: the nursery of the data plane, once that runs; file servers start tasks in it.
+    """
+
+    def __init__(
+        self,
+        factory: DataPlaneFactory,
+        resources: ListenerResources,
+        listeners: ListenerSet,
+        *,
+        limits: Limits,
+        splits: Splits,
+        settings: Callable[[], Settings],
+    ) -> None:
+        """Store the dependencies; `settings` returns those in force."""
+        self._factory = factory
+        self._resources = resources
+        self._listeners = listeners
+        self._limits = limits
+        self._splits = splits
+        self._settings = settings
+        self.nursery: trio.Nursery | None = None
+
+    def for_listener(
+        self,
+        listener: ListenerSettings,
+        pools: Mapping[PoolName, Pool],
+        limits: LimitPlan | None = None,
+    ) -> ListenerPools:
+        """Return the pools and routes of one listener, under the settings in force."""
+        settings = self._settings()
+        built = ListenerPools(
+            listener,
+            pools,
+            own=self._resources.forward.get(listener.name),
+            challenges=self._factory.issued.answers,
+            make_own=self._make_internal_pool,
+            limits=limits or self._limits,
+            users=self._resources.users,
+            admin=settings.admin,
+            splits=self._splits,
+            sites=settings.sites,
+            identity_fields=identity_fields_of(settings),
+        )
+        built.routes.secure = partial(self._routes_by_tls, listener.scope)
+        return built
+
+    def for_change(
+        self, change: PreparedChange, before: Mapping[str, ListenerPools], loop_thread: int
+    ) -> dict[str, ListenerPools]:
+        """Return the pools and routes of the listeners that `change` concerns. Runs in a thread.
+
+        Args:
+            before: the pools and routes in force, by the name of their listener.
+            loop_thread: the id of the thread that runs the event loop.
+        """
+
+        def make_own(route: RouteSettings, pages: tuple[ErrorPages, ...]) -> Pool:
+            if threading.get_ident() == loop_thread:  # No thread could be started.
+                return self._make_internal_pool(route, pages)
+            return trio.from_thread.run_sync(self._make_internal_pool, route, pages)
+
+        only = change.only
+        identity_fields = identity_fields_of(change.settings)
+        listeners = change.settings.listeners
+        if only is not None and identity_fields == identity_fields_of(self._settings()):
+            # Hundreds of Gateways must not make each change of a route slow.
+            scopes = {"", *(split_key(key)[0] for key in only.hosts)}
+            listeners = tuple(
+                each
+                for each in listeners
+                if each.scope in scopes
+                or each.name in only.listeners
+                or before[each.name].every.keys() & only.pools.keys()
+            )
+        built = {}
+        for listener in listeners:
+            if only is None or listener.name in only.listeners:
+                to_update = None  # All of its routes are built again.
+            else:
+                to_update = before[listener.name], only
+            built[listener.name] = ListenerPools(
+                listener,
+                change.pools,
+                own=change.forward.get(listener.name),
+                challenges=change.issued.answers,
+                make_own=make_own,
+                limits=change.limits,
+                users=change.users,
+                admin=change.settings.admin,
+                splits=self._splits,
+                sites=change.settings.sites,
+                before=to_update,
+                identity_fields=identity_fields,
+            )
+        for listener in listeners:
+            built[listener.name].routes.secure = partial(self._routes_by_tls, listener.scope)
+        return built
+
+    def _routes_by_tls(self, scope: str) -> list[RouteTable]:
+        """Return the routes to which redirects to HTTPS may lead, those at port 443 first."""
+        found = [
+            (listener.settings.bind.port != 443, listener.pools.routes)
+            for listener in self._listeners.current
+            if isinstance(listener, StreamListener)
+            and listener.tls is not None
+            and listener.settings.protocol == "http"
+            and listener.settings.scope == scope
+        ]
+        return [routes for _, routes in sorted(found, key=itemgetter(0))]
+
+    def _make_internal_pool(self, route: RouteSettings, pages: tuple[ErrorPages, ...]) -> Pool:
+        """Return the internal pool of a route that serves static files or the dashboard."""
+        assert self.nursery is not None
+        if route.files is None:
+            return self._factory.dashboard(self._settings().admin)
+        return self._factory.files(route, pages, self.nursery)
