@@ -319,7 +319,7 @@ class Dispatcher:
                     is_changed = True
                     reason = why_minority(self._membership)
                     self._member_changes.quorum_counted(is_quorate=quorate, reason=reason)
-                    self._pins.receive(effect)
+                    self._pins.on_event(effect)
                 case swim.Contact(address):
                     with Contained("cluster links"):
                         self.links.dial(address)
@@ -386,7 +386,7 @@ class Dispatcher:
         self._port.introduce(link.name, link.peer.boot_id)
         if link.name in self._membership.ownership.other_side:  # This heals a partition.
             self._synced_peers.given_up(link.name)
-            self._pins.returned(link.name)
+            self._pins.on_member_returned(link.name)
         # This comes before the membership is notified: a marker from an old stream must not be
         # counted in the view that may follow.
         if self._exchange_pins(link.name):
@@ -476,7 +476,7 @@ class Dispatcher:
         if values:
             self.value_peers.heard(link, values)
         if pins and self._exchange_pins(peer):
-            self._pins.receive_frame(peer, pins)
+            self._pins.on_frame(peer, pins)
             self._check_sync()
 
     def _receive_others(self, link: Link, messages: Iterable[Message]) -> None:

@@ -214,7 +214,7 @@ class Mesh:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.loop.run)
                 if self._member is None:
-                    self.pins.receive(self.membership.ownership)
+                    self.pins.on_event(self.membership.ownership)
                 else:
                     await nursery.start(self._member.run)
                 task_status.started()

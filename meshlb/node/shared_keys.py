@@ -88,4 +88,4 @@ class SharedKeys:
         for pin in map(self._stored, proposal.session_keys):
             if pin is not None and pin.backend and not pool_named_by(pin.backend):
                 return replace(proposal, pool=pin.pool, backend=version_name(pin.pool))
-        return self._mesh.pins.hashed(proposal)
+        return self._mesh.pins.with_hashed_backend(proposal)

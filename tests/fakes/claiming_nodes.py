@@ -98,7 +98,7 @@ class Node:
     def round(self, window: int) -> None:
         """Hear what has come, claim as much as is free, and act."""
         for peer, messages in self.wires.read():
-            self.turns.receive_frame(peer, messages)
+            self.turns.on_frame(peer, messages)
         for _ in range(window - self._waiting):
             self._waiting += 1
             self.turns.claim_soon(proposal(), self._end)
@@ -123,11 +123,11 @@ def connected(stack: ExitStack) -> list[Node]:
     stores = [stack.enter_context(closing(LmdbPins(folder / name))) for name in NAMES]
     nodes = [Node(number, store) for number, store in enumerate(stores)]
     for node in nodes:
-        node.turns.receive(ViewChanged(tuple(NAMES), VIEW_ID, quorate=True))
+        node.turns.on_event(ViewChanged(tuple(NAMES), VIEW_ID, quorate=True))
         for peer in nodes:
             if peer is not node:
                 node.wires.connect(peer.name, peer.wires)
-                node.turns.opened(peer.name, BootId(NAMES.index(peer.name) + 1))
+                node.turns.on_stream_opened(peer.name, BootId(NAMES.index(peer.name) + 1))
     while any(node.turns.claims.barrier_missing or node.wires.arrived for node in nodes):
         for node in nodes:
             node.round(window=0)

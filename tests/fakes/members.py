@@ -55,7 +55,7 @@ class Member:
         pin, _ = replica.create_unclaimed(
             a_proposal(key, backend, ttl_s=ttl_s), epoch=0, now=self.world.now
         )
-        self.turns.stored(key, pin)
+        self.turns.on_stored(key, pin)
         return key
 
     def drop_one(self) -> None:
@@ -91,14 +91,14 @@ class World:
     def link(self, one: str, other: str) -> None:
         a, b = NodeName(one), NodeName(other)
         self.links |= {(a, b), (b, a)}
-        self[one].turns.opened(b, BootId(2))
-        self[other].turns.opened(a, BootId(1))
+        self[one].turns.on_stream_opened(b, BootId(2))
+        self[other].turns.on_stream_opened(a, BootId(1))
 
     def cut(self, one: str, other: str) -> None:
         a, b = NodeName(one), NodeName(other)
         self.links -= {(a, b), (b, a)}
-        self[one].turns.closed(b)
-        self[other].turns.closed(a)
+        self[one].turns.on_stream_closed(b)
+        self[other].turns.on_stream_closed(a)
 
     def settle(self) -> None:
         """Deliver everything that is under way and what follows from it."""
@@ -107,7 +107,7 @@ class World:
         while self.wire:
             sender, receiver, message = self.wire.popleft()
             if isinstance(message, PinsMessage):
-                self.members[receiver].turns.receive_frame(sender, [message])
+                self.members[receiver].turns.on_frame(sender, [message])
 
     def run(self, seconds: float = 0.0, *, until: Callable[[], bool] = lambda: False) -> None:
         end = self.now + (seconds or SECONDS_OF_A_TEST)

@@ -116,7 +116,7 @@ class Member:
         peer, kind = reader.pick(PEERS), reader.pick(SPOKEN)
         heard = received(kind, reader, _VALUES)
         if heard and peer in self.open:
-            self.turns.receive_frame(peer, heard)  # type: ignore[arg-type]  # they are about pins
+            self.turns.on_frame(peer, heard)  # type: ignore[arg-type]  # they are about pins
 
     def claim(self, reader: Reader) -> None:
         proposal = a_proposal(
@@ -137,16 +137,16 @@ class Member:
         peer = reader.pick(PEERS)
         if reader.number() & 1:
             self.open.discard(peer)
-            self.turns.closed(peer)
+            self.turns.on_stream_closed(peer)
         else:
             self.open.add(peer)
-            self.turns.opened(peer, BootId(reader.pick([8, 9])))
+            self.turns.on_stream_opened(peer, BootId(reader.pick([8, 9])))
         self.turns.run_once()
 
     def view(self, reader: Reader) -> None:
         owners = tuple(map(NodeName, reader.pick(OWNERS)))
         quorate = bool(reader.number() & 1)
-        self.turns.receive(ViewChanged(owners, reader.pick(NUMBERS), quorate=quorate))
+        self.turns.on_event(ViewChanged(owners, reader.pick(NUMBERS), quorate=quorate))
         self.turns.run_once()
 
     def write(self, reader: Reader) -> None:
@@ -162,7 +162,7 @@ class Member:
         else:
             stored = replica.touch(key, pin, 20.0, self.now)
         if stored is not None:
-            self.turns.stored(key, stored)
+            self.turns.on_stored(key, stored)
         self.turns.run_once()
 
     def pull(self, reader: Reader) -> None:
@@ -209,8 +209,8 @@ def check(given: bytes, under_test: Callable[[], Member] = Member) -> None:
     ]
     for peer in PEERS:
         member.open.add(peer)
-        member.turns.opened(peer, BOOT)
-    member.turns.receive(ViewChanged((ME, *PEERS), 1, quorate=True))
+        member.turns.on_stream_opened(peer, BOOT)
+    member.turns.on_event(ViewChanged((ME, *PEERS), 1, quorate=True))
     member.turns.run_once()
     for _ in range(OPERATIONS_MAX):
         if reader.is_empty:

@@ -37,7 +37,7 @@ class Cluster:
         for name, member in world.members.items():
             table = LocalTable(name, self.stores[name], member, member.counters)
             member.turns = ManualPins(table, ord(name), lambda: world.now)
-            member.turns.receive(ViewChanged(view_id=1, owners=tuple(world.members), quorate=True))
+            member.turns.on_event(ViewChanged(view_id=1, owners=tuple(world.members), quorate=True))
         for pair in ("ab", "ac", "bc"):
             world.link(*pair)
 

@@ -89,7 +89,7 @@ class MemberChanges:
             keep_newest(self._dead, member.name, member.boot_id, MEMBERS_MAX)
             self._synced_peers.given_up(member.name)
         elif member.is_live and self._dead.pop(member.name, None) == member.boot_id:
-            self._pins.returned(member.name)
+            self._pins.on_member_returned(member.name)
         self._update_suspects(member)
         if member.is_live:
             self._port.introduce(member.name, member.boot_id)
@@ -104,7 +104,7 @@ class MemberChanges:
         suspects = others | {member.name} if member.state is MemberState.SUSPECT else others
         if suspects != self._suspects:
             self._suspects = suspects
-            self._pins.receive(SuspectsChanged(suspects))
+            self._pins.on_event(SuspectsChanged(suspects))
 
     def dialled(self, address: Address, members: Iterable[Member]) -> None:
         """Count a dial, and log once for each live member that dials to it keep failing."""

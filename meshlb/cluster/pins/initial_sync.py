@@ -342,7 +342,7 @@ class SyncedPeers:
         if has_diverged:
             self._unheard.add(peer)
             self._uncompared.add(peer)
-        self._pins.opened(peer, boot_id, has_diverged=has_diverged)
+        self._pins.on_stream_opened(peer, boot_id, has_diverged=has_diverged)
 
     def heard(self, peer: NodeName, messages: Iterable[object]) -> None:
         """Look for the first PushPull of `peer`, which says whether `peer` is in sync."""
@@ -367,7 +367,7 @@ class SyncedPeers:
     def _tables_met(self, peer: NodeName) -> None:
         if peer in self._uncompared:
             self._uncompared.discard(peer)
-            self._pins.receive(TablesCompared(peer))
+            self._pins.on_event(TablesCompared(peer))
 
     def closed(self, peer: NodeName, boot_id: BootId, *, are_synced: bool) -> None:
         """Note that the stream to `peer` has closed; `are_synced` if both are live and in sync."""
@@ -375,4 +375,4 @@ class SyncedPeers:
             keep_newest(self._met, peer, boot_id, LIVES_MAX)
         self._unheard.discard(peer)
         self._uncompared.discard(peer)
-        self._pins.closed(peer)
+        self._pins.on_stream_closed(peer)

@@ -6,8 +6,8 @@ handled as they come; their effects leave with the next round of `meshlb.cluster
 a commit without a flush. Within a round the replication log is sent before the messages, so that a
 *marker* ("you now have all my pins") never overtakes the pins that were confirmed before it.
 
-`claim_soon` and `receive_frame` feed the *claim machine*, which is the pure protocol, and collect
-its effects. In a round, the loop then calls `decide`, `commit`, `tell` and `answer`.
+`claim_soon` and the `on_…` methods feed the *claim machine*, which is the pure protocol, and
+collect its effects. In a round, the loop then calls `decide`, `commit`, `tell` and `answer`.
 
 `CatchingUp` chooses among three ways to get a peer's table:
 
@@ -106,7 +106,7 @@ _PEER_OF: Final = attrgetter("peer")
 
 
 class ReplicatedPins(Machine[Effect]):
-    """Hears events through `receive` and other methods, and acts on them in the next round.
+    """Adapts the claim machine and replication to the loop: takes events, and acts in rounds.
 
     Attributes:
         claims: the claim machine.
@@ -114,10 +114,10 @@ class ReplicatedPins(Machine[Effect]):
         repair: finds and repairs what replication has missed.
         healed_partitions, history: what moved as partitions healed, and what happened to each key.
         catching_up: chooses how to get a peer's table.
-        serving: sends this node's table to peers.
+        pull_server: sends this node's table to peers.
         buckets: the table's checksums; code that drops records from the store has to update them.
         counters: the counters of the mesh.
-        lane: its place in the loop.
+        lane: this machine's entry in the member's loop.
         wake: makes a round run soon, as there may be something to send.
     """
 
@@ -150,9 +150,9 @@ class ReplicatedPins(Machine[Effect]):
         self.replication = Replication(table, log, self.claims.stamps)
         self.replication.on_stale = self.expire
         self.replication.on_replaced = self._merge_replaced
-        self.serving = PullServer(table, self.claims.stamps)
+        self.pull_server = PullServer(table, self.claims.stamps)
         self.repair = RepairSchedule(table, self.replication, ahead_s)
-        self.repair.on_compared = self._compared
+        self.repair.on_compared = self._on_compared
         self.healed_partitions = HealedPartitions()
         self.on_pulled: Callable[[], None] = lambda: None
         """Called when a round, rather than a frame, has completed the table of a peer."""
@@ -168,45 +168,58 @@ class ReplicatedPins(Machine[Effect]):
         self._waiting: dict[int, Callable[[Pin], None]] = {}
         """The callers that wait for their claims, by token."""
         self._moving: set[SessionKey] = set()
+        """The keys for which a claim of this node is under way that may move a live pin."""
         self.on_moved: Callable[[Proposal], None] = lambda proposal: None
         """Called with each claim of this node that has moved a live pin."""
         self.choose_by_hash: Callable[[Proposal], BackendName] = lambda proposal: proposal.backend
         """Returns the backend that `ANY_BACKEND` stands for."""
         self._token = 0
+        """The number of the latest claim."""
         self._was_replaying = False
+        """Whether this round began with a replaced table still to merge into its copy."""
         self._grace_until = -math.inf
+        """No claim times out before this time; see `LATE_S`."""
         self.lane.wake_at(self.next_deadline())
 
-    # Events ------------------------------------------------------------------------------
+    # Claims of this node -----------------------------------------------------------------
 
     def claim_soon(self, proposal: Proposal, on_done: Callable[[Pin], None]) -> None:
         """Claim a pin; `on_done` is called at the end of a round."""
         now = self._now()
-        # A client must not undo `meshlb unpin`, for example with the old proxy's cookie.
-        if proposal.by_hash == ANY_IF_UNPINNED:
-            known = self._store.get(proposal.key)
-            if known is not None and known.is_tombstone:
-                proposal = replace(proposal, backend=self.choose_by_hash(proposal))
-        elif proposal.by_hash and self.claims.may_decide_alone(proposal.key, now):
-            proposal = self.hashed(proposal)
+        proposal = self._adjust_proposal(proposal, now)
         self._token += 1
-        # `room` bounds the pins on disk, and keeps further ones in memory. When space is short, a
-        # key that a client may have made up gets only a brief lifetime.
-        room = self._store.room
-        if room.counts:
-            proposal = self._use_pins_in_memory(proposal)
-        if proposal.is_unproven and room.is_crowded and self._store.get(proposal.key) is None:
-            proposal = replace(proposal, ttl_s=min(proposal.ttl_s, TRIAL_S))
+        # Of several claims that move one key at the same time, only the first reports the move.
         if proposal.is_failover and proposal.key not in self._moving:
             pin = self.claims.replica.look_up(proposal.key, now)
             if pin is not None and pin.backend == proposal.moved_from:
                 self._moving.add(proposal.key)
-                on_done = partial(self._end_move, proposal, on_done)
+                on_done = partial(self._on_move_claimed, proposal, on_done)
         self._waiting[self._token] = on_done
         self._effects += self.claims.receive(ClaimStarted(self._token, proposal), now)
         self.wake()
 
-    def hashed(self, proposal: Proposal) -> Proposal:
+    def _adjust_proposal(self, proposal: Proposal, now: float) -> Proposal:
+        """Return the proposal as it is claimed, given the table, the peers and the disk."""
+        if proposal.by_hash == ANY_IF_UNPINNED:
+            # A client must not undo `meshlb unpin`, for example with the old proxy's cookie.
+            known = self._store.get(proposal.key)
+            if known is not None and known.is_tombstone:
+                proposal = replace(proposal, backend=self.choose_by_hash(proposal))
+        elif proposal.by_hash and self.claims.may_decide_alone(proposal.key, now):
+            proposal = self.with_hashed_backend(proposal)
+
+        # Pins beyond the disk's quota stay in memory, where the worker that claims cannot see them.
+        quota = self._store.room
+        has_pins_in_memory = quota.counts
+        if has_pins_in_memory:
+            proposal = self._use_pins_in_memory(proposal)
+
+        # When space is short, a new key that a client may have made up gets only a brief lifetime.
+        if proposal.is_unproven and quota.is_crowded and self._store.get(proposal.key) is None:
+            proposal = replace(proposal, ttl_s=min(proposal.ttl_s, TRIAL_S))
+        return proposal
+
+    def with_hashed_backend(self, proposal: Proposal) -> Proposal:
         """Return the proposal with its backend chosen by hash, so that isolated nodes agree.
 
         This cannot wait for the claim's time-out: a slow primary may still accept the first choice.
@@ -216,27 +229,31 @@ class ReplicatedPins(Machine[Effect]):
             return replace(proposal, backend=self.choose_by_hash(proposal))
         # `name` is a pool of a split. A new session's version pin belongs to the pool that it
         # names. A moved session's stays in the old pool; see `meshlb.core.affinity.split`.
-        is_first = pool_named_by(proposal.backend) == proposal.pool
+        is_new_session = pool_named_by(proposal.backend) == proposal.pool
         return replace(
-            proposal, backend=name, pool=pool_named_by(name) if is_first else proposal.pool
+            proposal, backend=name, pool=pool_named_by(name) if is_new_session else proposal.pool
         )
 
     def _use_pins_in_memory(self, proposal: Proposal) -> Proposal:
         """Apply the pins that workers cannot see: touch the key's pin, or keep a session's pool."""
-        room, key, now = self._store.room, proposal.key, self._now()
-        known = None if proposal.moved_from else room.get(key)
+        in_memory = self._store.room
+        key = proposal.key
+        now = self._now()
+        known = None if proposal.moved_from else in_memory.get(key)
         if (
             known
             and known.is_live(now)
-            and (used := self.claims.replica.touch(key, known, proposal.ttl_s, now))
+            and (touched := self.claims.replica.touch(key, known, proposal.ttl_s, now))
         ):
-            self.stored(key, used)
-        for pin in map(room.get, proposal.session_keys):
+            self.on_stored(key, touched)
+        for pin in map(in_memory.get, proposal.session_keys):
             if pin is not None and now < pin.ends_at and not pool_named_by(pin.backend):
                 return replace(proposal, pool=pin.pool, backend=version_name(pin.pool))
         return proposal
 
-    def _end_move(self, proposal: Proposal, on_done: Callable[[Pin], None], pin: Pin) -> None:
+    def _on_move_claimed(
+        self, proposal: Proposal, on_done: Callable[[Pin], None], pin: Pin
+    ) -> None:
         """Call `on_moved` if the pin has moved; the claim's outcome hides provisional moves."""
         self._moving.remove(proposal.key)
         if pin.claimer == self._name and pin.backend != proposal.moved_from:
@@ -244,23 +261,25 @@ class ReplicatedPins(Machine[Effect]):
                 self.on_moved(proposal)
         on_done(pin)
 
-    def receive(self, event: Event) -> None:
+    # Events and commands -----------------------------------------------------------------
+
+    def on_event(self, event: Event) -> None:
         """Pass an event to the claim machine; its effects leave with the next round, soon."""
         self._effects += self.claims.receive(event, self._now())
         self.wake()
 
-    def stored(self, key: SessionKey, pin: Pin) -> None:
+    def on_stored(self, key: SessionKey, pin: Pin) -> None:
         """Send `pin`, written to the table without a claim, to all peers in the next round."""
         self._effects.append(Stored(key, pin))
         self.wake()
 
-    def stored_from_cookie(self, key: SessionKey, pin: Pin) -> None:
+    def on_stored_from_cookie(self, key: SessionKey, pin: Pin) -> None:
         """Commit `pin` in the next round, but send it with the next claim, pin or digest.
 
         That takes up to a second, in which any other node can restore the pin from its cookie.
         """
         if self._effects:  # Their pins have to enter the log first.
-            self.stored(key, pin)
+            self.on_stored(key, pin)
             return
         with Contained("history of pins"):
             self.history.note(key, pin, teller=self._name, now=self._now())
@@ -280,10 +299,10 @@ class ReplicatedPins(Machine[Effect]):
         longer = prolonged(tombstone, now=self._now())
         if longer is not None:
             self._store.put(key, longer)
-            self.stored(key, longer)
+            self.on_stored(key, longer)
         return longer is not None
 
-    def returned(self, member: NodeName) -> None:
+    def on_member_returned(self, member: NodeName) -> None:
         """Note that `member` was considered dead, but has been alive all the time."""
         self.healed_partitions.returned(member, self._now())
 
@@ -292,20 +311,22 @@ class ReplicatedPins(Machine[Effect]):
         self.repair.hasten(peer, self._now())
         self.wake()
 
-    def opened(self, peer: NodeName, boot_id: BootId, *, has_diverged: bool = False) -> None:
+    def on_stream_opened(
+        self, peer: NodeName, boot_id: BootId, *, has_diverged: bool = False
+    ) -> None:
         """Exchange pins on a new stream to `peer`; for `has_diverged` see `PeerConnected`."""
         self._drop_messages_to(peer)
-        self.receive(PeerConnected(peer, boot_id, has_diverged))
+        self.on_event(PeerConnected(peer, boot_id, has_diverged))
         self.replication.opened(peer)
-        self.serving.closed(peer)
+        self.pull_server.closed(peer)
         self.repair.opened(peer, self._now())
 
-    def closed(self, peer: NodeName) -> None:
+    def on_stream_closed(self, peer: NodeName) -> None:
         """Stop exchanging pins with `peer`, as its stream has closed."""
         self._drop_messages_to(peer)
-        self.receive(PeerLost(peer))
+        self.on_event(PeerLost(peer))
         self.replication.closed(peer)
-        self.serving.closed(peer)
+        self.pull_server.closed(peer)
         self.repair.closed(peer)
 
     def _drop_messages_to(self, peer: NodeName) -> None:
@@ -335,17 +356,17 @@ class ReplicatedPins(Machine[Effect]):
         self.catching_up.begin(peer, is_synced=is_synced, now=self._now())
         self.wake()
 
-    def receive_frame(self, peer: NodeName, messages: Iterable[PinsMessage]) -> None:
+    def on_frame(self, peer: NodeName, messages: Iterable[PinsMessage]) -> None:
         """Handle a frame of `peer`; the effects are sent with the next round."""
         now = self._now()
-        run: list[Any] = []  # Consecutive messages for the claim machine are passed together.
+        batch: list[Any] = []  # Consecutive messages for the claim machine are passed together.
         for message in messages:
             if type(message) in CLAIM_MESSAGES:
-                run.append(message)
+                batch.append(message)
                 continue
-            if run:
-                self._pass_to_claims(peer, tuple(run), now)
-                run.clear()
+            if batch:
+                self._pass_to_claims(peer, tuple(batch), now)
+                batch.clear()
             if type(message) is Delta:
                 try:
                     for record in message.pins:
@@ -356,8 +377,8 @@ class ReplicatedPins(Machine[Effect]):
                 self.replication.merged(peer, message)
             else:
                 self._receive_message(peer, message, now)
-        if run:
-            self._pass_to_claims(peer, tuple(run), now)
+        if batch:
+            self._pass_to_claims(peer, tuple(batch), now)
         self.wake()
 
     def _pass_to_claims(self, peer: NodeName, messages: tuple[PinMessage, ...], now: float) -> None:
@@ -368,15 +389,17 @@ class ReplicatedPins(Machine[Effect]):
             case DeltaAck():
                 self.replication.acked(peer, message)
             case PullRequest():
-                self.serving.asked(peer, message)
+                self.pull_server.asked(peer, message)
             case PullChunk():
                 self._merge(peer, message, now)
-                self._release(self.replication.chunk_merged(peer, message, now), now)
+                self._release_markers(self.replication.chunk_merged(peer, message, now), now)
             case TableRun():
                 self.replication.run_arrived(peer, message, now)
             case BucketPins():
-                living = tuple(record for record in message.pins if self._repairs(record, now))
-                self._merge(peer, replace(message, pins=living), now)
+                wanted = tuple(
+                    record for record in message.pins if self._is_worth_merging(record, now)
+                )
+                self._merge(peer, replace(message, pins=wanted), now)
                 self.replication.heard(peer, now)
                 self.repair.receive(peer, message, now)
             case BucketsDiffering():
@@ -385,11 +408,11 @@ class ReplicatedPins(Machine[Effect]):
             case Digest() | BucketHashes() | BucketKeys():
                 self.repair.receive(peer, message, now)
             case ViewMarker() if self.replication.hold_back(peer, message):
-                self.claims.void_marker(peer)  # `_release` repeats it after the pull.
+                self.claims.void_marker(peer)  # `_release_markers` repeats it after the pull.
             case _:
                 self._pass_to_claims(peer, (message,), now)
 
-    def _repairs(self, record: PinRecord, now: float) -> bool:
+    def _is_worth_merging(self, record: PinRecord, now: float) -> bool:
         """Return whether to merge a record of a comparison: it is unexpired, and evicts no pin."""
         if not record.expires_in_ms:
             return False
@@ -400,6 +423,7 @@ class ReplicatedPins(Machine[Effect]):
         return True
 
     def _merge(self, peer: NodeName, message: Delta | PullChunk | BucketPins, now: float) -> None:
+        """Merge a peer's records. If a partition has just healed, note which pins that moves."""
         if not self.healed_partitions.is_open:
             self._pass_to_claims(peer, (message,), now)
             return
@@ -408,12 +432,12 @@ class ReplicatedPins(Machine[Effect]):
         self._pass_to_claims(peer, (message,), now)
         self.healed_partitions.after(known, get)
 
-    def _release(self, markers: Iterable[tuple[NodeName, ViewMarker]], now: float) -> None:
+    def _release_markers(self, markers: Iterable[tuple[NodeName, ViewMarker]], now: float) -> None:
         for name, marker in markers:
             self._pass_to_claims(name, (marker,), now)
 
-    def _compared(self, peer: NodeName) -> None:
-        self._release(self.replication.compared(peer), self._now())
+    def _on_compared(self, peer: NodeName) -> None:
+        self._release_markers(self.replication.compared(peer), self._now())
 
     def _merge_replaced(self, key: SessionKey, pin: Pin) -> bool:
         """Merge a record of the table that a copy has replaced; return True if it wins."""
@@ -432,7 +456,7 @@ class ReplicatedPins(Machine[Effect]):
         """Return when a round is due even without events, in table time; infinity for never."""
         if self.replication.is_replaying:
             return self._now()
-        earliest = self._claims_due()  # Comparisons take a fraction of the time of `min`.
+        earliest = self._claims_due_at()  # Comparisons take a fraction of the time of `min`.
         if (at := self.replication.next_deadline()) < earliest:
             earliest = at
         if (at := self.repair.next_deadline()) < earliest:
@@ -441,7 +465,7 @@ class ReplicatedPins(Machine[Effect]):
             earliest = at
         return earliest
 
-    def _claims_due(self) -> float:
+    def _claims_due_at(self) -> float:
         due = self.claims.next_deadline()
         if due is None:
             return math.inf
@@ -459,14 +483,15 @@ class ReplicatedPins(Machine[Effect]):
             self._handle_timers(now)
         self._was_replaying = self.replication.is_replaying
         if self._was_replaying:
-            self._release(self.replication.replay(now), now)
+            self._release_markers(self.replication.replay(now), now)
         for peer in self.replication.newly_placed:  # `tell` sends their log before these effects.
             self._effects += self.claims.receive(PeerCaughtUp(peer), now)
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return (), effects
 
     def _handle_timers(self, now: float) -> None:
-        if self._claims_due() <= now:
+        if self._claims_due_at() <= now:
             self._effects += self.claims.handle_timer(now)
         self.replication.give_up_stalled(now)  # Digests cause a round every second.
         self.healed_partitions.handle_timer(now)
@@ -500,7 +525,9 @@ class ReplicatedPins(Machine[Effect]):
             self._streams.send(send.peer, send.message)
         if is_repair_due:
             self.repair.handle_timer(now)
-        if (self.serving.served and self.serving.serve(table_now=now)) or self._was_replaying:
+        if (
+            self.pull_server.served and self.pull_server.serve(table_now=now)
+        ) or self._was_replaying:
             self.wake()
         self._streams.flush()
         return done
@@ -529,7 +556,7 @@ each pin corrects that."""
 
 
 class CatchingUp:
-    """Chooses how this node gets the pins of a peer's table that its own lacks: see above."""
+    """Chooses how this node gets the pins of a peer's table that its own lacks."""
 
     def __init__(self, store: TableStore, replication: Replication, repair: RepairSchedule) -> None:
         self._store = store
@@ -544,13 +571,15 @@ class CatchingUp:
         if away_s < -AWAY_S_MAX:  # The wall clock has gone back, which may hide any absence.
             away_s = math.inf
         self._was_here_lately = away_s <= AWAY_S_MAX
+        # After so long, peers may have dropped the tombstones of pins that this table still has.
         if away_since is not None and away_s > TOMBSTONE_GRACE_S:
             self._replication.away_since_ms = round(away_since * MS_PER_S)
             self._replication.back_since_ms = round(now * MS_PER_S) - DRIFT_MS_MAX
 
     def synced(self) -> None:
         """Note that this node now holds the whole table."""
-        self._is_joining, self._was_here_lately = False, True
+        self._is_joining = False
+        self._was_here_lately = True
 
     def begin(self, peer: NodeName, *, is_synced: bool, now: float) -> None:
         """Get the table of `peer`, unless a pull or a comparison is under way."""

@@ -135,9 +135,9 @@ class MemberTable:
         assert epoch is not None or not self.is_strict
         pin, is_new = self._replica.create_unclaimed(proposal, epoch=epoch or 0, now=self._now())
         if is_new and epoch == 0 and proposal.by is KeySource.COOKIE:
-            self._pins.stored_from_cookie(proposal.key, pin)
+            self._pins.on_stored_from_cookie(proposal.key, pin)
         elif is_new:
-            self._pins.stored(proposal.key, pin)
+            self._pins.on_stored(proposal.key, pin)
         return pin
 
     def supersedes(self, key: SessionKey, epoch: int) -> bool:
@@ -153,7 +153,7 @@ class MemberTable:
         """Note that `pin` was used now."""
         extended = self._replica.touch(key, pin, ttl_s, self._now())
         if extended is not None:
-            self._pins.stored(key, extended)
+            self._pins.on_stored(key, extended)
 
     def touch_unseen(self, key: SessionKey, ttl_s: float) -> None:
         """Do nothing, because the member sees all of its pins."""
@@ -166,7 +166,7 @@ class MemberTable:
         tombstone = self._replica.unpin(key, self._now())
         if tombstone is not None:
             self._pins.commit()
-            self._pins.stored(key, tombstone)
+            self._pins.on_stored(key, tombstone)
         return tombstone is not None
 
 

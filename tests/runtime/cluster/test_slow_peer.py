@@ -81,7 +81,7 @@ async def test_pins_are_agreed_without_an_owner_that_has_given_up_its_slots() ->
         a, b, sick = nodes
         keys = [key for key in map(key_of, range(60)) if "c" in a.mesh.holders(key)]
         unread: list[tuple[NodeName, Any]] = []
-        with patch.object(sick.mesh.pins, "receive_frame", lambda *frame: unread.append(frame)):
+        with patch.object(sick.mesh.pins, "on_frame", lambda *frame: unread.append(frame)):
             pin = await a.mesh.table.claim(proposal(keys.pop(), "s1"))
             assert pin.rank is Rank.PROVISIONAL, "the control: it is still needed"
             sick.mesh.fitness.add_sensor(lambda: [Reading(sick.mesh.name, Check.NO_STREAM)])
@@ -92,7 +92,7 @@ async def test_pins_are_agreed_without_an_owner_that_has_given_up_its_slots() ->
             a.mesh.pins.replication.ask_for_acks()
             await until(lambda: not a.mesh.pins.has_unacknowledged())  # As a leave waits.
         for frame in unread:
-            sick.mesh.pins.receive_frame(*frame)
+            sick.mesh.pins.on_frame(*frame)
         await sick.mesh.table.claim(proposal(key_of(60), "s2"))
         await until(lambda: all(has_agreed(node, [*keys, key_of(60)]) for node in nodes))
 

@@ -236,7 +236,7 @@ def asks_and_does_not_wake(put: Patch) -> None:
         self.replication.pull(peer, is_synced=is_synced, now=self._now())
 
     put(ReplicatedPins, "pull", pull)
-    put(ReplicatedPins, "next_deadline", ReplicatedPins._claims_due)
+    put(ReplicatedPins, "next_deadline", ReplicatedPins._claims_due_at)
 
 
 # Membership -------------------------------------------------------------------------------

@@ -72,6 +72,6 @@ def test_a_comparison_that_is_not_answered_is_given_up_though_the_peer_sends_dig
     begun = world.turns.replication._pull
     assert begun is not None
     begun.heard_at = NOW - PULL_STALL_S - 0.1
-    world.turns.receive_frame(B, [Digest(BootId(2), 0, 7, ())])
+    world.turns.on_frame(B, [Digest(BootId(2), 0, 7, ())])
     world.turns.run_once()
     assert world.turns.replication.pulling_from is None

@@ -34,10 +34,10 @@ def counted() -> World:
 
 def test_a_range_beyond_one_bucket_is_not_read_and_ends_the_comparison() -> None:
     world = counted()
-    world["b"].turns.receive_frame(A, [BucketHashes(9, (Hash64(1),) * BUCKETS)])
+    world["b"].turns.on_frame(A, [BucketHashes(9, (Hash64(1),) * BUCKETS)])
     world.settle()
-    world["b"].turns.receive_frame(A, [BucketKeys(9, LOWEST, HIGHEST, (), last=False)])
-    world["b"].turns.receive_frame(A, [BucketKeys(9, LOWEST, LOWEST, (), last=False)])
+    world["b"].turns.on_frame(A, [BucketKeys(9, LOWEST, HIGHEST, (), last=False)])
+    world["b"].turns.on_frame(A, [BucketKeys(9, LOWEST, LOWEST, (), last=False)])
     assert not world.sent(BucketPins)
 
 
@@ -52,7 +52,7 @@ def test_a_peer_names_no_more_buckets_than_there_are() -> None:
     every = tuple(BucketNumber(number) for number in range(BUCKETS))
     told = BucketsDiffering(asked.request, every, (Hash64(1),) * BUCKETS, last=False)
     for _ in range(3):
-        asker.turns.receive_frame(peer, [told])
+        asker.turns.on_frame(peer, [told])
     under_way = asker.turns.repair._client._current
     assert under_way is not None
     assert len(under_way.todo) <= BUCKETS
@@ -76,13 +76,13 @@ def test_a_member_serves_a_bounded_number_of_comparisons_and_the_others_come_bac
     world = counted()
     peers = [NodeName(f"p{number}") for number in range(SERVED_MAX + 1)]
     for peer in peers:
-        world["b"].turns.opened(peer, BootId(9))
-        world["b"].turns.receive_frame(peer, [BucketHashes(1, (Hash64(1),) * BUCKETS)])
+        world["b"].turns.on_stream_opened(peer, BootId(9))
+        world["b"].turns.on_frame(peer, [BucketHashes(1, (Hash64(1),) * BUCKETS)])
     server = world["b"].turns.repair._server
     assert len(server._served) == SERVED_MAX
     assert peers[-1] not in server._served
-    world["b"].turns.closed(peers[0])
-    world["b"].turns.receive_frame(peers[-1], [BucketHashes(2, (Hash64(1),) * BUCKETS)])
+    world["b"].turns.on_stream_closed(peers[0])
+    world["b"].turns.on_frame(peers[-1], [BucketHashes(2, (Hash64(1),) * BUCKETS)])
     assert peers[-1] in server._served
 
 

@@ -66,10 +66,10 @@ class World(DictStore):
 
     def link(self) -> None:
         """A stream to the peer, both owners by the same view."""
-        self.pins.opened(PEER, BootId(2))
-        self.pins.receive_frame(PEER, [DeltaAck(BootId(0), 0)])
-        self.pins.receive(ViewChanged((ME, PEER), view_id=7, quorate=True))
-        self.pins.receive_frame(PEER, [ViewMarker(7)])
+        self.pins.on_stream_opened(PEER, BootId(2))
+        self.pins.on_frame(PEER, [DeltaAck(BootId(0), 0)])
+        self.pins.on_event(ViewChanged((ME, PEER), view_id=7, quorate=True))
+        self.pins.on_frame(PEER, [ViewMarker(7)])
 
 
 async def test_deltas_are_sent_only_after_their_pins_are_committed() -> None:
@@ -122,7 +122,7 @@ async def test_a_client_that_goes_away_leaves_its_claim_behind(nursery: trio.Nur
     nursery.start_soon(world.loop.run)
     with trio.move_on_after(0.01):  # no owners yet: the claim has to wait
         await world.table.claim(proposal(key_of(1), "s1"))
-    world.pins.receive(ViewChanged((ME,), view_id=7, quorate=True))
+    world.pins.on_event(ViewChanged((ME,), view_id=7, quorate=True))
     pin = await world.table.claim(proposal(key_of(1), "s2"))
     assert pin.rank is Rank.QUORATE
 
@@ -178,7 +178,7 @@ def restore_from_cookies(world: World, *numbers: int, epoch: int = 0) -> None:
 
 REASONS_TO_SEND = {
     "a digest": lambda _: trio.lowlevel.current_clock().jump(1.01),
-    "a marker": lambda world: world.pins.receive(ViewChanged((ME, PEER), view_id=8, quorate=True)),
+    "a marker": lambda world: world.pins.on_event(ViewChanged((ME, PEER), view_id=8, quorate=True)),
     "a moved session": lambda world: restore_from_cookies(world, 2, epoch=1),
     "a full batch": lambda world: restore_from_cookies(world, *range(2, 2 + DEFERRED_MAX)),
     "leaving": lambda world: world.pins.leave(),

@@ -26,7 +26,7 @@ class Node:
         self.world.sent.clear()
         self.synced_peers.opened(B, boot_id, am_synced=am_synced)
         self.synced_peers.heard(B, [PushPull((told(B, synced=synced),), False)])
-        self.world.turns.receive_frame(B, [DeltaAck(BootId(0), 0)])
+        self.world.turns.on_frame(B, [DeltaAck(BootId(0), 0)])
         self.world.turns.run_once()
 
     def part(self, boot_id: BootId = BOOT, *, are_synced: bool = True) -> None:
@@ -40,7 +40,7 @@ class Node:
     def is_alike(self) -> None:
         """B proves that its table is the same."""
         table = self.world.turns.buckets.total
-        self.world.turns.receive_frame(B, [Digest(BootId(9), 0, table, ())])
+        self.world.turns.on_frame(B, [Digest(BootId(9), 0, table, ())])
 
 
 def test_an_already_synced_peer_gets_no_marker_until_tables_are_compared() -> None:
@@ -56,7 +56,7 @@ def test_a_peer_that_has_not_said_whether_it_is_in_sync_gets_no_mark() -> None:
     node = Node()
     node.world.sent.clear()
     node.synced_peers.opened(B, BOOT, am_synced=True)
-    node.world.turns.receive_frame(B, [DeltaAck(BootId(0), 0)])
+    node.world.turns.on_frame(B, [DeltaAck(BootId(0), 0)])
     assert not node.markers()
 
 

@@ -59,7 +59,7 @@ def test_a_node_is_in_sync_once_it_has_the_table_of_a_member_that_is() -> None:
     assert "pulling" in node.syncing.reason
     assert node.pulls() == 1
     assert not node.synced_at
-    node.world.turns.receive_frame(B, [PullChunk(1, (), last=True)])
+    node.world.turns.on_frame(B, [PullChunk(1, (), last=True)])
     node.consider()
     assert node.syncing.reason == ""
     assert node.synced_at == [0.0]
@@ -77,9 +77,9 @@ def test_a_node_in_sync_fills_a_gap_and_stays_in_sync() -> None:
     node = Node()
     node.meet(synced=False)
     node.consider()
-    node.world.turns.receive_frame(B, [PullChunk(1, (), last=True)])
+    node.world.turns.on_frame(B, [PullChunk(1, (), last=True)])
     node.consider()
-    node.world.turns.receive_frame(B, [Delta(STARTED, 5, 6, ())])
+    node.world.turns.on_frame(B, [Delta(STARTED, 5, 6, ())])
     node.consider()
     assert node.pulls() == 2
     assert node.syncing.reason == ""
@@ -116,7 +116,7 @@ def test_a_stalled_pull_gives_a_hint_about_the_path_mtu() -> None:
         node.consider()
     assert "nothing large arrives: check the path MTU" in node.syncing.reason
     assert [line["member"] for line in logs] == [B]
-    node.world.turns.receive_frame(B, [PullChunk(2, (), last=True)])
+    node.world.turns.on_frame(B, [PullChunk(2, (), last=True)])
     node.consider()
     assert node.syncing.reason == ""
 
@@ -124,7 +124,7 @@ def test_a_stalled_pull_gives_a_hint_about_the_path_mtu() -> None:
 def test_after_a_stalled_pull_another_member_is_asked() -> None:
     node = Node()
     pins = node.world.turns
-    pins.opened(C, STARTED)
+    pins.on_stream_opened(C, STARTED)
     members = PushPull((told(B, synced=True), told(C, synced=True)), False)
     node.membership.receive(StreamReceived(B, (members,)), 0.0)
     asked = []
@@ -134,10 +134,10 @@ def test_after_a_stalled_pull_another_member_is_asked() -> None:
             node.syncing.consider({B, C}, 0.0)
             asked.append(pins.replication.pulling_from)
             for peer in {B, C} - {asked[-1]}:  # A stream that hangs is soon replaced.
-                pins.opened(peer, STARTED)
+                pins.on_stream_opened(peer, STARTED)
     assert asked == [B, C, B, C]
     assert [line["member"] for line in logs] == [B, C]
-    pins.receive_frame(C, [PullChunk(4, (), last=True)])
+    pins.on_frame(C, [PullChunk(4, (), last=True)])
     node.syncing.consider({B, C}, 0.0)
     assert node.synced_at
 

@@ -56,10 +56,10 @@ class Surroundings:
     def gone(self, name: NodeName) -> None:
         self.left.append(name)
 
-    def receive(self, event: SuspectsChanged) -> None:
+    def on_event(self, event: SuspectsChanged) -> None:
         self.suspects.append(event.suspects)
 
-    def returned(self, name: NodeName) -> None:
+    def on_member_returned(self, name: NodeName) -> None:
         self.back.append(name)
 
 

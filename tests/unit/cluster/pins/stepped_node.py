@@ -17,10 +17,10 @@ class SteppedNode:
         self.pins = DictStore()
         self.sent: list[Message] = []
         self.turns = ManualPins(LocalTable(ME, self.pins, self, MeshCounters()), 1, lambda: NOW)
-        self.turns.opened(B, BootId(2))
-        self.turns.receive_frame(B, [DeltaAck(BootId(0), 0)])
-        self.turns.receive(ViewChanged((ME, B), view_id=7, quorate=True))
-        self.turns.receive_frame(B, [ViewMarker(7)])
+        self.turns.on_stream_opened(B, BootId(2))
+        self.turns.on_frame(B, [DeltaAck(BootId(0), 0)])
+        self.turns.on_event(ViewChanged((ME, B), view_id=7, quorate=True))
+        self.turns.on_frame(B, [ViewMarker(7)])
         self.turns.run_once()
         self.pins.commits = 0
 

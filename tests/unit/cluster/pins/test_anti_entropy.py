@@ -190,7 +190,7 @@ def test_a_record_without_time_left_in_an_answer_is_ignored() -> None:
     world.settle()
     (record,) = [r for m in world.sent(Delta) for r in m.pins if r.key == key]
     dead = replace(record, key=key_of(8), expires_in_ms=0)
-    world["b"].turns.receive_frame(NodeName("a"), [BucketPins(1, (dead,), (), last=True)])
+    world["b"].turns.on_frame(NodeName("a"), [BucketPins(1, (dead,), (), last=True)])
     assert key_of(8) not in world["b"].store
 
 
@@ -206,7 +206,7 @@ def test_a_tombstone_in_its_grace_is_mended_like_a_pin() -> None:
         now=world.now,
     )
     world["a"].store.put(key, stone)
-    world["a"].turns.stored(key, stone)
+    world["a"].turns.on_stored(key, stone)
     world.settle()
     world.loses = lambda message: False
     world.run(until=world.are_alike)
@@ -267,7 +267,7 @@ def test_pins_moved_by_a_healed_partition_are_counted_and_listed() -> None:
     world["b"].create_unclaimed(2, "s2")
     world.run(1.0)
     for one, other in (("a", "b"), ("b", "a")):
-        world[one].turns.returned(NodeName(other))
+        world[one].turns.on_member_returned(NodeName(other))
     world.link("a", "b")
     world.run(until=world.are_alike)
     world.run(HEALING_S)
@@ -312,7 +312,7 @@ def test_nobody_compares_with_a_node_whose_table_is_on_its_way() -> None:
     joiner.turns.pull(NodeName("a"), is_synced=True)
     assert joiner.turns.replication.is_receiving
     world.carried.clear()
-    joiner.turns.receive_frame(NodeName("a"), [BucketHashes(1, (Hash64(1),) * BUCKETS)])
+    joiner.turns.on_frame(NodeName("a"), [BucketHashes(1, (Hash64(1),) * BUCKETS)])
     joiner.turns.run_once()
     assert not any(isinstance(word, BucketsDiffering) for word in world.carried)
     joiner.turns.repair.compare(NodeName("a"), world.now)

@@ -17,8 +17,8 @@ def a_claim(nth: int) -> Claim:
 def test_replies_to_several_frames_are_sent_in_one_turn() -> None:
     world = SteppedNode()
     world.sent.clear()
-    world.turns.receive_frame(B, [a_claim(0)])
-    world.turns.receive_frame(B, [a_claim(1)])
+    world.turns.on_frame(B, [a_claim(0)])
+    world.turns.on_frame(B, [a_claim(1)])
     assert world.turns.lane.is_woken
     assert not world.sent
     world.turns.run_once()
@@ -28,8 +28,8 @@ def test_replies_to_several_frames_are_sent_in_one_turn() -> None:
 
 def test_a_mark_for_a_stream_that_was_replaced_is_not_sent_on_the_new_one() -> None:
     world = SteppedNode()
-    world.turns.receive(ViewChanged((ME, B), view_id=8, quorate=True))
-    world.turns.opened(B, BootId(2))
+    world.turns.on_event(ViewChanged((ME, B), view_id=8, quorate=True))
+    world.turns.on_stream_opened(B, BootId(2))
     world.sent.clear()
     world.turns.run_once()
     assert not world.sent
@@ -37,10 +37,10 @@ def test_a_mark_for_a_stream_that_was_replaced_is_not_sent_on_the_new_one() -> N
 
 def test_a_marker_behind_a_gap_is_valid_only_once_the_gap_is_filled() -> None:
     world = SteppedNode()
-    world.turns.receive_frame(B, [Delta(BootId(2), 5, 6, ()), ViewMarker(7)])
+    world.turns.on_frame(B, [Delta(BootId(2), 5, 6, ()), ViewMarker(7)])
     assert world.turns.claims.barrier_missing == {B}
     world.turns.pull(B, is_synced=True)
-    world.turns.receive_frame(B, [PullChunk(1, (), True)])
+    world.turns.on_frame(B, [PullChunk(1, (), True)])
     assert not world.turns.claims.barrier_missing
 
 
