@@ -229,7 +229,7 @@ class ClaimMachine:
                 return
             if message.hedged:
                 self._backup.hedged(message.key, now)
-            self._primary.claimed(sender, message, now)
+            self._primary.on_claim(sender, message, now)
         elif type(message) is ClaimAnswer:
             if message.pin is not None:
                 self._backup.answered(sender, message.pin, now)
@@ -238,7 +238,7 @@ class ClaimMachine:
         elif type(message) is Replicate:
             self._prepare(sender, message, now)
         elif type(message) is ReplicateAnswer:
-            self._primary.replicated(sender, message, now)
+            self._primary.on_backup_answer(sender, message, now)
         elif type(message) is Delta:
             self._backup.log_received(sender, message.pins, now)
             is_late = self._is_leaving or sender in self._departed or sender == self._node.excused

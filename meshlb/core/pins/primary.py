@@ -82,11 +82,11 @@ the pin is not proposed again, which the backup would take for insisting on it."
 WAITERS_MAX = 16_384
 """The maximum number of claims that wait here at a time. Further claims are answered NOT_READY."""
 
-QUESTION_S: Final = 1.0
+QUERY_RETRY_S: Final = 1.0
 """How long to wait before a query is repeated: the query or its answer may be lost with a
 stream."""
 
-QUESTIONS_MAX: Final = 1_024
+QUERIES_MAX: Final = 1_024
 """The maximum number of queries under way at a time. Beyond that, the oldest is forgotten."""
 
 
@@ -157,7 +157,7 @@ class Primary:
     def __len__(self) -> int:
         return self._pending.waiting
 
-    def claimed(self, sender: NodeName, claim: Claim, now: float) -> None:
+    def on_claim(self, sender: NodeName, claim: Claim, now: float) -> None:
         """Answer a claim, or let it wait for a pin; a claim that has arrived before is ignored."""
         pending = self._pending.by_key.get(claim.key)
         if pending is not None and any(
@@ -172,8 +172,8 @@ class Primary:
             pending = None
         if pending is None:
             self._decide(claim.key, [waiter], now, now + MAKING_TIMEOUT_S)
-        elif now >= pending.silent_at:
-            self._serve_alone(claim.key, [waiter], now)
+        elif now >= pending.silent_at:  # The time to wait for an agreement is over.
+            self._answer_without_agreement(claim.key, [waiter], now)
         else:
             pending.waiters.append(waiter)
             self._pending.waiting += 1
@@ -185,8 +185,9 @@ class Primary:
     def _may_wait(self, waiter: Waiter, now: float) -> bool:
         """Return whether a claim may wait; refuse it if this is the wrong member, or is full."""
         primary, backup = self._node.slots.holders(waiter.proposal.key)
-        mine = self._node.name
-        if primary != mine and not (backup == mine and waiter.is_hedged):
+        own_name = self._node.name
+        if primary != own_name and not (backup == own_name and waiter.is_hedged):
+            # In this node's view, the claim belongs to another member.
             self._node.counters.fenced += 1
             self._answer(waiter, Verdict.FENCED, None, now)
             self._take_over_move(waiter, now)
@@ -206,10 +207,62 @@ class Primary:
         *,
         refused: Pin | None = None,
     ) -> None:
-        """Answer each claim that the table can answer, and start making a pin for the others.
+        """Answer the claims for `key` from the table, or start to agree on a pin for them.
 
-        `refused` is the pin that the backup has just refused: it is not proposed again at once.
+        Args:
+            deadline: when to stop waiting, and to answer without agreement.
+            refused: the pin that the backup has just refused in favour of its own, if any.
         """
+        known, unanswered = self._answer_from_table(key, waiters, now)
+        if not unanswered:
+            return
+
+        primary, backup = self._node.slots.holders(key)
+        is_primary = primary == self._node.name
+
+        # A claim reaches the backup if the primary seems silent. If that primary is connected, it
+        # may only be slow. `pin_changed` decides again when its pin arrives.
+        primary_may_answer = (
+            primary is not None and not is_primary and self._node.is_linked(primary)
+        )
+        # After a change of the view, the previous primary's pin may still be on its way here.
+        # `barrier_completed` decides again once that is ruled out.
+        older_pin_may_arrive = not self._node.barrier.is_complete
+        if primary_may_answer or older_pin_may_arrive:
+            self._pending.begin(key, unanswered, deadline)
+            return
+
+        # Agreement is impossible if the primary is unreachable, if strict mode forbids it in this
+        # partition, or if the key's epoch cannot be raised any more.
+        first = unanswered[0]
+        if (
+            not is_primary
+            or not self._node.may_agree
+            or is_in_last_epoch(self._replica.stored(key), first.proposal, now)
+        ):
+            self._answer_without_agreement(key, unanswered, now)
+            return
+
+        # The first claim chooses the backend, unless an unconfirmed or provisional pin has done so.
+        pin = self._choose_pin(key, known, first, now)
+        if backup is None:  # This node is the only owner, so there is nobody to ask.
+            self._confirm(key, pin, unanswered, now, deadline)
+            return
+
+        pending = self._pending.begin(key, unanswered, deadline)
+        if refused is not None and same_pin(pin, refused):
+            # Primary and backup insist on different pins. Before trying again, ask the members
+            # that may hold ours; if none does, this node can give way.
+            self._prepare(pending, pin, backup, now)
+            self.timers.set(key, min(now + RETRY_S, deadline))
+            self.queries.ask(key, pin, now)
+        else:
+            self._propose(pending, pin, backup, now)
+
+    def _answer_from_table(
+        self, key: SessionKey, waiters: list[Waiter], now: float
+    ) -> tuple[Pin | None, list[Waiter]]:
+        """Answer each claim that accepts the key's pin; return that pin, and the other claims."""
         known = self._replica.record(key, now)
         unanswered = []
         for waiter in waiters:
@@ -217,36 +270,13 @@ class Primary:
             if pin is None:
                 unanswered.append(waiter)
                 continue
-            if pin is not known:  # the known pin was in its grace period and has been renewed
+            if pin is not known:  # The known pin was in its grace period, and has been renewed.
                 known = pin
                 self._replica.store(key, pin, now)
             self._answer(waiter, Verdict.EXISTS, pin, now)
-        if not unanswered:
-            return
-        primary, backup = self._node.slots.holders(key)
-        is_primary = primary == self._node.name
-        # The primary may only be slow. Then its pin arrives in a delta: see `pin_changed`.
-        is_elsewhere = primary is not None and not is_primary and self._node.is_linked(primary)
-        if is_elsewhere or not self._node.barrier.is_complete:
-            self._pending.begin(key, unanswered, deadline)
-        elif not (is_primary and self._node.may_agree) or is_in_last_epoch(
-            self._replica.stored(key), unanswered[0].proposal, now
-        ):
-            self._serve_alone(key, unanswered, now)
-        else:
-            pin = self._chosen(key, known, unanswered[0], now)
-            if backup is None:
-                self._confirm(key, pin, unanswered, now, deadline)
-            else:
-                pending = self._pending.begin(key, unanswered, deadline)
-                if refused is None or not same_pin(pin, refused):
-                    self._propose(pending, pin, backup, now)
-                else:
-                    self._prepare(pending, pin, backup, now)
-                    self.timers.set(key, min(now + RETRY_S, deadline))
-                    self.queries.ask(key, pin, now)
+        return known, unanswered
 
-    def _chosen(self, key: SessionKey, known: Pin | None, waiter: Waiter, now: float) -> Pin:
+    def _choose_pin(self, key: SessionKey, known: Pin | None, waiter: Waiter, now: float) -> Pin:
         return pin_to_propose(
             known,
             self._unconfirmed.get(key, now),
@@ -264,6 +294,7 @@ class Primary:
         self._replicate(pending, now)
 
     def _prepare(self, pending: PendingPin, pin: Pin, backup: NodeName, now: float) -> None:
+        """Record which pin to propose to which backup, without sending it yet."""
         pending.pin = pin
         pending.backup = backup
         # A backup that is slow but has a stream may be answering hedged claims at the same time. An
@@ -272,19 +303,21 @@ class Primary:
             self._pending.hasten(pending, now + self._node.patience_s(backup))
 
     def _replicate(self, pending: PendingPin, now: float) -> None:
+        """Send the pending pin to the backup, under a new request number."""
         assert pending.pin is not None
         assert pending.backup is not None
-        run = self._node.lives.get(pending.backup)
-        if run is None:
-            return  # `peer_caught_up` proposes the pin on the next stream
+        backup_process = self._node.lives.get(pending.backup)
+        if backup_process is None:
+            return  # `peer_caught_up` proposes the pin on the next stream.
         self._pending.by_request.pop(pending.request, None)
-        pending.request, pending.is_unanswered = self._node.next_request(), True
+        pending.request = self._node.next_request()
+        pending.is_unanswered = True
         self._pending.by_request[pending.request] = pending
-        self._unconfirmed.proposed(pending.key, pending.pin, pending.request, run, now)
+        self._unconfirmed.proposed(pending.key, pending.pin, pending.request, backup_process, now)
         record = record_from_pin(pending.key, pending.pin, now=now)
         self._node.send(pending.backup, Replicate(pending.request, self._node.view_id, record))
 
-    def replicated(self, sender: NodeName, answer: ReplicateAnswer, now: float) -> None:
+    def on_backup_answer(self, sender: NodeName, answer: ReplicateAnswer, now: float) -> None:
         """Handle the backup's answer to a proposed pin.
 
         DONE confirms the pin. EXISTS brings the backup's own pin, and the claims are decided again.
@@ -293,10 +326,11 @@ class Primary:
         pending = self._pending.by_request.get(answer.request)
         if pending is not None and sender != pending.backup:
             pending = None
-        if pending is None or answer.verdict is not Verdict.DONE:  # else `_confirm` forgets it all
+        # If the answer confirms a pending pin, `_confirm` forgets all proposals of the key instead.
+        if pending is None or answer.verdict is not Verdict.DONE:
             self._unconfirmed.answered(answer.request, answer.verdict)
         if pending is None or pending.pin is None:
-            return
+            return  # No pending pin awaits this answer any more.
         key = pending.key
         if answer.verdict is Verdict.DONE:
             waiters = self._pending.end(pending)
@@ -305,7 +339,7 @@ class Primary:
             waiters = self._pending.end(pending)
             self._adopt(key, answer.pin, self._node.lives[sender], now)
             self._decide(key, waiters, now, pending.deadline, refused=pending.pin)
-        elif pending.is_overdue:
+        elif pending.is_overdue:  # Its claims have been answered, so there is no second attempt.
             self._pending.end(pending)
         else:
             # The backup is alive, so the two views will agree soon.
@@ -337,10 +371,11 @@ class Primary:
             self._replica.drop_local(key)
         elif waiters:
             self._answer(waiters.pop(0), Verdict.DONE, winner, now)
-        if waiters:
+        if waiters:  # The table answers the other claims, unless they reject its pin.
             self._decide(key, waiters, now, deadline)
 
-    def _serve_alone(self, key: SessionKey, waiters: list[Waiter], now: float) -> None:
+    def _answer_without_agreement(self, key: SessionKey, waiters: list[Waiter], now: float) -> None:
+        """Answer the claims without the backup's agreement."""
         for waiter in waiters:
             known = self._replica.record(key, now)
             pin = self.pin_alone(waiter.proposal, waiter.sender, now)
@@ -368,21 +403,21 @@ class Primary:
     # Other events ------------------------------------------------------------------------
 
     def pin_changed(self, key: SessionKey, now: float) -> None:
-        """Decide the claims for `key` that wait for the barrier: its new record may answer them."""
+        """Decide the parked claims for `key` again: its new record may answer them."""
         pending = self._pending.by_key.get(key)
         if pending is not None and pending.pin is None:
             self._decide(key, self._pending.end(pending), now, pending.deadline)
 
     def view_changed(self, now: float) -> None:
         """Decide every waiting claim again, under the new view."""
-        self._restart(list(self._pending.by_key.values()), now)
+        self._decide_again(list(self._pending.by_key.values()), now)
 
     def barrier_completed(self, now: float) -> None:
         """Decide the claims that have waited for the barrier."""
         parked = [pending for pending in self._pending.by_key.values() if pending.pin is None]
-        self._restart(parked, now)
+        self._decide_again(parked, now)
 
-    def _restart(self, pending_pins: list[PendingPin], now: float) -> None:
+    def _decide_again(self, pending_pins: list[PendingPin], now: float) -> None:
         for pending in pending_pins:
             waiters = self._pending.end(pending)
             admitted = [waiter for waiter in waiters if self._may_wait(waiter, now)]
@@ -392,15 +427,22 @@ class Primary:
     def peer_lost(self, peer: NodeName, now: float) -> None:
         """Shorten the wait for the answers of `peer`."""
         for pending in self._pending.by_key.values():
-            is_hedged = pending.pin is None and self._node.slots.holders(pending.key)[0] == peer
-            if pending.backup == peer or is_hedged:
+            awaits_primary = (
+                pending.pin is None and self._node.slots.holders(pending.key)[0] == peer
+            )
+            if pending.backup == peer or awaits_primary:
                 self._pending.hasten(pending, now + self._node.patience_s(peer))
 
     def peer_caught_up(self, peer: NodeName, now: float) -> None:
         """Send the proposals to `peer` again, because those on an earlier stream may be lost."""
-        mine = [m for m in self._pending.by_key.values() if m.backup == peer and m.pin is not None]
-        self._restart([pending for pending in mine if not pending.request], now)
-        for pending in mine:
+        for_peer = [
+            pending
+            for pending in self._pending.by_key.values()
+            if pending.backup == peer and pending.pin is not None
+        ]
+        # A pin without a request number has never been sent, so its claims are decided again.
+        self._decide_again([pending for pending in for_peer if not pending.request], now)
+        for pending in for_peer:
             if pending.request:
                 self._replicate(pending, now)
 
@@ -409,13 +451,16 @@ class Primary:
         while (key := self.timers.pop_due(now)) is not None:
             pending = self._pending.by_key[key]
             if now >= pending.deadline and pending.is_unanswered and not pending.is_overdue:
-                pending.deadline, pending.is_overdue = now + LATE_ANSWER_S, True
+                # The backup may still answer; see `LATE_ANSWER_S`.
+                pending.deadline = now + LATE_ANSWER_S
+                pending.is_overdue = True
             if now >= pending.deadline:
-                self._serve_alone(key, self._pending.end(pending), now)
+                self._answer_without_agreement(key, self._pending.end(pending), now)
             elif now >= pending.silent_at:
+                # The claims get their answers now, but the pending pin stays until its deadline.
                 self.timers.set(key, pending.deadline)
-                self._serve_alone(key, self._pending.release(pending), now)
-            else:
+                self._answer_without_agreement(key, self._pending.release(pending), now)
+            else:  # The pause of `RETRY_S` after a refusal is over.
                 self.timers.set(key, pending.silent_at)
                 self._replicate(pending, now)
 
@@ -439,6 +484,7 @@ def answering_pin(known: Pin | None, proposal: Proposal, node: LocalNode, now: f
         return renewed(known, proposal.ttl_s, now)
     if not known.is_live(now):
         return None
+    # A pin without agreement has to be agreed on first, if that is possible at the moment.
     is_agreed = known.rank >= node.rank
     return known if is_agreed or is_minority or not node.barrier.is_complete else None
 
@@ -463,15 +509,17 @@ def pin_to_propose(
     provisional = None
     epoch = _next_epoch(known, proposal, is_quorate=node.quorate)
     if known is not None and known.is_live(now) and not proposal.rejects(known):
-        provisional, epoch = known, known.epoch
+        # Such a pin fails to answer the claim only for lack of agreement, so it keeps its epoch.
+        provisional = known
+        epoch = known.epoch
     if (
         unconfirmed is not None
         and not proposal.rejects(unconfirmed)
-        and _binds(unconfirmed, epoch, node)
+        and _must_propose_again(unconfirmed, epoch, node)
     ):
-        return _proposed(unconfirmed, node.rank, proposal, now)
+        return _as_proposed(unconfirmed, node.rank, proposal, now)
     if provisional is not None:
-        return _proposed(provisional, node.rank, proposal, now)
+        return _as_proposed(provisional, node.rank, proposal, now)
     return new_pin(
         proposal, epoch=epoch, rank=node.rank, stamp_ms=stamp_ms, claimer=claimer, now=now
     )
@@ -497,7 +545,7 @@ def _next_epoch(known: Pin | None, proposal: Proposal, *, is_quorate: bool) -> i
     return epoch_after(max(epochs)) if is_quorate else max(epochs)
 
 
-def _binds(unconfirmed: Pin, epoch: int, node: LocalNode) -> bool:
+def _must_propose_again(unconfirmed: Pin, epoch: int, node: LocalNode) -> bool:
     """Return whether `unconfirmed` has to be proposed again.
 
     A minority proposes it only in the current epoch, because pins do not move there.
@@ -505,7 +553,7 @@ def _binds(unconfirmed: Pin, epoch: int, node: LocalNode) -> bool:
     return unconfirmed.epoch >= epoch if node.quorate else unconfirmed.epoch == epoch
 
 
-def _proposed(pin: Pin, rank: Rank, proposal: Proposal, now: float) -> Pin:
+def _as_proposed(pin: Pin, rank: Rank, proposal: Proposal, now: float) -> Pin:
     """Return `pin` with the rank and the lifetime that the primary proposes to the backup."""
     expires_at, _ = new_lifetime(proposal, now)
     expires_at = min(max(expires_at, pin.expires_at), pin.ends_at)
@@ -532,6 +580,7 @@ class PendingPins:
         self.waiting = 0
 
     def begin(self, key: SessionKey, waiters: list[Waiter], deadline: float) -> PendingPin:
+        """Add a pending pin for `key`, which is parked until it gets a pin to propose."""
         pending = self.by_key[key] = PendingPin(key, waiters, deadline, deadline)
         self.waiting += len(waiters)
         self.timers.set(key, deadline)
@@ -539,7 +588,8 @@ class PendingPins:
 
     def release(self, pending: PendingPin) -> list[Waiter]:
         """Return the claims that wait for the pending pin, which then no longer wait."""
-        waiters, pending.waiters = pending.waiters, []
+        waiters = pending.waiters
+        pending.waiters = []
         self.waiting -= len(waiters)
         return waiters
 
@@ -562,56 +612,60 @@ class HolderQueries:
     def __init__(self, node: LocalNode, unconfirmed: UnconfirmedPins) -> None:
         self._node = node
         self._unconfirmed = unconfirmed
-        self._questions: dict[int, tuple[SessionKey, PeerRun]] = {}
-        self._asked_at: dict[tuple[SessionKey, PeerRun], tuple[int, float]] = {}
+        self._by_request: dict[int, tuple[SessionKey, PeerRun]] = {}
+        """The key and the addressee of each open query, by its request number."""
+        self._by_holder: dict[tuple[SessionKey, PeerRun], tuple[int, float]] = {}
+        """The request number and the time of each open query."""
 
     def __len__(self) -> int:
-        return len(self._questions)
+        return len(self._by_request)
 
     def ask(self, key: SessionKey, pin: Pin, now: float) -> None:
         """Ask each connected member that may hold `pin`, which this node has proposed."""
-        for run in sorted(self._unconfirmed.possible_holders(key)):
-            if self._node.lives.get(run.name) != run:
-                if self._is_gone(run):
-                    self._unconfirmed.give_up(key, run)
+        for holder in sorted(self._unconfirmed.possible_holders(key)):
+            if self._node.lives.get(holder.name) != holder:  # That process is not connected.
+                if self._is_gone(holder):
+                    self._unconfirmed.give_up(key, holder)
                 continue
-            asked, at = self._asked_at.get((key, run), (0, -QUESTION_S))
-            if now < at + QUESTION_S:
+            last_request, sent_at = self._by_holder.get((key, holder), (0, -QUERY_RETRY_S))
+            if now < sent_at + QUERY_RETRY_S:
                 continue
-            self._forget(asked)
-            while len(self._questions) >= QUESTIONS_MAX:
-                self._forget(next(iter(self._questions)))
+            self._forget(last_request)
+            while len(self._by_request) >= QUERIES_MAX:
+                self._forget(next(iter(self._by_request)))
             request = self._node.next_request()
-            self._questions[request] = (key, run)
-            self._asked_at[key, run] = (request, now)
+            self._by_request[request] = (key, holder)
+            self._by_holder[key, holder] = (request, now)
             proposal = proposal_from_pin(key, pin, now=now)
             claim = claim_from_proposal(proposal, request=request, is_hedged=True)
-            self._node.send(run.name, claim)
+            self._node.send(holder.name, claim)
 
-    def _is_gone(self, run: PeerRun) -> bool:
-        """Return whether the disconnected peer process `run` can no longer announce its pins.
+    def _is_gone(self, holder: PeerRun) -> bool:
+        """Return whether the disconnected peer process `holder` can no longer announce its pins.
 
         That takes a complete barrier, and a view that agrees with the streams: either the member is
         in the view and a new process of it is connected, or it is neither in the view nor
         connected. An excused member owns no slots, but it is alive, so it counts as in the view.
         """
         node = self._node
-        is_in_view = run.name in node.slots.owners or run.name == node.excused
-        has_restarted = run.name in node.lives  # The stream is not to `run`, so to another process.
+        is_in_view = holder.name in node.slots.owners or holder.name == node.excused
+        has_restarted = (
+            holder.name in node.lives
+        )  # The stream is not to `holder`, so to another process.
         is_replaced = is_in_view and has_restarted
         has_left = not is_in_view and not has_restarted
         return node.barrier.is_complete and (is_replaced or has_left)
 
     def answered(self, sender: NodeName, answer: ClaimAnswer) -> bool:
         """Return whether `answer` ends a query; if so, `sender` holds no pin proposed earlier."""
-        question = self._questions.get(answer.request)
-        if question is None or question[1].name != sender:
+        query = self._by_request.get(answer.request)
+        if query is None or query[1].name != sender:
             return False
         self._forget(answer.request)
-        self._unconfirmed.released(*question, upto=answer.request)
+        self._unconfirmed.released(*query, upto=answer.request)
         return True
 
     def _forget(self, request: int) -> None:
-        question = self._questions.pop(request, None)
-        if question is not None:
-            del self._asked_at[question]
+        query = self._by_request.pop(request, None)
+        if query is not None:
+            del self._by_holder[query]

@@ -2,7 +2,7 @@ import pytest
 
 from meshlb.core.pins import primary as primary_module
 from meshlb.core.pins.events import Send
-from meshlb.core.pins.primary import QUESTION_S, HolderQueries
+from meshlb.core.pins.primary import QUERY_RETRY_S, HolderQueries
 from meshlb.core.pins.replica import Replica
 from meshlb.core.pins.slots import LocalNode, PeerRun, SlotMap
 from meshlb.core.pins.unconfirmed import UnconfirmedPins
@@ -60,8 +60,8 @@ def test_only_the_queried_peer_can_answer_and_only_once(rig: AskingPrimary) -> N
 
 def test_a_question_is_put_again_after_a_while_and_not_at_once(rig: AskingPrimary) -> None:
     first = rig.ask()
-    assert rig.ask(NOW + QUESTION_S / 2) == {}
-    second = rig.ask(NOW + QUESTION_S)
+    assert rig.ask(NOW + QUERY_RETRY_S / 2) == {}
+    second = rig.ask(NOW + QUERY_RETRY_S)
     assert second.keys() == first.keys()
     assert len(rig.queries) == 2
     assert not rig.answer(B.name, first[B.name])
@@ -96,7 +96,7 @@ def test_a_proposal_is_forgotten_once_its_holders_are_gone_or_caught_up(
 
 
 def test_questions_are_bounded(rig: AskingPrimary, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(primary_module, "QUESTIONS_MAX", 1)
+    monkeypatch.setattr(primary_module, "QUERIES_MAX", 1)
     questions = rig.ask()
     assert len(rig.queries) == 1
     assert sum(rig.answer(peer, question) for peer, question in questions.items()) == 1
