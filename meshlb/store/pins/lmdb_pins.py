@@ -1,28 +1,31 @@
 """Stores the pins of this node in LMDB: they survive a restart, and other processes can read them.
 
-Pins are committed together with the *counts* of live pins for each backend, and the *sums*: a
-checksum for each *bucket* (range of keys), by which nodes compare their tables. Every record is
-stored as it is given; `meshlb.core.pins` decides which of two pins stays.
+Every record is stored as it is given; `meshlb.core.pins` decides which of two pins stays. A commit
+also saves the counts of live pins for each backend, and the *sums*: a checksum for each bucket
+(range of keys), by which nodes compare their tables.
 
 A read sees every `put` at once. `commit` makes them survive the end of the process (see
 `environment`), and is called once for each batch of events, before any message about them is sent.
-Two things are in memory: `RecentCache` has the records that were used lately, and `UnwrittenPins`
-those that are not committed yet.
 
-The *tables* are LMDB's databases. A record refers to the *names* of its pool, backend and node by
-numbers (`NameNumbers`). A *retired* pin has expired and is not counted, but is still stored.
-*Notes* are metadata, such as `last_contact`. *Table time* is the clock by which pins expire.
+A pin passes three stages, and a read searches them in this order, behind a cache (`_recent`):
 
-A pin moves from `_unwritten` (by `put`) to `_batch` and the journal (by `commit`), and later to
-the tables. A commit is one *group* (entry) in the write-ahead journal (`pin_journal`).
+    after `put`       it is only in memory, in `_unwritten`
+    after `commit`    it is in the write-ahead journal (`pin_journal`), and in `_batch` for reads
+    later             it is in the *tables*, which are LMDB's databases
 
-Each cycle of the journal has a random id, its *generation*, and three phases:
+A record refers to the names of its pool, backend and node by numbers (`NameNumbers`). A *retired*
+pin has expired and is not counted, but is still stored. *Notes* are metadata, such as
+`last_contact`. *Table time* is the clock by which pins expire.
 
-    filling    Commits go to the journal, and their rows stay in a `PinBatch`.
-    emptying   The batch is large enough. The tables get it in slices, in the order of keys.
-    switching  The last slice brings the counts and sums, and names a generation in the other file.
-               Until it is on the disk, each commit goes to both files, so the generation that a
-               worker or the next start finds in the tables is complete.
+A commit is one *group* (entry) of the journal. Each cycle of the journal has a random id, its
+*generation*; without a journal, `_batch.generation` is empty. A cycle has three phases:
+
+    filling    Commits go to the journal, and their rows stay in `_batch`.
+    emptying   The batch is large enough (`_is_emptying`). The tables get it in slices, in the order
+               of keys.
+    switching  The last slice brings the counts and sums, and names a generation in the other file
+               (`_next_batch`). Until it is on the disk, each commit goes to both files, so the
+               generation that a worker or the next start finds in the tables is complete.
 
 The second file, the *bridge*, is emptied at once. A thread waits for the flushes of this cycle
 (`BackgroundWriter`). Whatever the journal cannot take goes to the tables while the caller waits: a
@@ -146,8 +149,8 @@ class UnwrittenPins(dict[SessionKey, Pin]):
             return
         if self._keys is None:
             self._keys = sorted(self)
-        for place in range(bisect_right(self._keys, after), len(self._keys)):
-            key = self._keys[place]
+        for index in range(bisect_right(self._keys, after), len(self._keys)):
+            key = self._keys[index]
             if upto is not None and key > upto:
                 return
             yield key, self[key]
@@ -169,7 +172,7 @@ then stay in memory, as on a full disk."""
 
 SLICE_PINS = 1_024
 """The rows of a batch that one transaction writes. All at once would stop the node for too long,
-and need the room of the table twice."""
+and need the disk space of the table twice."""
 
 UNUSED_NAMES_MAX: Final = 1_024
 """How many unused names justify writing the journal to the tables early, to free their numbers."""
@@ -193,7 +196,7 @@ class LmdbPins:
             prolonged.
         on_provisional: called with the key of each live provisional pin that a sweep finds.
         names: the numbers that stand for names in records.
-        room: the bound of the records on disk, and the pins beyond it.
+        room: the quota of records on disk, and the pins beyond it, which stay in memory.
         buckets: the sums of the table.
         environment: the LMDB environment, for other processes that read the store.
     """
@@ -219,7 +222,7 @@ class LmdbPins:
         self.on_degraded: Callable[[bool], None] = lambda is_degraded: None
         """Called when writing has failed, and when it works again."""
         self._sweep_at = 0.0
-        """The earliest table time at which a record needs the sweep, as far as it has got."""
+        """The earliest table time at which a record needs the sweep, among those seen so far."""
         self.forgotten = 0
         self.on_expiring_tombstone: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
         self.on_provisional: Callable[[SessionKey], None] = lambda key: None
@@ -235,28 +238,28 @@ class LmdbPins:
         self.names = NameNumbers()
         self._are_all_names_used = False
         """Whether a search for unused names has failed in this round of the sweep."""
-        self._before: tables.TableSet | None = None  # The table that a peer's copy has replaced.
+        self._replaced_tables: tables.TableSet | None = None  # Replaced by a peer's copy.
         self._incoming: IncomingTable | None = None
-        self._drops_replaced = False
-        self._retry_at = 0.0
-        self._swept: SessionKey | None = None  # The sweep's cursor; None between rounds.
+        self._must_drop_replaced = False
+        self._retry_at = 0.0  # The monotonic time of the next attempt to write, if `degraded`.
+        self._sweep_cursor: SessionKey | None = None  # None between the sweep's rounds.
         self._is_open = True
-        self._offset_ms = 0
+        self._clock_offset_ms = 0
         """How far table time is ahead of the wall clock, as saved."""
         self._unsaved_notes: Rows = {}
-        self._contact_due = -math.inf
+        self._contact_due_at = -math.inf
         """The table time from which `note_contact` commits again."""
         self._journals: dict[str, Journal] = {}
         self._writer = BackgroundWriter(self.environment)
-        self._next: PinBatch | None = None
+        self._next_batch: PinBatch | None = None
         """The batch of the next generation, while the commit that switches to it is under way."""
         self._is_spare_ready = False  # The spare is the journal file that is not in use.
         self._rows_since_slice = 0
-        self._syncing_since = math.inf
-        self._journal_at = math.inf
+        self._syncing_since = math.inf  # The monotonic time at which a running `sync` began.
+        self._journal_allowed_at = math.inf
         """The monotonic time from which a journal may begin."""
-        self._batch_pins = batch_pins(0, self.room.records_max)
-        self._syncing = threading.Lock()
+        self._batch_pins_max = batch_pins(0, self.room.records_max)
+        self._sync_lock = threading.Lock()
         self._open()
 
     def _open(self) -> None:
@@ -270,7 +273,7 @@ class LmdbPins:
         with contextlib.suppress(StoreError):  # Workers open the files when they start.
             for name in (JOURNAL, BRIDGE):
                 self._journals[name] = Journal(self.environment.directory, name, flushes_name=False)
-        if self._batch.groups < groups_needed:
+        if self._batch.groups < groups_needed:  # The journal has lost groups that the tables have.
             self._batch.groups = groups_needed
             self._recount()
         self._batch.flushed = self._batch.groups
@@ -279,10 +282,11 @@ class LmdbPins:
 
     def _open_tables(self, transaction: Any) -> int:
         """Load the tables and their journal; return the number of groups that they rely on."""
-        environment, directory = self.environment.lmdb, self.environment.directory
+        environment = self.environment.lmdb
+        directory = self.environment.directory
         meta = self._meta = environment.open_db(b"meta", txn=transaction)
         tables.check_format(transaction, meta, directory)
-        self._tables, self._before = tables.open_used(environment, transaction, meta)
+        self._tables, self._replaced_tables = tables.open_used(environment, transaction, meta)
         self._names_table = environment.open_db(b"names", txn=transaction)
         try:
             generation, groups_needed = tables.journal_named(transaction, meta)
@@ -307,7 +311,7 @@ class LmdbPins:
         sums: Sequence[int] = ()
         after: SessionKey | None = SessionKey(b"")
         while after is not None:
-            page, after = self._committed(after, RUN_PINS_MAX)
+            page, after = self._committed_page(after, RUN_PINS_MAX)
             sums = summed_up(page, self.names, sums)
             for _, value in page:
                 if (pin := self._unpack(value)) is not None and not is_retired(value):
@@ -323,7 +327,7 @@ class LmdbPins:
 
     def _table_sets(self) -> list[tables.TableSet]:
         copy = None if self._incoming is None else self._incoming.tables
-        return [each for each in (self._tables, self._before, copy) if each is not None]
+        return [each for each in (self._tables, self._replaced_tables, copy) if each is not None]
 
     # Contact -----------------------------------------------------------------------------
 
@@ -341,26 +345,26 @@ class LmdbPins:
 
         If nothing else has changed, it is saved after `IDLE_CONTACT_S`, the next write or `close`.
         """
-        is_due = now >= self._contact_due or members != self.last_count()
+        is_due = now >= self._contact_due_at or members != self.last_count()
         now_ms = round(now * MS_PER_S)
         self._note(clock_steps.CONTACT_KEY, now_ms.to_bytes(8, "little"))
         self._note(_COUNT_KEY, members.to_bytes(2, "little"))
-        if self._offset_ms:
+        if self._clock_offset_ms:
             self._note_step(now_ms)
         if is_due or self.degraded is not None:
             self._commit()
-            self._contact_due = now + IDLE_CONTACT_S
+            self._contact_due_at = now + IDLE_CONTACT_S
 
     def note_wall_clock(self, now: float, wall_s: float) -> None:
         """Save a step of the wall clock against table time, if there was one. Never raises."""
         offset_ms = round((now - wall_s) * MS_PER_S)
-        if abs(offset_ms - self._offset_ms) > DRIFT_MS:
-            self._offset_ms = offset_ms
+        if abs(offset_ms - self._clock_offset_ms) > DRIFT_MS:
+            self._clock_offset_ms = offset_ms
             self._note_step(round(now * MS_PER_S))
             self._commit()
 
     def _note_step(self, now_ms: int) -> None:
-        step = clock_steps.note(self._notes, now_ms=now_ms, offset_ms=self._offset_ms)
+        step = clock_steps.note(self._notes, now_ms=now_ms, offset_ms=self._clock_offset_ms)
         self._note(clock_steps.STEP_KEY, step)
 
     def _note(self, key: bytes, value: bytes) -> None:
@@ -373,7 +377,7 @@ class LmdbPins:
         by_ms = clock_steps.step_ms(self._notes, round(wall_s * MS_PER_S))
 
         def follow(transaction: Any) -> None:
-            pins = [each.pins for each in (self._tables, self._before) if each is not None]
+            pins = [each.pins for each in (self._tables, self._replaced_tables) if each is not None]
             clock_steps.follow(transaction, self._meta, pins, by_ms)
 
         try:
@@ -398,20 +402,23 @@ class LmdbPins:
         return self._recent.get(key) or self._unwritten.get(key) or self._read(key)
 
     def _read(self, key: SessionKey) -> Pin | None:
-        value = self._value(key)
+        """Return the committed record of `key`, or else its pin beyond the quota."""
+        value = self._committed_value(key)
         if value is None:
             if self.room.counts and (pin := self.room.get(key)) is not None:
                 return pin
             cache_key(self._absent, key, ABSENT_KEYS_MAX)
             return None
         pin = self._unpack(value)
+        # Retired pins stay out of the cache, as `put` takes each cached pin for a counted one.
         if pin is not None and not is_retired(value):
             self._recent.put(key, pin)
         return pin
 
-    def _value(self, key: SessionKey) -> bytes | None:
+    def _committed_value(self, key: SessionKey) -> bytes | None:
+        """Return the packed record of `key` as it was last committed."""
         if key in self._batch.pins:
-            return self._batch.pins[key]
+            return self._batch.pins[key]  # This is None if the sweep has removed the record.
         value: bytes | None = self.environment.read().get(key, db=self._tables.pins)
         return value
 
@@ -462,7 +469,7 @@ class LmdbPins:
         Returns:
             The records, and the key to continue after; None at the end.
         """
-        stored, upto = self._committed(after, limit)
+        stored, upto = self._committed_page(after, limit)
         if self._unwritten or self.room.counts:
             merged = dict(stored)
             in_memory = self._unwritten.between(after or b"", upto), self.room.between(after, upto)
@@ -470,17 +477,17 @@ class LmdbPins:
                 with contextlib.suppress(StoreError):  # All numbers of names are taken.
                     merged[key] = pack(pin, self.names)
             stored = sorted(merged.items())[:limit]
-        return stored, _last(stored, limit)
+        return stored, _continue_after(stored, limit)
 
-    def _committed(
+    def _committed_page(
         self, after: SessionKey | None, limit: int
     ) -> tuple[list[Stored], SessionKey | None]:
         """Return the same as `_page`, but only from the tables and the journal."""
         found: list[Stored] = []
         while len(found) < limit:
-            stored, upto = self._stored(after, limit, self._tables)
+            stored, upto = self._table_page(after, limit, self._tables)
             if rows := self._batch.between(after, upto, limit):
-                if len(rows) == limit:
+                if len(rows) == limit:  # The batch may have more, so the page has to end here.
                     upto = SessionKey(next(reversed(rows)))
                     stored = [row for row in stored if row[0] <= upto]
                 merged = (dict(stored) | rows).items()
@@ -488,9 +495,9 @@ class LmdbPins:
             found += stored[: limit - len(found)]
             if (after := upto) is None:
                 break
-        return found, _last(found, limit)
+        return found, _continue_after(found, limit)
 
-    def _stored(
+    def _table_page(
         self, after: SessionKey | None, limit: int, table_set: tables.TableSet
     ) -> tuple[list[Stored], SessionKey | None]:
         """Return the same as `_page`, but only from the tables."""
@@ -499,7 +506,7 @@ class LmdbPins:
         if is_there and cursor.key() == after:
             is_there = cursor.next()
         stored = list(islice(cursor.iternext(), limit)) if is_there else []
-        return stored, _last(stored, limit)
+        return stored, _continue_after(stored, limit)
 
     def __len__(self) -> int:
         """The number of live pins, without tombstones and pins that the sweep has found expired."""
@@ -522,8 +529,13 @@ class LmdbPins:
 
     def put(self, key: SessionKey, pin: Pin) -> None:
         """Store `pin` as the record of `key`. Reads see it at once; `commit` makes it durable."""
+        # `known` is the key's present record, and `counted` the same unless it is retired.
         known = counted = self._recent.get(key) or self._unwritten.get(key)
-        if known is None and key not in self._absent and (value := self._value(key)) is not None:
+        if (
+            known is None
+            and key not in self._absent
+            and (value := self._committed_value(key)) is not None
+        ):
             known = self._unpack(value)
             counted = None if known is None or is_retired(value) else known
         self._absent.discard(key)
@@ -544,7 +556,8 @@ class LmdbPins:
 
     def _admit(self, key: SessionKey, pin: Pin) -> bool:
         """Enter the pin of a key without a record on disk; return False if it stays in memory."""
-        room, known = self.room, None
+        room = self.room
+        known = None
         if room.counts and room.get(key) is not None:
             known = room.pop(key)
             self.buckets.changed.add(bucket_of(key))  # The sum on disk did not include it.
@@ -553,16 +566,17 @@ class LmdbPins:
         if room.fits_on_disk(pin) or not pin.backend or (known and known.backend != pin.backend):
             room.records += 1
             return True
-        if (oldest := room.add(key, pin)) is not None:
-            self.forgotten += oldest in room.waiting
+        if (oldest := room.add(key, pin)) is not None:  # The memory for such pins is full, too.
+            self.forgotten += oldest in room.waiting  # Trial pins do not count as lost.
             self.buckets.flip(oldest, room.pop(oldest))
         return False
 
     def fit_to_disk(self, now: float, available_bytes: int) -> None:
         """Set `room.records_max` from the free space; write or drop some of the pins in memory."""
         room = self.room
-        room.now, room.records_max = now, records_max(available_bytes)
-        self._batch_pins = batch_pins(len(self), room.records_max)
+        room.now = now
+        room.records_max = records_max(available_bytes)
+        self._batch_pins_max = batch_pins(len(self), room.records_max)
         if not self._batch.generation:
             self._count_records()
         for key, pin in room.review():
@@ -575,14 +589,14 @@ class LmdbPins:
         on_disk = self.environment.read().stat(self._tables.pins)["entries"]
         self.room.records = on_disk + len(self._batch.pins) + len(self._unwritten)
 
-    def _write_from_memory(self) -> None:
+    def _write_pins_beyond_quota(self) -> None:
         """Write the newest pins that are only in memory, exceeding `records_max` by up to half."""
         room = self.room
         bound = room.records_max
         latest = chain(reversed(room.waiting.items()), reversed(room.trial.items()))
-        kept = list(latest)[: max(0, bound + bound // 2 - room.records)]
-        room.records_max = sys.maxsize
-        for key, pin in kept:
+        to_write = list(latest)[: max(0, bound + bound // 2 - room.records)]
+        room.records_max = sys.maxsize  # So `put` admits them all to the disk.
+        for key, pin in to_write:
             self.put(key, pin)
         room.records_max = bound
         self.commit()
@@ -590,18 +604,24 @@ class LmdbPins:
     def commit(self) -> None:
         """Make every `put` so far durable. Never raises; see `degraded`."""
         is_saved = self._tables.counts.is_saved and not self.names.has_freed
-        if self._unwritten or not is_saved or self._drops_replaced:
-            self._contact_due = -math.inf
+        if self._unwritten or not is_saved or self._must_drop_replaced:
+            self._contact_due_at = -math.inf
             self._commit()
 
     @fatal("the commits of the stores")
     def _commit(self, *, to_tables: bool = False, ends_journal: bool = False) -> None:
+        """Commit even if no pin has changed. After a failure, try only every `RETRY_S`.
+
+        Args:
+            to_tables: write to the tables, together with the whole batch, and not to the journal.
+            ends_journal: do the same, and begin no further generation.
+        """
         if self.degraded is not None and time.monotonic() < self._retry_at:
-            self._bound_memory()
+            self._limit_unwritten()
             return
         try:
             rows = self._pack_unwritten()
-            if to_tables or ends_journal or self._drops_replaced:
+            if to_tables or ends_journal or self._must_drop_replaced:
                 self._write_pins(rows, ends_journal=ends_journal)
             else:
                 self._save(rows)
@@ -617,15 +637,16 @@ class LmdbPins:
 
     def _save(self, rows: PinRows) -> None:
         """Commit `rows` to the journal, or else to the tables; may raise StoreError."""
-        if self._append(rows):
+        if self._append_to_journal(rows):
             return
         self._refuse_if_busy()
         if self._batch.generation:
             self._write_pins(rows)
-        else:
+        else:  # `is_disk_busy` judges the disk by the time that this takes.
             self._writer.timed(partial(self._write_pins, rows))
 
     def _refuse_if_busy(self) -> None:
+        """Raise `StoreError` if the disk is too slow to wait for, except during `close`."""
         if self._is_open and self.is_disk_busy():
             raise StoreError(f"the disk of {self.environment.directory} is too slow")
 
@@ -635,6 +656,7 @@ class LmdbPins:
         if is_late or not self._writer.finish(BUSY_S_MAX):
             return True
         if was_slow := self._writer.took_s > BUSY_S_MAX:
+            # A commit without pins measures the disk again, in the background.
             self._writer.commit(partial(self._put_slice, {}), lambda outcome: None)
         return was_slow
 
@@ -643,7 +665,7 @@ class LmdbPins:
         names = self.names
         try:
             return {key: pack(pin, names) for key, pin in self._unwritten.items()}
-        except StoreError:
+        except StoreError:  # All numbers of names are taken.
             if not self._are_all_names_used:
                 self._collect_names()
         values: PinRows = {}
@@ -653,7 +675,7 @@ class LmdbPins:
             except StoreError:  # Waiting for a number would stop the sweep that frees one.
                 self._are_all_names_used = True
                 self._unwritten.remove(key)
-                self._forget(key, pin)
+                self._roll_back(key, pin)
         return values
 
     def _collect_names(self) -> None:
@@ -692,16 +714,20 @@ class LmdbPins:
     def _write_pins(self, rows: PinRows, *, ends_journal: bool = False) -> None:
         """Write the batch and `rows` to the tables, and wait for the disk."""
         self._writer.finish()
-        batch, journal, generation = self._batch, self._journal, b""
+        batch = self._batch
+        journal = self._journal
+        generation = b""  # The next generation; without one, the journal ends.
         if batch.generation and journal is not None and journal.is_writable and not ends_journal:
             generation = new_generation(file_of(batch.generation))
 
         def write(transaction: Any) -> None:
             self._put_batch(transaction, rows, generation)
-            if self._drops_replaced and self._before is not None:
-                tables.drop_replaced(self.environment.lmdb, transaction, self._meta, self._before)
+            if self._must_drop_replaced and self._replaced_tables is not None:
+                tables.drop_replaced(
+                    self.environment.lmdb, transaction, self._meta, self._replaced_tables
+                )
 
-        # Each slice costs two flushes, but a nearly full disk has room only for small ones.
+        # Each slice costs two flushes, but a nearly full disk has space only for small ones.
         limit = max(8 * SLICE_PINS, len(batch.pins) // 8)
         while len(batch.pins) > SLICE_PINS:
             part = batch.between(None, None, limit)
@@ -718,13 +744,15 @@ class LmdbPins:
         self._tables.saved(self.buckets)
         self._unsaved_notes.clear()
         if batch.generation:
-            self._batch, self._is_spare_ready = PinBatch(generation), False
+            self._batch = PinBatch(generation)
+            self._is_spare_ready = False
             if journal is not None:
                 if journal.has_failed:
-                    self._journal_at = time.monotonic() + JOURNAL_RETRY_S
+                    self._journal_allowed_at = time.monotonic() + JOURNAL_RETRY_S
                 journal.begin(generation)
-        if self._drops_replaced:
-            self._before, self._drops_replaced = None, False
+        if self._must_drop_replaced:
+            self._replaced_tables = None
+            self._must_drop_replaced = False
 
     def _put_slice(self, rows: PinRows, transaction: Any) -> None:
         """Write some rows of the batch, and record how many journal groups they depend on."""
@@ -746,6 +774,7 @@ class LmdbPins:
         self._tables.put(transaction, batch.pins | rows)
 
     def _degrade(self, reason: str) -> None:
+        """Continue from memory after a failed write."""
         if self.degraded is None:
             _log.error(
                 "cannot write the stick table to disk: new pins are lost if this node stops",
@@ -754,7 +783,7 @@ class LmdbPins:
         self.degraded = reason
         self.on_degraded(True)
         self._retry_at = time.monotonic() + RETRY_S
-        self._bound_memory()
+        self._limit_unwritten()
 
     def _recover(self) -> None:
         if self.degraded is not None and not self._unwritten:
@@ -767,19 +796,19 @@ class LmdbPins:
             self.on_degraded(False)
             self.environment.on_write(True)
 
-    def _bound_memory(self) -> None:
+    def _limit_unwritten(self) -> None:
         excess = len(self._unwritten) - UNWRITTEN_PINS_MAX
         for key, pin in self._unwritten.forget_oldest(excess):
-            self._forget(key, pin)
+            self._roll_back(key, pin)
 
-    def _forget(self, key: SessionKey, pin: Pin) -> None:
+    def _roll_back(self, key: SessionKey, pin: Pin) -> None:
         """Go back from `pin`, which was never written, to the record on disk if there is one."""
         self._recent.drop(key)
         self._tables.counts.change(pin, -1)
         self.forgotten += 1
         stored = self.get(key)
         self.buckets.replace(key, pin, stored)
-        if stored is not None and (value := self._value(key)) and not is_retired(value):
+        if stored is not None and (value := self._committed_value(key)) and not is_retired(value):
             self._tables.counts.change(stored, 1)
 
     # The journal -------------------------------------------------------------------------
@@ -793,29 +822,30 @@ class LmdbPins:
         if self._journal is None:
             _log.warning("cannot open the journal of pins: each pin will write more to the disk")
         else:
-            self._batch_pins = batch_pins(len(self), self.room.records_max)
-            is_first, self._journal_at = self._journal_at == math.inf, -math.inf
-            if is_first and self.wants_journal and self.prepare_journal():
+            self._batch_pins_max = batch_pins(len(self), self.room.records_max)
+            is_first_call = self._journal_allowed_at == math.inf
+            self._journal_allowed_at = -math.inf
+            if is_first_call and self.wants_journal and self.prepare_journal():
                 self.begin_journal()
 
     @property
     def wants_journal(self) -> bool:
         """Whether it is time for `prepare_journal` and `begin_journal`."""
-        is_busy = self._batch.generation or self.degraded
-        return not is_busy and time.monotonic() >= self._journal_at
+        is_running_or_degraded = self._batch.generation or self.degraded
+        return not is_running_or_degraded and time.monotonic() >= self._journal_allowed_at
 
     def prepare_journal(self) -> bool:
         """Return whether the file is ready for `begin_journal`; this waits for the disk."""
         assert not self._batch.generation
-        if self._prepare(JOURNAL):
+        if self._prepare_file(JOURNAL):
             return True
-        self._journal_at = time.monotonic() + JOURNAL_RETRY_S
+        self._journal_allowed_at = time.monotonic() + JOURNAL_RETRY_S
         return False
 
-    def _prepare(self, name: str) -> bool:
-        with self._syncing:
+    def _prepare_file(self, name: str) -> bool:
+        with self._sync_lock:
             journal = self._journals.get(name)
-            return journal is not None and journal.resize(self._batch_pins * ROOM_BYTES_PER_PIN)
+            return journal is not None and journal.resize(self._batch_pins_max * ROOM_BYTES_PER_PIN)
 
     @fatal("the commits of the stores")
     def begin_journal(self) -> None:
@@ -827,27 +857,31 @@ class LmdbPins:
         try:
             self._write(lambda it: tables.name_journal(it, self._meta, generation))
         except StoreError as error:
-            self._journal_at = time.monotonic() + JOURNAL_RETRY_S
+            self._journal_allowed_at = time.monotonic() + JOURNAL_RETRY_S
             self._degrade(str(error))
             return
         self._count_records()
         self._batch = PinBatch(generation)
         self._journal.begin(generation)
 
-    def _append(self, rows: PinRows) -> bool:
+    def _append_to_journal(self, rows: PinRows) -> bool:
         """Journal `rows` with their names, counts, sums and notes; return False on failure."""
-        names, counts, buckets = self.names, self._tables.counts, self.buckets
-        journal, following = self._journal, self._next
+        names = self.names
+        counts = self._tables.counts
+        buckets = self.buckets
+        journal = self._journal
+        next_batch = self._next_batch
         if not self._batch.generation or journal is None or names.has_freed or self.degraded:
             return False
+        # The saved sums leave out the pins that are only in memory; XOR removes their share.
         in_memory = self.room.sums
         sums = {at: buckets.sum_of(at) ^ in_memory.get(at, 0) for at in buckets.changed}
         all_rows = rows, names.unsaved(), counts.unsaved(names), self._unsaved_notes
         if not self._batch.append(journal, all_rows, sums):
             return False
-        if following is not None:
-            spare = self._journals[file_of(following.generation)]
-            if not following.append(spare, all_rows, sums):
+        if next_batch is not None:  # During a switch, each commit goes to both files.
+            spare = self._journals[file_of(next_batch.generation)]
+            if not next_batch.append(spare, all_rows, sums):
                 return False
         names.saved()
         counts.saved()
@@ -858,12 +892,13 @@ class LmdbPins:
 
     def _is_emptying(self) -> bool:
         """Return whether the batch is being written to the tables, or is due to be."""
-        batch, journal = self._batch, self._journal
+        batch = self._batch
+        journal = self._journal
         return bool(batch.generation) and (
-            batch.written_upto is not None
-            or self._next is not None
-            or len(batch.pins) >= self._batch_pins
-            or journal is not self._journals.get(JOURNAL)
+            batch.written_upto is not None  # The emptying has begun.
+            or self._next_batch is not None
+            or len(batch.pins) >= self._batch_pins_max
+            or journal is not self._journals.get(JOURNAL)  # The bridge is emptied at once.
             or journal is None
             or journal.filled > FILLED_MAX
             or journal.has_failed
@@ -872,23 +907,24 @@ class LmdbPins:
     def empty_journal(self, limit: int = 0) -> bool:
         """Go on writing the batch to the tables; return whether more than a slice is left."""
         if not self._writer.finish(0):
-            return True
+            return True  # The writer is still busy with its previous job.
         batch = self._batch
         # Slices grow with the rate of new pins, so that emptying keeps ahead of them.
         limit = limit or min(SLICE_PINS + 8 * self._rows_since_slice, 16 * SLICE_PINS)
         rows = batch.between(batch.written_upto, None, limit)
-        if len(rows) < limit or self.degraded:
+        if len(rows) < limit or self.degraded:  # The last slice is left to `_switch`.
             return False
 
-        def take(outcome: bool | StoreError) -> None:
+        def on_committed(outcome: bool | StoreError) -> None:
             if self._is_written(outcome):
                 batch.forget(rows)
 
         self._rows_since_slice = 0
-        self._writer.commit(partial(self._put_slice, rows), take)
+        self._writer.commit(partial(self._put_slice, rows), on_committed)
         return True
 
     def _is_written(self, outcome: bool | StoreError) -> bool:
+        """Return whether a background commit has succeeded; degrade the store if it has failed."""
         if isinstance(outcome, StoreError):
             self._degrade(str(outcome))
         return outcome is True
@@ -900,11 +936,11 @@ class LmdbPins:
             return
         journal = self._journal
         if journal is None or not journal.is_writable:
-            self._commit()
+            self._commit()  # The journal cannot take this, so the tables get the whole batch.
             return
         spare = BRIDGE if file_of(self._batch.generation) == JOURNAL else JOURNAL
 
-        def take(is_ready: bool) -> None:
+        def on_prepared(is_ready: bool) -> None:
             self._is_spare_ready = is_ready
             journal.has_failed |= not is_ready
 
@@ -913,21 +949,22 @@ class LmdbPins:
         if self._is_spare_ready:
             self._switch(spare)
         else:
-            self._writer.run(partial(self._prepare, spare), take)
+            self._writer.run(partial(self._prepare_file, spare), on_prepared)
 
     def _switch(self, spare: str) -> None:
         """Commit the last slice in the background, and begin a generation in the file `spare`."""
-        following = self._next = PinBatch(new_generation(spare))
-        self._journals[spare].begin(following.generation)
-        self._is_spare_ready, self._rows_since_slice = False, 0
+        next_batch = self._next_batch = PinBatch(new_generation(spare))
+        self._journals[spare].begin(next_batch.generation)
+        self._is_spare_ready = False
+        self._rows_since_slice = 0
 
-        def take(outcome: bool | StoreError) -> None:
+        def on_committed(outcome: bool | StoreError) -> None:
             if self._is_written(outcome):
-                self._batch = following
+                self._batch = next_batch
                 self._count_records()
-            self._next = None
+            self._next_batch = None
 
-        self._writer.commit(lambda it: self._put_batch(it, {}, following.generation), take)
+        self._writer.commit(lambda it: self._put_batch(it, {}, next_batch.generation), on_committed)
 
     def _end_journal(self) -> bool:
         """Write all of the journal to the tables; return False if the disk refuses that."""
@@ -941,7 +978,11 @@ class LmdbPins:
         return self.environment.needs_sync or bool(self._unflushed())
 
     def _unflushed(self) -> list[PinBatch]:
-        return [it for it in (self._next, self._batch) if it is not None and it.flushed < it.groups]
+        return [
+            it
+            for it in (self._next_batch, self._batch)
+            if it is not None and it.flushed < it.groups
+        ]
 
     def sync(self) -> None:
         """Make every commit so far survive a power cut; call it in a thread.
@@ -949,7 +990,7 @@ class LmdbPins:
         Raises:
             StoreError: the disk fails.
         """
-        with self._syncing:
+        with self._sync_lock:
             self._syncing_since = time.monotonic()
             try:
                 for batch in self._unflushed():
@@ -974,7 +1015,7 @@ class LmdbPins:
         Raises:
             StoreError: the disk is full or fails.
         """
-        if self._before is not None:
+        if self._replaced_tables is not None:
             raise StoreError("the table that the previous copy has replaced is still on the disk")
         self._refuse_if_busy()
         self._incoming = None
@@ -982,7 +1023,7 @@ class LmdbPins:
         return self._incoming
 
     def _adopt(self, copy: tables.TableSet, sums: Sequence[int]) -> None:
-        """Make a complete copy the table in use, and keep the old table as `_before`."""
+        """Make a complete copy the table in use, and keep the old table as `_replaced_tables`."""
         self._commit(to_tables=True)
         if self._unwritten or self.room.counts or self.degraded:
             raise StoreError("pins that are only in memory cannot be replaced")
@@ -994,16 +1035,20 @@ class LmdbPins:
 
         self._write(activate)
         self.buckets.restart(sums)
-        self._before, self._tables, self._incoming = self._tables, copy, None
+        self._replaced_tables = self._tables
+        self._tables = copy
+        self._incoming = None
         self._count_records()
         self._sweep_at = 0.0
         self._tables.saved(self.buckets)
-        self._recent, self._absent, self._swept = RecentCache(HOT_PINS_MAX), set(), None
+        self._recent = RecentCache(HOT_PINS_MAX)
+        self._absent = set()
+        self._sweep_cursor = None
 
     @property
     def has_replaced(self) -> bool:
         """Whether a copy has replaced a table that `drop_replaced` has not dropped yet."""
-        return self._before is not None
+        return self._replaced_tables is not None
 
     def replaced(
         self, after: SessionKey | None, limit: int
@@ -1012,28 +1057,28 @@ class LmdbPins:
 
         Also returns the key to continue after; None at the end.
         """
-        assert self._before is not None
-        stored, upto = self._stored(after, limit, self._before)
+        assert self._replaced_tables is not None
+        stored, upto = self._table_page(after, limit, self._replaced_tables)
         found = [
             (SessionKey(key), pin)
             for key, value in stored
-            if not adds_nothing(value, self._value(SessionKey(key)))
+            if not adds_nothing(value, self._committed_value(SessionKey(key)))
             and (pin := self._unpack(value)) is not None
         ]
         return found, upto
 
     def drop_replaced(self) -> None:
         """Drop the replaced table, because all of it was merged."""
-        self._drops_replaced = self._before is not None
+        self._must_drop_replaced = self._replaced_tables is not None
         self.commit()
 
     # Sweeping ----------------------------------------------------------------------------
 
     def needs_sweep(self, now: float) -> bool:
         """Return whether `sweep` may have anything to do."""
-        is_behind = bool(self._unwritten or self._drops_replaced or self.degraded)
+        is_behind = bool(self._unwritten or self._must_drop_replaced or self.degraded)
         is_behind = is_behind or self._is_emptying()
-        return now >= self._sweep_at or self._swept is not None or is_behind
+        return now >= self._sweep_at or self._sweep_cursor is not None or is_behind
 
     def sweep(self, now: float, limit: int = SWEEP_PINS_MAX) -> int:
         """Examine the next `limit` records, and return how many were removed or retired.
@@ -1048,41 +1093,43 @@ class LmdbPins:
             self._commit()
         if self.degraded is not None or self.has_replaced:
             return 0
-        stored, upto = self._committed(self._swept, limit)
-        if self._swept is None:
+        stored, upto = self._committed_page(self._sweep_cursor, limit)
+        if self._sweep_cursor is None:  # A round begins.
             self._sweep_at = math.inf
             self.names.begin_collection()
         if self.names.candidates:
             self.names.mark(numbers_in(value for _, value in stored))
-        dead = find_expired(stored, prolongs=self._prolongs, now=now)
-        self._sweep_at = min(self._sweep_at, dead.due_at)
-        self._swept = upto if dead.stopped_after is None else dead.stopped_after
+        expired = find_expired(stored, prolongs=self._prolongs, now=now)
+        self._sweep_at = min(self._sweep_at, expired.due_at)
+        self._sweep_cursor = upto if expired.stopped_after is None else expired.stopped_after
         # Unmarked names can be freed only after a full round, and if no other table uses names.
-        if self._swept is None and self._table_sets() == [self._tables]:
-            is_due = self.names.candidates >= (1 if self._are_all_names_used else UNUSED_NAMES_MAX)
-            if is_due := is_due and not self.is_disk_busy():
+        if self._sweep_cursor is None and self._table_sets() == [self._tables]:
+            has_enough = self.names.candidates >= (
+                1 if self._are_all_names_used else UNUSED_NAMES_MAX
+            )
+            if is_due := has_enough and not self.is_disk_busy():
                 self._commit(to_tables=True)  # Records that the batch replaces may have the names.
             if not self._batch.generation or (is_due and not self.degraded):
                 self._free_names()
-        for key in dead.provisional:
+        for key in expired.provisional:
             self.on_provisional(key)
         # Sums and pins have to be committed together, including those of prolonged tombstones.
         self.commit()
-        if dead and self.degraded is None:
-            self._bury(dead)
-        return len(dead)
+        if expired and self.degraded is None:
+            self._commit_expired(expired)
+        return len(expired)
 
     def _prolongs(self, key: SessionKey) -> bool:
         pin = self.get(key)
         return pin is not None and pin.is_tombstone and self.on_expiring_tombstone(key, pin)
 
     @fatal("the commits of the stores")
-    def _bury(self, dead: SweepResult) -> None:
+    def _commit_expired(self, expired: SweepResult) -> None:
         """Commit a sweep's removals and retirements; restore counts and sums if that fails."""
-        rows: PinRows = dict.fromkeys(dead.removed)
-        rows.update(dead.retiring)
-        gone = [(key, self._unpack(value)) for key, value in dead.removed.items()]
-        uncounted = [pin for value in dead.uncounted if (pin := self._unpack(value)) is not None]
+        rows: PinRows = dict.fromkeys(expired.removed)
+        rows.update(expired.retiring)
+        gone = [(key, self._unpack(value)) for key, value in expired.removed.items()]
+        uncounted = [pin for value in expired.uncounted if (pin := self._unpack(value)) is not None]
 
         def count(by: int) -> None:
             for pin in uncounted:
@@ -1097,8 +1144,8 @@ class LmdbPins:
             count(1)
             self._degrade(str(error))
             return
-        self.room.records -= len(dead.removed)
-        for key in (*dead.removed, *(key for key, _ in dead.retiring)):
+        self.room.records -= len(expired.removed)
+        for key in (*expired.removed, *(key for key, _ in expired.retiring)):
             self._recent.drop(key)
 
     # The end -----------------------------------------------------------------------------
@@ -1112,9 +1159,10 @@ class LmdbPins:
             if self._batch.generation or self._unsaved_notes:
                 self._commit(ends_journal=True)
             self.commit()
-            self._write_from_memory()
+            self._write_pins_beyond_quota()
             with contextlib.suppress(StoreError):
                 self.sync()
+                # If the batch has not reached the tables, the next start needs the journal.
                 for journal in () if self._batch.generation else self._journals.values():
                     journal.clear()
             for journal in self._journals.values():
@@ -1122,7 +1170,8 @@ class LmdbPins:
             self.environment.close()
 
 
-def _last(page: list[Stored], limit: int) -> SessionKey | None:
+def _continue_after(page: list[Stored], limit: int) -> SessionKey | None:
+    """Return the last key of a full page; None for a shorter one, which ends the table."""
     return SessionKey(page[-1][0]) if len(page) == limit else None
 
 
@@ -1142,17 +1191,18 @@ class IncomingTable:
         self._translator = RunTranslator(store.names)
         self._waiting: list[Stored] = []
         """The records that the disk does not have yet."""
-        self._records, self._last_key = 0, b""
+        self._records = 0
+        self._last_key = b""
         self._failure: StoreError | None = None
 
         def create(transaction: Any) -> None:
             self.tables = tables.create_other(store.environment.lmdb, transaction, store._tables)
 
-        def take(outcome: bool | StoreError) -> None:
+        def on_committed(outcome: bool | StoreError) -> None:
             if outcome is not True:
                 self._failure = outcome or StoreError("the store had to grow first")
 
-        store._writer.commit(create, take)
+        store._writer.commit(create, on_committed)
         if self._failure is not None:
             raise self._failure
 
@@ -1166,41 +1216,42 @@ class IncomingTable:
             WireError: the run is invalid; nothing of it is stored.
             StoreError: the disk is full or fails; the copy has to be abandoned.
         """
-        landed = self._translator.translate(run, now)
-        keys = [self._last_key, *(key for key, _ in landed)]
+        records = self._translator.translate(run, now)
+        keys = [self._last_key, *(key for key, _ in records)]
         if any(before >= key for before, key in pairwise(keys)):
             raise WireError("packed records are not in ascending order of keys")
-        if self._records + len(landed) > self._store.room.records_max:
+        if self._records + len(records) > self._store.room.records_max:
             raise StoreError("the table has more pins than the disk has room for")
-        self._records, self._last_key = self._records + len(landed), keys[-1]
-        self._waiting += landed
+        self._records += len(records)
+        self._last_key = keys[-1]
+        self._waiting += records
         if len(self._waiting) >= UNWRITTEN_PINS_MAX:
             self._store._refuse_if_busy()
-        self._write(patience_s=0)
+        self._write(timeout_s=0)
 
-    def _write(self, *, patience_s: float | None) -> None:
+    def _write(self, *, timeout_s: float | None) -> None:
         """Start to commit the records that wait, once the disk has the previous ones."""
         writer = self._store._writer
 
         def append(transaction: Any) -> None:
             transaction.cursor(self.tables.pins).putmulti(self._waiting, append=True)
 
-        def take(count: int, outcome: bool | StoreError) -> None:
+        def on_committed(count: int, outcome: bool | StoreError) -> None:
             if isinstance(outcome, StoreError):
                 self._failure = outcome
             elif outcome:
                 del self._waiting[:count]
 
-        if writer.finish(patience_s) and self._waiting and self._failure is None:
-            writer.commit(append, partial(take, len(self._waiting)))
+        if writer.finish(timeout_s) and self._waiting and self._failure is None:
+            writer.commit(append, partial(on_committed, len(self._waiting)))
         if self._failure is not None:
             raise self._failure
 
     def write_all(self) -> None:
         """Wait until the disk has all records so far; may raise StoreError."""
-        self._write(patience_s=None)
+        self._write(timeout_s=None)
         while self._waiting:
-            self._write(patience_s=None)
+            self._write(timeout_s=None)
 
     def activate(self) -> None:
         """Replace the table in use with the copy; `replaced` reads the old one from now on.
@@ -1218,7 +1269,7 @@ class IncomingTable:
         store = self._store
         store._incoming = None
 
-        def take(outcome: bool | StoreError) -> None:
+        def on_committed(outcome: bool | StoreError) -> None:
             if isinstance(outcome, StoreError):
                 _log.warning(
                     "cannot remove an unfinished copy of a peer's table from the disk",
@@ -1227,4 +1278,4 @@ class IncomingTable:
 
         if store._writer.finish(BUSY_S_MAX):
             drop = partial(tables.drop, store.environment.lmdb, number=self.tables.number)
-            store._writer.commit(drop, take)
+            store._writer.commit(drop, on_committed)

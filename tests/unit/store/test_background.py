@@ -49,7 +49,7 @@ def test_a_kill_before_or_after_any_commit_of_the_tables_loses_no_pin(
         for key, pin in expected.items():
             assert worker.get(key) == f"{pin.backend} {pin.epoch}"
         store.sync()
-        assert all(it.flushed == it.groups for it in (store._batch, store._next) if it)
+        assert all(it.flushed == it.groups for it in (store._batch, store._next_batch) if it)
         with closing(LmdbPins(killed(store, tmp_path / name))) as again:
             for each in (store, again):
                 assert dict(each.scan(None, 1_000)) == expected
