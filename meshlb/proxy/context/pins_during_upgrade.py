@@ -102,7 +102,9 @@ class PinsDuringUpgrade:
             return None
         if key not in self._fetched:
             raise _UnknownKeyError(key)
-        return self._fetched[key]
+        pin = self._fetched[key]
+        # The pin may have expired while the decision waited for another key.
+        return pin if pin is not None and pin.is_live(now) else None
 
     def claim_soon(
         self, proposal: Proposal, on_done: Callable[[Pin | NoQuorumError], None]

@@ -77,6 +77,22 @@ async def test_a_decision_gets_the_time_at_which_its_wait_has_ended(nursery, aut
     assert await paused.decide(lambda now: paused.look_up(KEY, now)) is None, "it has expired"
 
 
+async def test_a_pin_that_expires_while_the_next_is_fetched_is_not_found(nursery, autojump_clock):
+    table = DictTable()
+    pin = await table.claim(proposal())
+    paused = plane_table(table, is_paused=True)
+
+    async def answer_slowly() -> None:
+        paused.note_answer(*await paused.take_questions(), pin)
+        (second,) = await paused.take_questions()
+        await trio.sleep(pin.expires_at - table.now() + 1)
+        paused.note_answer(second, None)
+
+    nursery.start_soon(answer_slowly)
+    found = await paused.decide(lambda now: [paused.look_up(key, now) for key in (KEY, OTHER)])
+    assert found == [None, None]
+
+
 async def test_a_decision_finds_the_pins_of_all_keys_that_it_looks_up(old, theirs):
     pin = await theirs.claim(proposal(key=OTHER))
     found = await old.decide(lambda now: [old.look_up(key, now) for key in (KEY, OTHER)])
