@@ -20,8 +20,8 @@ all phases. After a wait or a failure before phase 7, a `Dispatch` decides how t
 An `Exchange` belongs to one client connection, which reuses it for each request. The connection
 owns the client's wire protocol; the exchange only uses the interface `ClientConnection`. The facts
 about the current request, and its phase, are in its `RequestState`. The client's connection and the
-backend's report what they receive through the methods `on_…`, and a failure of the backend's
-through `upstream_failed`.
+backend's report what they receive mostly through the methods `on_…`, and a failure of the
+backend's through `upstream_failed`.
 
 Three attributes can hold a backend connection. This table shows who has to release or close it:
 
@@ -702,8 +702,8 @@ class Exchange(ResponseReceiver):
 
     def _truncate_response(self, upstream: Upstream, error: UpstreamError) -> None:
         """End a response that has begun, so that the client can tell that it is incomplete."""
-        # An HTTP/1.1 client notices by itself that a Content-Length was not reached, or that the
-        # last chunk is missing. Any other client needs a reset.
+        # If the backend's response has a length or is chunked, an HTTP/1.1 client notices the
+        # truncation by itself. Otherwise the client gets a reset.
         client_sees_truncation = upstream.states_end and self.takes_chunks
         disconnect_client = partial(
             _disconnect_truncated, self.connection, error, client_sees_truncation
@@ -750,7 +750,7 @@ class Exchange(ResponseReceiver):
                 )
 
         if will_retry:
-            # A failure that the client never sees does not count against the backend's health.
+            # This attempt is repeated, so it does not count against the backend's health.
             self._release(upstream, UNUSED, reusable=False)
             if not self.closed:
                 reporting.count_retry(state, upstream.backend)

@@ -3,11 +3,11 @@
 A request ends with one of three functions, which count it and write its line in the access log:
 
     finish              the response has ended, or has broken off
-    finish_at_once      the response has no body to forward: it is this node's own, or a 101
+    finish_at_once      no body is forwarded: this node answers or resets, or a tunnel begins
     finish_unanswered   the client has left before the response began
 
-If the request fails, `log_failure` comes first. The C code counts and logs the requests that it
-serves alone in the same way; see `native/backend/responses.c`.
+Call `log_failure` first, if there is an error to log. The C code counts and logs the requests that
+it serves alone in the same way; see `native/backend/responses.c`.
 """
 
 import time

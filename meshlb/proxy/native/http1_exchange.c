@@ -76,7 +76,7 @@ keep_head(FastPath *self, HttpClient *client, Span head)
 }
 
 /* Keeps a head whose client waits for `100 Continue` before a body with the session key, as .NET
- * does, and asks for that body; see `_waits_for_envelope`. */
+ * does, and asks for that body; see `_hold_for_soap_header`. */
 static int
 invite_body(FastPath *self, const Client *client, HttpClient *owned, Span message)
 {

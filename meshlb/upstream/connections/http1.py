@@ -160,6 +160,8 @@ class ResponseReceiver(ABC):
     ) -> None:
         """Handle a response that will not come, or not completely, and release `upstream`.
 
+        The name stays: a running node up to 0.3.1 loads today's `static_files`, which calls it.
+
         Args:
             upstream: the connection, which is of no more use.
             error: the reason, which may be shown to the client.
