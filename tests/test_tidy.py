@@ -15,6 +15,7 @@ MODULES = sorted((ROOT / "meshlb").rglob("*.py"))
 TESTS = sorted((ROOT / "tests").rglob("*.py"))
 
 FUNCTION_LINES_MAX = 60
+"""Comments, docstrings and blank lines do not count, so that no reason is cut to fit."""
 
 # Names that say nothing of what a module owns.
 EMPTY_NAMES = {"common", "data", "helper", "helpers", "info", "manager", "misc", "util", "utils"}
@@ -70,11 +71,12 @@ class Source:
 
 @cache
 def source(path: Path) -> Source:
-    tree = ast.parse(path.read_text())
+    text = path.read_text()
+    tree, text_lines = ast.parse(text), text.split("\n")
     long, imports = {}, []
     for node in statements(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            lines = (node.end_lineno or 0) - node.lineno + 1
+            lines = lines_of_code(node, text_lines)
             if lines > FUNCTION_LINES_MAX:
                 long[node.name] = lines
         elif isinstance(node, ast.Import):
@@ -82,6 +84,14 @@ def source(path: Path) -> Source:
         elif isinstance(node, ast.ImportFrom):
             imports.append((node.module or "", [alias.name for alias in node.names]))
     return Source(ast.get_docstring(tree) is not None, silent_limits(tree), long, imports)
+
+
+def lines_of_code(function: ast.FunctionDef | ast.AsyncFunctionDef, text_lines: list[str]) -> int:
+    numbers = set(range(function.lineno, function.end_lineno + 1))
+    for node in statements(function):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):  # a docstring
+            numbers -= set(range(node.lineno, node.end_lineno + 1))
+    return sum(text_lines[number - 1].lstrip()[:1] not in ("", "#") for number in numbers)
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:
