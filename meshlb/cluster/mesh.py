@@ -353,7 +353,7 @@ class Mesh:
 
     async def restore_overrides(self, overrides: Iterable[Override]) -> int:
         """Apply the overrides of a backup, unless there are later ones; return their number."""
-        new = self.overrides.merge(overrides, is_vouched=True)
+        new = self.overrides.merge(overrides, is_in_use=True)
         self.overrides.save()
         await self._spread(new)
         return len(new)
@@ -398,7 +398,7 @@ class Mesh:
         hears_all = self.is_quorate and not away and not self.lacking(Feature.VOUCHING)
         due = self.overrides.review(elapsed_s, hears_all=hears_all)
         if self._member is not None:
-            self._member.dispatcher.override_gossip.vouch(due)
+            self._member.dispatcher.override_gossip.refresh(due)
 
     def reconfigure(self, cluster: ClusterOptions) -> None:
         """Use other seeds, secrets and certificates from now on.

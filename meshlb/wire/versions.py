@@ -57,7 +57,7 @@ class Feature(enum.IntFlag):
     TOTALS = 32768
     """This member accepts the totals of rate limits, from any number of members."""
     VOUCHING = 1048576
-    """This member ends the overrides that nobody vouches for, and reports those it refuses."""
+    """This member ends the overrides that nobody refreshes, and reports those it refuses."""
     FITNESS = 2097152
     """This member reports its fitness, and leaves duties to fitter members."""
     RESIGNING = 4194304

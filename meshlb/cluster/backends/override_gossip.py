@@ -71,7 +71,7 @@ class OverrideGossip:
 
     def send_all(self, link: Link) -> None:
         """Send the known overrides on a new stream."""
-        link.send(*(overrides := self._overrides.vouched()))
+        link.send(*(overrides := self._overrides.known_in_use()))
         self._forget_member(link.name)
         if not link.dialect.has(Feature.VOUCHING):
             self._legacy_tables[link.name] = _LegacyTable()
@@ -81,15 +81,15 @@ class OverrideGossip:
         self._legacy_tables.pop(name, None)
 
     def receive(
-        self, sender: NodeName, messages: Iterable[Message], *, is_vouched: bool = False
+        self, sender: NodeName, messages: Iterable[Message], *, is_in_use: bool = False
     ) -> None:
         """Apply the overrides among `messages`, and forward those that are new."""
         overrides = [message for message in messages if isinstance(message, Override)]
         if not overrides:
             return
         if sender in self._legacy_tables:  # It broadcasts its own override even if it has no room.
-            self._legacy_tables[sender].note(overrides, are_held=not is_vouched)
-        for override in self._overrides.merge(overrides, is_vouched=is_vouched):
+            self._legacy_tables[sender].note(overrides, are_held=not is_in_use)
+        for override in self._overrides.merge(overrides, is_in_use=is_in_use):
             self._on_news(override)
             self._send_to_all(override, sender)
             self._note_sent(override)
@@ -100,27 +100,27 @@ class OverrideGossip:
             table.note([override])
 
     def _receive_in_use(self, sender: NodeName, payload: Payload) -> None:
-        self.receive(sender, decode(payload), is_vouched=True)
+        self.receive(sender, decode(payload), is_in_use=True)
 
     def _receive_override(self, sender: NodeName, payload: Payload) -> None:
         known = self._overrides
         new = [message for message in decode(payload) if isinstance(message, Override)]
-        self.receive(sender, new, is_vouched=True)
+        self.receive(sender, new, is_in_use=True)
         if any(known.of(subject_of(it)) is None and known.locate(it) is not None for it in new):
             self._broadcasts.send_once(REFUSED, payload)
 
     def _receive_refusal(self, sender: NodeName, payload: Payload) -> None:
         self._refused_by.get(payload, set()).add(sender)
 
-    def vouch(self, overrides: Sequence[Override]) -> None:
+    def refresh(self, overrides: Sequence[Override]) -> None:
         """Tell all members that this node has the subjects of these overrides."""
         if not overrides:
             return
         if len(payload := Payload(encode(overrides))) <= PAYLOAD_BYTES_MAX:
             self._broadcasts.send_once(IN_USE, payload)
         else:
-            self.vouch(overrides[: len(overrides) // 2])
-            self.vouch(overrides[len(overrides) // 2 :])
+            self.refresh(overrides[: len(overrides) // 2])
+            self.refresh(overrides[len(overrides) // 2 :])
 
     async def broadcast(
         self, override: Override, alive: Callable[[], Collection[NodeName]] = tuple

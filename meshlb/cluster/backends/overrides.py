@@ -2,8 +2,8 @@
 
 Suppose an operator drains web1. That override has to survive restarts, but must not stay forever
 once web1 is removed. So it is kept on disk while some member has its *subject*: the backend, pool
-or split. Such a member *vouches* for it (announces that it is in use) every few minutes, and each
-node forgets an override for which nobody has vouched for a week, unless it cannot know that the
+or split. Such a member refreshes it (announces that it is in use) every few minutes, and each
+node forgets an override that nobody has refreshed for a week, unless it cannot know that the
 subject is gone. No message deletes one, so a node with a wrong file or clock cannot end it for the
 others, and gets back what it has forgotten too early.
 
@@ -35,11 +35,11 @@ disk. Beyond it, those without effect are evicted; if there are none, a new one 
 ABSENT_S_MAX: Final = 7 * 86_400
 """How long an override outlasts its subject: long enough for the repair of a machine."""
 
-VOUCH_EVERY_S: Final = 600
+REFRESH_EVERY_S: Final = 600
 """How often one of the members that have a subject says so."""
 
 BRIEF_ABSENCE_S: Final = 3_600
-"""For this long after its subject has gone, an override is evicted only after unvouched ones.
+"""For this long after its subject has gone, eviction prefers overrides not known to be in use.
 
 A member or name server that returns also gets this long to report the subject before it expires.
 """
@@ -134,7 +134,7 @@ class Sighting(NamedTuple):
 @dataclass(slots=True)
 class _Entry:
     override: Override
-    is_vouched: bool = False
+    was_in_use: bool = False
     """Whether a member is known to have had the subject."""
     absent_s: int = 0
     """Seconds of this node's uptime since a member last had the subject, or since arrival."""
@@ -145,7 +145,7 @@ class _Entry:
     is_here: bool | None = None
     """Whether this node had the subject when it last looked; None until this process has had it."""
     quiet_s: int = 0
-    """The time since a member last vouched for it."""
+    """The time since a member last refreshed it."""
 
     def see(self, sighting: Sighting | None) -> None:
         """Note whether this node has the subject."""
@@ -212,7 +212,7 @@ class Overrides:
         self._me, self.disk = me, disk or DiskQueue()
         self._file, self._ages = file, ages or ages_file(None, NO_CLUSTER)
         self._latest = {
-            subject_of(override): _Entry(override, is_vouched=True)
+            subject_of(override): _Entry(override, was_in_use=True)
             for override in filter(_is_acceptable, file.load() or ())
         }
         self._is_saved, self._ages_hash = True, hash(())
@@ -259,7 +259,7 @@ class Overrides:
 
     def _add_own(self, overrides: Sequence[Override]) -> None:
         before = dict(self._latest)
-        new = self._insert(overrides, is_vouched=True)
+        new = self._insert(overrides, is_in_use=True)
         surplus = self._surplus(new.keys() - before.keys())
         if any(subject in new and not is_reset(new[subject]) for subject in surplus):
             self._latest = before
@@ -275,14 +275,14 @@ class Overrides:
         known = self.of(subject)
         return min(max(wall_ms, known.stamp_ms + 1 if known else 0), STAMP_MS_MAX)
 
-    def merge(self, overrides: Iterable[Override], *, is_vouched: bool = False) -> list[Override]:
+    def merge(self, overrides: Iterable[Override], *, is_in_use: bool = False) -> list[Override]:
         """Add overrides of other members, and return the new ones. `save` writes them to disk.
 
-        `is_vouched` says that the sender has their subjects.
+        `is_in_use` says that the sender has their subjects.
         """
         overrides = list(overrides)
         added = {subject for subject in map(subject_of, overrides) if subject not in self._latest}
-        new = self._insert(overrides, is_vouched=is_vouched)
+        new = self._insert(overrides, is_in_use=is_in_use)
         surplus = self._surplus(added)
         for subject in added.intersection(surplus):
             del self._latest[subject], new[subject]
@@ -290,9 +290,7 @@ class Overrides:
         self._is_saved &= not new
         return list(new.values())
 
-    def _insert(
-        self, overrides: Iterable[Override], *, is_vouched: bool
-    ) -> dict[Subject, Override]:
+    def _insert(self, overrides: Iterable[Override], *, is_in_use: bool) -> dict[Subject, Override]:
         new = {}
         for override in filter(_is_acceptable, overrides):
             entry = self._latest.get(subject := subject_of(override))
@@ -301,11 +299,11 @@ class Overrides:
                 new[subject] = override
                 if (sighting := self.locate(override)) is not None:
                     entry.see(sighting)
-                    entry.is_vouched = True
-            if is_vouched:
-                entry.is_vouched, entry.absent_s = True, 0
+                    entry.was_in_use = True
+            if is_in_use:
+                entry.was_in_use, entry.absent_s = True, 0
                 # If the sender's override is outdated, make ours due at the next review.
-                entry.quiet_s = 0 if override == entry.override else VOUCH_EVERY_S
+                entry.quiet_s = 0 if override == entry.override else REFRESH_EVERY_S
         return new
 
     def _surplus(self, added: Container[Subject]) -> list[Subject]:
@@ -321,7 +319,7 @@ class Overrides:
             entry, is_incumbent = self._latest[subject], subject not in added
             override = entry.override
             if self.locate(override) is None:
-                if entry.is_vouched and entry.absent_s < BRIEF_ABSENCE_S:
+                if entry.was_in_use and entry.absent_s < BRIEF_ABSENCE_S:
                     return 1, -entry.absent_s, override.stamp_ms, is_incumbent
                 return 0, override.stamp_ms, is_incumbent
             return (2, override.stamp_ms, is_incumbent) if is_reset(override) else (3, is_incumbent)
@@ -335,9 +333,9 @@ class Overrides:
             self.on_ended(ended)
 
     def review(self, elapsed_s: int, *, hears_all: bool = True) -> list[Override]:
-        """Expire overrides whose subjects are long gone; return the overrides to vouch for now.
+        """Expire overrides whose subjects are long gone; return the overrides to refresh now.
 
-        If `hears_all` is false, a member that cannot vouch may have a subject, so nothing expires.
+        If `hears_all` is false, an unheard member may have a subject, so nothing expires.
         """
         due, last_hour_s = [], ABSENT_S_MAX - BRIEF_ABSENCE_S
         for entry in self._latest.values():
@@ -350,9 +348,9 @@ class Overrides:
                 ):
                     entry.absent_s = last_hour_s
                 continue
-            others_may_lack = entry.absent_s > 0 or not entry.is_vouched
-            entry.is_vouched, entry.absent_s = True, 0
-            if others_may_lack or entry.quiet_s >= VOUCH_EVERY_S:
+            others_may_lack = entry.absent_s > 0 or not entry.was_in_use
+            entry.was_in_use, entry.absent_s = True, 0
+            if others_may_lack or entry.quiet_s >= REFRESH_EVERY_S:
                 entry.quiet_s = 0
                 due.append(entry.override)
         self._forget([name for name, it in self._latest.items() if it.absent_s >= ABSENT_S_MAX])
@@ -369,7 +367,7 @@ class Overrides:
         """Write the ages if they have changed, so that restarts do not keep overrides alive."""
         ages = tuple(
             _Age(
-                name, it.override.stamp_ms, it.is_vouched, it.absent_s, it.address, it.is_inherited
+                name, it.override.stamp_ms, it.was_in_use, it.absent_s, it.address, it.is_inherited
             )
             for name, it in self._latest.items()
         )
@@ -426,12 +424,12 @@ class Overrides:
         """Return the latest override of each subject, in the order in which subjects were added."""
         return tuple([entry.override for entry in self._latest.values()])
 
-    def vouched(self) -> list[Override]:
-        """Return the overrides for a new stream; unvouched ones would never expire if sent."""
+    def known_in_use(self) -> list[Override]:
+        """Return the overrides for a new stream; the others would never expire if sent."""
         return [
             entry.override
             for entry in self._latest.values()
-            if entry.is_vouched
+            if entry.was_in_use
             or self.locate(entry.override) is not None
             or self.is_undiscovered(entry.override)
         ]

@@ -11,7 +11,7 @@ from meshlb.cluster.backends.override_gossip import OverrideGossip
 from meshlb.cluster.backends.overrides import (
     ABSENT_S_MAX,
     OVERRIDES_MAX,
-    VOUCH_EVERY_S,
+    REFRESH_EVERY_S,
     OverrideLimitError,
     Overrides,
     Sighting,
@@ -74,7 +74,7 @@ class Member:
         return self.known.make("app", backends, state, wall_ms=next(ticks))
 
     def drain(self, *backends: str) -> None:
-        self.gossip.vouch(self.order(*backends))
+        self.gossip.refresh(self.order(*backends))
 
     def names(self) -> set[str]:
         return {override.backend for override in self.known.all()}
@@ -82,7 +82,7 @@ class Member:
 
 def wait(elapsed_s: int, *members: Member) -> None:
     for member in members:
-        member.gossip.vouch(member.known.review(elapsed_s))
+        member.gossip.refresh(member.known.review(elapsed_s))
 
 
 @pytest.mark.parametrize(("deployments", "every_s"), [(1_024, DAY_S), (12, 10)])
@@ -154,7 +154,7 @@ def test_a_member_that_was_away_for_weeks_has_time_to_vouch_and_learns_of_ready(
     away.known.merge(node.order("s1", "s2", "gone"))
     node.order("s2", state=UP)
     node.known.review(3 * ABSENT_S_MAX, hears_all=False)
-    wait(VOUCH_EVERY_S, node)
+    wait(REFRESH_EVERY_S, node)
     assert node.names() == {"s1", "s2", "gone"}
     node.meet(away)
     wait(DAY_S, away, node)
@@ -179,7 +179,7 @@ def test_one_member_vouches_for_all() -> None:
     a, b = Member("s1"), Member("s1")
     a.meet(b)
     a.drain("s1")
-    wait(VOUCH_EVERY_S - 10, a, b)
+    wait(REFRESH_EVERY_S - 10, a, b)
     wait(10, a)
     assert b.known.review(10) == []
 
