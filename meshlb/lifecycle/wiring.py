@@ -71,12 +71,12 @@ from meshlb.node.config.warnings import advise, watch_dates
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import AbsentAddresses, ListeningSockets
 from meshlb.node.overrides import AppliedOverrides
+from meshlb.node.peer_health import PeerHealthChecks
 from meshlb.node.rate_limits import ClusterLimits
 from meshlb.node.readiness import Readiness, why_closed, why_unfit
 from meshlb.node.rebalancing import close_surplus, count_kinds
 from meshlb.node.redis_gate import RedisGate
 from meshlb.node.redis_service import RedisService
-from meshlb.node.second_opinions import SecondOpinions
 from meshlb.node.sensors.serving_sensors import ServingSensors
 from meshlb.node.serving import Serving, workers_wanted
 from meshlb.node.session_balancing import SessionBalancer
@@ -291,21 +291,21 @@ class Node:
         )
         self.mesh.table.why_unusable = self._why_unusable
         plane = self.serving.plane
-        self._opinions = SecondOpinions(
+        self._peer_health = PeerHealthChecks(
             self.mesh,
             lambda: plane.pools,
             plane.backend_watch,
             is_in_use=self.serving.backend_counts.is_in_use,
         )
         table = self.mesh.table
-        table.check_move = self._opinions.check_move
-        shared_keys = SharedKeys(self.mesh, lambda: plane.pools, self._opinions)
+        table.check_move = self._peer_health.check_move
+        shared_keys = SharedKeys(self.mesh, lambda: plane.pools, self._peer_health)
         table.claim_shared = partial(self.serving.rooms.waits.claim, shared_keys.claim)
         table.claim_balanced = SessionBalancer(
             self.mesh,
             lambda: plane.pools,
             sessions_at=self.store.count_at,
-            misses_member=self._opinions.misses_member,
+            misses_member=self._peer_health.misses_member,
         ).claim
         with Contained("monitoring"):
             self.parts.monitoring.restore_faults(self.parts.state)
@@ -659,7 +659,7 @@ class Node:
             keep("floating addresses", self.lost_clients.run)
             keep("fitness checks", self._sensors.run)
         if cluster is None or not cluster.witness:
-            keep("checks before a session moves", self._opinions.run)
+            keep("checks before a session moves", self._peer_health.run)
         if self.pushing is not None and self.rotator is not None:
             keep("pushed configuration", self.pushing.common.run)
             keep("pushed configuration", self.pushing.new_addresses.run)

@@ -21,7 +21,7 @@ from meshlb.core.pins.pin import MS_PER_S, Pin, Proposal
 from meshlb.errors import NoQuorumError
 from meshlb.model import Address, BackendName, KeySource, SessionKey
 from meshlb.net.containment import call_each, run_once
-from meshlb.node.second_opinions import refuses
+from meshlb.node.peer_health import refuses
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import Backend, is_endpoint
 

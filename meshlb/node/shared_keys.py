@@ -1,9 +1,9 @@
 """Keeps all clients of a shared session key (a *room*, such as one chat) at the same backend.
 
 If the two sides of a partition each balanced a room, its clients could not see each other. So a
-room leaves its backend only if `second_opinions` allows it. A new room is balanced only if all
-members answer; otherwise it goes where the other side of a partition would send it too. Like second
-opinions, this only changes what a member proposes, and has no part in the agreement.
+room leaves its backend only if `peer_health` allows it. A new room is balanced only if all
+members answer; otherwise it goes where the other side of a partition would send it too. Like those
+checks, this only changes what a member proposes, and has no part in the agreement.
 
 Spec: protocol/spec/pins.md, "Shared keys".
 """
@@ -18,7 +18,7 @@ from meshlb.core.affinity.version_pins import pool_named_by, version_name
 from meshlb.core.pins.pin import ANY_BACKEND, ANY_IF_UNPINNED, NO_BACKEND, Pin, Proposal
 from meshlb.errors import NoQuorumError
 from meshlb.model import PoolName
-from meshlb.node.second_opinions import SecondOpinions
+from meshlb.node.peer_health import PeerHealthChecks
 from meshlb.upstream.pool import Pool
 
 
@@ -26,16 +26,19 @@ class SharedKeys:
     """Delays or changes the claim of a shared key before it goes to the cluster."""
 
     def __init__(
-        self, mesh: Mesh, pools: Callable[[], Mapping[PoolName, Pool]], opinions: SecondOpinions
+        self,
+        mesh: Mesh,
+        pools: Callable[[], Mapping[PoolName, Pool]],
+        peer_health: PeerHealthChecks,
     ) -> None:
-        self._mesh, self._pools, self._opinions = mesh, pools, opinions
+        self._mesh, self._pools, self._peer_health = mesh, pools, peer_health
         self._stored = mesh.pins.claims.replica.stored
 
     def claim(self, proposal: Proposal, on_done: OnClaimed) -> None:
         """Do as `StickTable.claim_soon`; the answer may be the pin that the proposal rejects."""
         if proposal.moved_from:
             then = partial(self._move, proposal, on_done)
-            self._opinions.check_move(proposal.pool, proposal.moved_from, then, is_room=True)
+            self._peer_health.check_move(proposal.pool, proposal.moved_from, then, is_room=True)
         else:
             self._call_roll(proposal, on_done)
 
@@ -56,7 +59,7 @@ class SharedKeys:
         elif proposal.by_hash in (NO_BACKEND, ANY_IF_UNPINNED):
             self._propose(proposal, on_done, is_complete=True)
         else:
-            self._opinions.call_roll(partial(self._propose, proposal, on_done))
+            self._peer_health.call_roll(partial(self._propose, proposal, on_done))
 
     def _propose(self, proposal: Proposal, on_done: OnClaimed, is_complete: bool) -> None:
         mesh, known = self._mesh, self._stored(proposal.key)

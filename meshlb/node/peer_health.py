@@ -8,8 +8,8 @@ member reaches its backend, and for `STALL_S_MAX` at a backend that keeps its co
 call* asks about no backend, only to find out whether all members answer.
 
 The stick table calls `check_move` before it repins a session. That sends a `ReachQuestion` to other
-members, which probe the backend (`_answer`). `_form` turns their answers into an `_Opinion`, which
-all sessions of that backend share for `VALID_S`.
+members, which probe the backend (`_answer`). `_form` turns their answers into a `_PeerHealth`,
+which all sessions of that backend share for `VALID_S`.
 
 Spec: protocol/spec/addresses.md, A19; protocol/spec/pins.md, "Shared keys".
 """
@@ -73,7 +73,7 @@ ABSENT_S: Final = 2.0
 
 _PART: Final = "checks before a session moves"
 
-OPINIONS_MAX: Final = 1_024
+BACKENDS_MAX: Final = 1_024
 """How many backends are remembered, and how many are probed for other members at a time."""
 
 
@@ -92,7 +92,7 @@ ANSWER: Final = Topic("reach-answer", tuple[int, bool], in_lockdown=True)
 
 
 @dataclass(slots=True)
-class _Opinion:
+class _PeerHealth:
     at: float = -math.inf
     """When the members' answers were last evaluated."""
     kept_until: float | None = None
@@ -106,7 +106,7 @@ class _Opinion:
         return self.kept_until is None or self.at >= self.kept_until
 
 
-class SecondOpinions:
+class PeerHealthChecks:
     """This node's questions about backends, and its answers to those of others."""
 
     def __init__(
@@ -118,8 +118,8 @@ class SecondOpinions:
         is_in_use: Callable[[Backend], bool],
     ) -> None:
         self._mesh, self._pools, self._watch = mesh, pools, watch
-        self._opinions: dict[tuple[PoolName, BackendName, bool], _Opinion] = {}
-        """The latest opinions, by (pool, backend, whether it is for rooms)."""
+        self._health: dict[tuple[PoolName, BackendName, bool], _PeerHealth] = {}
+        """What the peers last found, by (pool, backend, whether it is for rooms)."""
         self._is_in_use, self._began_at = is_in_use, trio.current_time()
         self._roll_waiting: list[Callable[[bool], None]] = []
         self._is_complete, self._roll_valid_until = False, -math.inf
@@ -130,7 +130,7 @@ class SecondOpinions:
 
     async def run(self) -> None:
         """Ask and answer until cancelled."""
-        self._opinions.clear()  # The questions of a run that has failed get no answers.
+        self._health.clear()  # The questions of a run that has failed get no answers.
         self._roll_waiting.clear()
         async with trio.open_nursery() as self._nursery:
             try:
@@ -164,23 +164,23 @@ class SecondOpinions:
     ) -> None:
         """Call `then`, perhaps at once, with whether sessions, or rooms, may leave a backend."""
         backend = self._find(pool, name, is_room=is_room)
-        opinion = self._opinions.get((pool, name, is_room)) or _Opinion()
+        health = self._health.get((pool, name, is_room)) or _PeerHealth()
         if backend is None or self._nursery is None:
             # While `run` is not running, nobody can be asked: sessions move, and rooms stay.
             then(backend is None or not is_room)
-        elif trio.current_time() < opinion.at + VALID_S:
-            then(opinion.may_move)
-        elif opinion.waiting:
-            opinion.waiting.append(then)
+        elif trio.current_time() < health.at + VALID_S:
+            then(health.may_move)
+        elif health.waiting:
+            health.waiting.append(then)
         elif (asked := self._to_ask(is_room=is_room)) or is_room:
-            keep_newest(self._opinions, (pool, name, is_room), opinion, OPINIONS_MAX)
+            keep_newest(self._health, (pool, name, is_room), health, BACKENDS_MAX)
             question = ReachQuestion(
                 question_number(), pool, name, describe_address(backend.address)
             )
             self._nursery.start_soon(
-                self._ask, asked, question, opinion, backend if is_room else None
+                self._ask, asked, question, health, backend if is_room else None
             )
-            opinion.waiting.append(then)
+            health.waiting.append(then)
         else:
             then(True)
 
@@ -207,38 +207,38 @@ class SecondOpinions:
         self,
         asked: list[NodeName],
         question: ReachQuestion,
-        opinion: _Opinion,
+        health: _PeerHealth,
         of_rooms: Backend | None,
     ) -> None:
-        """Bring `opinion` up to date, and tell those that wait; after a bug, only rooms stay."""
+        """Bring `health` up to date, and tell those that wait; after a bug, only rooms stay."""
         with Contained(_PART) as asking:
-            await self._form(asked, question, opinion, of_rooms)
+            await self._form(asked, question, health, of_rooms)
         if asking.has_failed:
-            opinion.kept_until = None if of_rooms is None else math.inf
-        opinion.at = trio.current_time()
-        waiting, opinion.waiting = opinion.waiting, []
-        call_each(_PART, waiting, opinion.may_move)
+            health.kept_until = None if of_rooms is None else math.inf
+        health.at = trio.current_time()
+        waiting, health.waiting = health.waiting, []
+        call_each(_PART, waiting, health.may_move)
 
     async def _form(
         self,
         asked: list[NodeName],
         question: ReachQuestion,
-        opinion: _Opinion,
+        health: _PeerHealth,
         of_rooms: Backend | None,
     ) -> None:
-        """Ask the members, and update `opinion`. `of_rooms` is None unless it is about rooms."""
+        """Ask the members, and update `health`. `of_rooms` is None unless it is about rooms."""
         answers = await self._collect(asked, question)
         # If probes pass here too, they do not show what is wrong with the backend.
         is_down = of_rooms is not None and not (of_rooms.healthy or self._rest_counts(of_rooms))
         is_reached = any(answers) and (is_down or not await self._passes(question))
         if of_rooms is not None:
             await self._judge_rooms(
-                of_rooms, opinion, is_reached=is_reached, lacks_answer=len(answers) < len(asked)
+                of_rooms, health, is_reached=is_reached, lacks_answer=len(answers) < len(asked)
             )
         elif not is_reached:
-            opinion.kept_until = None
-        elif opinion.kept_until is None or trio.current_time() > opinion.at + FORGET_S:
-            opinion.kept_until = trio.current_time() + KEPT_S_MAX
+            health.kept_until = None
+        elif health.kept_until is None or trio.current_time() > health.at + FORGET_S:
+            health.kept_until = trio.current_time() + KEPT_S_MAX
 
     def _rest_counts(self, backend: Backend) -> bool:
         """Return whether requests that failed only at this node may move the rooms of `backend`."""
@@ -247,26 +247,26 @@ class SecondOpinions:
         return self._watch.prober.rests(backend) and not (pool and pool.settings.close_backups)
 
     async def _judge_rooms(
-        self, backend: Backend, opinion: _Opinion, *, is_reached: bool, lacks_answer: bool
+        self, backend: Backend, health: _PeerHealth, *, is_reached: bool, lacks_answer: bool
     ) -> None:
         """Decide until when the rooms of `backend` stay there."""
         now, mesh = trio.current_time(), self._mesh
         changed_at = now - (time.monotonic() - backend.state_since)
         if is_reached:
-            opinion.kept_until = opinion.stalled_at = math.inf
+            health.kept_until = health.stalled_at = math.inf
             return
-        if now > opinion.at + KEPT_S_MAX:  # The last opinion may be about another fault.
-            opinion.stalled_at = now if backend.healthy or lacks_answer else changed_at
-        opinion.stalled_at = min(opinion.stalled_at, now)
+        if now > health.at + KEPT_S_MAX:  # The last result may be about another fault.
+            health.stalled_at = now if backend.healthy or lacks_answer else changed_at
+        health.stalled_at = min(health.stalled_at, now)
         # A member that does not answer may still have clients of these rooms at the backend.
         is_blind = not await answer_of(self.call_roll)
         is_empty = not is_blind and (backend.is_cut_off or not self._is_in_use(backend.whole))
         if is_empty or await refuses(backend.address):
-            opinion.kept_until = None
+            health.kept_until = None
         elif is_blind and not mesh.is_quorate and mesh.count > 2:
-            opinion.kept_until = math.inf  # The majority may well reach it.
+            health.kept_until = math.inf  # The majority may well reach it.
         else:
-            opinion.kept_until = max(opinion.stalled_at, changed_at) + STALL_S_MAX
+            health.kept_until = max(health.stalled_at, changed_at) + STALL_S_MAX
 
     def misses_member(self) -> bool:
         """Return whether a member is out of contact, and may be serving behind a partition."""
@@ -329,7 +329,7 @@ class SecondOpinions:
         return any(each.healthy and not each.reason for each in backend.endpoints or (backend,))
 
     def _receive_question(self, sender: NodeName, question: ReachQuestion) -> None:
-        if self._nursery is not None and len(self._nursery.child_tasks) < OPINIONS_MAX:
+        if self._nursery is not None and len(self._nursery.child_tasks) < BACKENDS_MAX:
             self._nursery.start_soon(run_once, _PART, self._answer, sender, question)
 
     async def _answer(self, sender: NodeName, question: ReachQuestion) -> None:
