@@ -11,8 +11,8 @@ applies the result without review, and cannot trust an Ingress's author, so this
 all parts of one host and calls `translate_host`, which gets pools and the files of Secrets from
 `_NodeSurroundings`. This module must not know other hosts, nor where objects come from.
 
-Several objects may share a pool. The settings that each asks for are its *wishes*: `add_pool`
-merges them, and `unmet_wishes` describes those that an older object has overridden.
+Several objects may share a pool. `add_pool` merges the settings that they request, and
+`overridden_settings` describes those that an older object has overridden.
 """
 
 import base64
@@ -60,8 +60,8 @@ __all__ = [
     "HostTranslator",
     "IngressEntry",
     "add_pool",
+    "overridden_settings",
     "parts_of",
-    "unmet_wishes",
 ]
 
 ANNOTATIONS_MAX: Final = 256
@@ -112,7 +112,8 @@ class HostRoutes:
         plain: the routes for clients without TLS, in order; they may include aliases of the host.
         secure: the routes for clients with TLS.
         entries: the plain and the secure routes without those of aliases.
-        wishes: for each of `pools`, the objects that use it, with the settings that each asks for.
+        requested: for each of `pools`, the objects that use it, with the settings that each asks
+            for.
         passthrough: the pool to which TLS is passed through; None: it ends at the nodes.
         client_check: the host's own requirements for client certificates, if any.
         rejected: why objects are not served.
@@ -123,7 +124,7 @@ class HostRoutes:
     secure: Sequence[RouteSettings] = ()
     entries: Sequence[Sequence[IngressEntry]] = ((), ())
     pools: dict[PoolName, PoolSettings] = field(default_factory=dict)
-    wishes: dict[PoolName, list[tuple[Name, PoolSettings]]] = field(default_factory=dict)
+    requested: dict[PoolName, list[tuple[Name, PoolSettings]]] = field(default_factory=dict)
     passthrough: PoolName | None = None
     client_check: ClientCheckSettings | None = None
     rejected: dict[Name, str] = field(default_factory=dict)
@@ -175,7 +176,7 @@ class HostTranslator:
         for ingress, name, pool in node.pools:
             if name in used and ingress not in draft.rejected:
                 add_pool(made.pools, name, pool)
-                made.wishes.setdefault(name, []).append((ingress, pool))
+                made.requested.setdefault(name, []).append((ingress, pool))
         # The cookie pools of one Service port follow each other's sessions.
         for cookies in node.cookies.values():
             for name in cookies.keys() & made.pools.keys():
@@ -391,7 +392,7 @@ def _for_all_paths(pool: PoolSettings) -> PoolSettings:
     return pool.model_copy(update={"sticky": rules})
 
 
-def unmet_wishes(name: PoolName, wanted: PoolSettings, shared: PoolSettings) -> str:
+def overridden_settings(name: PoolName, wanted: PoolSettings, shared: PoolSettings) -> str:
     """Return a note on the `wanted` settings that the `shared` pool lacks; empty if none."""
     if wanted == shared:
         return ""

@@ -3,8 +3,7 @@
 Editing one Ingress must not retranslate thousands. Objects affect each other only through a host or
 a pool, so a change is followed from the object to its hosts, and on to their aliases and pools; all
 other results keep their identity. The oldest object wins a conflict, as with ingress-nginx, so all
-nodes agree. Below, a *route* is an HTTPRoute or GRPCRoute, a *guard* is an access rule, and
-*wishes* are the settings that each object requests for a shared pool.
+nodes agree. Below, a *route* is an HTTPRoute or GRPCRoute, and a *guard* is an access rule.
 
 A *site* has the routing tables and certificates for one host. Its *key* is that host, prefixed by
 its *scope*: the Gateway listeners that share a set of sites. Ingress objects are in the scope "",
@@ -53,8 +52,8 @@ from meshlb.kubernetes.hosts import (
     HostRoutes,
     HostTranslator,
     add_pool,
+    overridden_settings,
     parts_of,
-    unmet_wishes,
 )
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.pods import fault_of_port
@@ -168,11 +167,11 @@ class _GatewayHost:
     """The routes that listeners of a Gateway have for a host.
 
     Attributes:
-        wishes: for each pool, the routes that use it, with their ages and what they ask for.
+        requested: for each pool, the routes that use it, with their ages and what they ask for.
     """
 
     tables: gateway_sites.HostTables
-    wishes: Mapping[PoolName, list[tuple[Age, ObjectId, PoolSettings]]]
+    requested: Mapping[PoolName, list[tuple[Age, ObjectId, PoolSettings]]]
 
 
 class IngressTranslator:
@@ -585,7 +584,7 @@ class IngressTranslator:
         count += self._translate_routes(of_routes, self._owner_of(of_routes))
         for each in {of_ingresses, of_routes}:
             pools = {*self._hosts[each].made.pools} if each in self._hosts else set()
-            pools.update(self._gateway_hosts[each].wishes if each in self._gateway_hosts else ())
+            pools.update(self._gateway_hosts[each].requested if each in self._gateway_hosts else ())
             self._stale_pools |= self._pools_of.relate(each, pools)
             self._stale_sites.add(each)
         return count
@@ -629,11 +628,11 @@ class IngressTranslator:
         # attached with TLS; the keys of `sites[key]` say whether a listener has TLS.
         if tables.site and is_excluded and not any(True in e.sites[key] for e in routes.values()):
             tables = tables._replace(site=replace(tables.site, secure=()))
-        wishes: dict[PoolName, list[tuple[Age, ObjectId, PoolSettings]]] = {}
+        requested: dict[PoolName, list[tuple[Age, ObjectId, PoolSettings]]] = {}
         for each, route in routes.items():
             for pool, wanted in route.pools:
-                wishes.setdefault(pool, []).append((self.gateway.age(each), each, wanted))
-        self._gateway_hosts[key] = _GatewayHost(tables, wishes)
+                requested.setdefault(pool, []).append((self.gateway.age(each), each, wanted))
+        self._gateway_hosts[key] = _GatewayHost(tables, requested)
         notes = {
             each: sorted(texts, key=texts.__getitem__, reverse=True)[:FINDINGS_MAX]
             for each, texts in tables.notes.items()
@@ -861,24 +860,28 @@ class IngressTranslator:
         merged: dict[PoolName, PoolSettings] = {}
         keys = sorted(self._pools_of.keys.get(name, ()))
         hosts = filter(None, map(self._hosts.get, keys))
-        wishes = [(host.age, host.made.pools[name]) for host in hosts if name in host.made.pools]
-        wishes += [(age, wanted) for age, _, wanted in self._wishes_of_routes(name, keys)]
-        for _, wanted in sorted(wishes, key=lambda each: each[0]):
+        requested = [(host.age, host.made.pools[name]) for host in hosts if name in host.made.pools]
+        requested += [(age, wanted) for age, _, wanted in self._requested_by_routes(name, keys)]
+        for _, wanted in sorted(requested, key=lambda each: each[0]):
             add_pool(merged, name, wanted)
         return merged.get(name)
 
-    def _wishes_of_routes(
+    def _requested_by_routes(
         self, name: PoolName, keys: Iterable[str]
     ) -> Iterator[tuple[Age, ObjectId, PoolSettings]]:
         hosts = filter(None, map(self._gateway_hosts.get, keys))
-        return (each for host in hosts for each in host.wishes.get(name, ()))
+        return (each for host in hosts for each in host.requested.get(name, ()))
 
     def _note_pool(self, name: PoolName, pool: PoolSettings) -> None:
         keys = sorted(self._pools_of.keys[name])
-        wishes = [each[1:] for each in self._wishes_of_routes(name, keys)]
+        requested = [each[1:] for each in self._requested_by_routes(name, keys)]
         for host in filter(None, map(self._hosts.get, keys)):
-            wishes += [(ObjectId(_INGRESS, n), each) for n, each in host.made.wishes.get(name, ())]
-        if notes := {n: note for n, wanted in wishes if (note := unmet_wishes(name, wanted, pool))}:
+            requested += [
+                (ObjectId(_INGRESS, n), each) for n, each in host.made.requested.get(name, ())
+            ]
+        if notes := {
+            n: note for n, wanted in requested if (note := overridden_settings(name, wanted, pool))
+        }:
             self._pool_notes[name] = notes
 
     def _publish_routes(self) -> None:

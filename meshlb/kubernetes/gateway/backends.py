@@ -173,6 +173,6 @@ def _pool_of(
         return name, pool
     # Give the pool its own name, so that objects with other options do not share it. Cookies are
     # still sealed with the usual name, so sessions survive a change of these options.
-    wishes = json.dumps([sticky, bool(port.tls.options)], sort_keys=True)
-    digest = hashlib.blake2b(wishes.encode(), digest_size=6).hexdigest()
+    requested = json.dumps([sticky, bool(port.tls.options)], sort_keys=True)
+    digest = hashlib.blake2b(requested.encode(), digest_size=6).hexdigest()
     return PoolName(shortened(f"{name}_{digest}")), pool.model_copy(update={"seals_as": name})

@@ -29,7 +29,7 @@ def add_canaries(host: Host) -> None:
         by_service.setdefault(each.service, []).append(each)
     taken: dict[object, Name] = {}
     for canary in host.canaries:
-        wishes, paths, unused = canary_of(canary.annotations), canary.paths, []
+        canary_settings, paths, unused = canary_of(canary.annotations), canary.paths, []
         if not paths and (default := canary.ingress.spec.get("defaultBackend")):
             paths = [IngressPath("/", PREFIX, default)]
         for path in paths:
@@ -39,7 +39,7 @@ def add_canaries(host: Host) -> None:
             is_copy = primary is None or service_of(path) == service_of(primary.path)
             if primary and not (fault or is_copy or primary.service in taken):
                 taken[primary.service] = canary.name
-                fault = _merge(host, canary, wishes, path, by_service[primary.service])
+                fault = _merge(host, canary, canary_settings, path, by_service[primary.service])
             if fault:
                 unused.append(Finding(f"path {path.text}", f"{fault}; the canary is left out"))
                 canary.annotations.add(unused[-1])
@@ -70,7 +70,11 @@ def _fault_of_canary(
 
 
 def _merge(
-    host: Host, canary: HostObject, wishes: Canary, path: IngressPath, primaries: Sequence[Location]
+    host: Host,
+    canary: HostObject,
+    canary_settings: Canary,
+    path: IngressPath,
+    primaries: Sequence[Location],
 ) -> str:
     """Let the Service at `path` be the canary of `primaries`; return the fault, if any."""
     key, pools = service_of(path), dict[Name, str]()
@@ -83,7 +87,7 @@ def _merge(
             except RejectedError as error:
                 return str(error)
         if pools[owner.name] != each.target["pool"]:
-            each.canary = wishes, pools[owner.name]
+            each.canary = canary_settings, pools[owner.name]
     for name in canary.annotations.differing(primaries[0].owner.annotations):
         if "canary" not in name:
             canary.annotations.note(name, f"a canary has the settings of {primaries[0].owner.name}")
