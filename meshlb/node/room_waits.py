@@ -63,8 +63,8 @@ class RoomWaits:
         server: Backend | None = pool.backends.get(old.backend)
         if is_endpoint(old.backend):
             by_code = {each.code: each for b in pool.backends.values() for each in b.endpoints}
-            server, heir = by_code.get(old.backend), by_code.get(new.backend)
-            if server is not None and heir is not None and server.whole is not heir.whole:
+            server, target = by_code.get(old.backend), by_code.get(new.backend)
+            if server is not None and target is not None and server.whole is not target.whole:
                 return  # The room has waited when it changed its backend.
         address = None if server is None else server.address
         self._left.setdefault(key, {})[old.backend] = Departure(now + wait_s, address)

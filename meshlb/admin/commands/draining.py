@@ -20,8 +20,8 @@ from meshlb.admin.commands.pin_moves import (
     WRITES_POLL_S,
     WRITES_S_MAX,
     Redirect,
-    heirs_in,
     move_pins,
+    targets_in,
 )
 from meshlb.cluster.backends.survey import BackendSurvey, BackendUse
 from meshlb.cluster.mesh import Mesh
@@ -189,13 +189,13 @@ class DrainCommands:
 
 def _to_backends(pool: Pool, drained: Backend, onto: Mapping[str, int]) -> Redirect | None:
     """Return a move to the other backends of `pool`; None if none of them takes new sessions."""
-    heirs = heirs_in(pool)
-    if named := {b.name: math.ceil(onto[b.name] * b.warmth) for b in heirs if onto.get(b.name)}:
+    targets = targets_in(pool)
+    if named := {b.name: math.ceil(onto[b.name] * b.warmth) for b in targets if onto.get(b.name)}:
         # Salt the hash with the old backend: an earlier move has biased these keys' scores.
         return lambda pin: replace(pin, backend=_choose(pin.key + pin.backend.encode(), named))
-    weights = {each.name: share for each, share in zip(heirs, shares_of(heirs), strict=True)}
+    weights = {each.name: share for each, share in zip(targets, shares_of(targets), strict=True)}
     if pool.has_rooms and (most := pool.settings.max_connections) is not None:
-        free = {each.name: most - each.load for each in heirs}
+        free = {each.name: most - each.load for each in targets}
         weights = weights_that_fit(weights, free, drained.load)
     return (lambda pin: replace(pin, backend=_choose(pin.key, weights))) if weights else None
 

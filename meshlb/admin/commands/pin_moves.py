@@ -28,11 +28,11 @@ Redirect = Callable[[Proposal], Proposal]
 """A function that changes a proposed pin to name the session's new backend or pool."""
 
 
-def heirs_in(pool: Pool) -> list[Backend]:
+def targets_in(pool: Pool) -> list[Backend]:
     """Return the backends to which sessions may be moved."""
     # Use only the backup tier; this node's zone says nothing of clients.
     level, _ = pool.chooser.balancer.first
-    heirs = [
+    targets = [
         each
         for each in pool.backends.values()
         if each.takes_new and each.is_sticky and each.precedence[0] == level
@@ -40,9 +40,9 @@ def heirs_in(pool: Pool) -> list[Backend]:
     # Prefer backends that are open in all pools that share sessions, or these would move again.
     return [
         each
-        for each in heirs
+        for each in targets
         if all(other.backends[each.name].takes_new for other in pool.sharing(each.name))
-    ] or heirs
+    ] or targets
 
 
 async def move_pins(mesh: Mesh, pins: Sequence[tuple[SessionKey, Pin]], redirect: Redirect) -> int:

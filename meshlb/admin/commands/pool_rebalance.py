@@ -18,8 +18,8 @@ from meshlb.admin.commands.pin_moves import (
     PINS_PER_TURN_MAX,
     WRITES_POLL_S,
     WRITES_S_MAX,
-    heirs_in,
     move_pins,
+    targets_in,
 )
 from meshlb.cluster.asking import unreachable_nodes
 from meshlb.cluster.mesh import Mesh
@@ -175,14 +175,14 @@ def _weights_in(pool: Pool) -> dict[BackendName, int]:
     if pool.settings.old_proxy is not None:
         message = f"the old proxy would lose the moved sessions; remove pool.{pool.name}.old_proxy"
         raise AdminError(409, "old_proxy", message)
-    if not (heirs := heirs_in(pool)):
+    if not (targets := targets_in(pool)):
         raise AdminError(409, "no_backend", f"no backend of pool {pool.name} takes new sessions")
-    if cold := [each.name for each in heirs if each.warmth < 1]:
+    if cold := [each.name for each in targets if each.warmth < 1]:
         message = f"the `slow_start` of {', '.join(cold)} is not over; repeat this afterwards"
         raise AdminError(409, "slow_start", message)
-    level = heirs[0].precedence[0]
+    level = targets[0].precedence[0]
     backups = {b.name: 0 for b in pool.backends.values() if b.takes_new and b.precedence[0] > level}
-    return {each.name: each.weight for each in heirs} | backups
+    return {each.name: each.weight for each in targets} | backups
 
 
 def _issued_in(pool: Pool) -> IssuedIds:
@@ -194,5 +194,5 @@ def _hash_of(pool: Pool) -> Callable[[SessionKey], BackendName | None]:
     if not pool.chooser.hashes:
         return lambda key: None
     policy = pool.chooser.balancer.copy_of_policy()
-    heirs = heirs_in(pool)
-    return lambda key: (policy.choose(heirs, key) or heirs[0]).name
+    targets = targets_in(pool)
+    return lambda key: (policy.choose(targets, key) or targets[0]).name

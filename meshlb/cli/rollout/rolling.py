@@ -247,7 +247,7 @@ class RollingDeployment:
 
     def _take_out(self) -> str:
         name, steering = self._progress.current, self._steering
-        if not steering.heirs(name) or not steering.can_spare(name):
+        if not steering.targets(name) or not steering.can_spare(name):
             steering.set_state(name, "up")
             return f"{name} stays in service, as no other backend serves"
         steering.set_state(name, "maintenance")

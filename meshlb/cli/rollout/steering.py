@@ -17,7 +17,7 @@ from meshlb.cli.rollout.cluster import (
     unknown_at,
 )
 from meshlb.cli.rollout.journal import Journal
-from meshlb.cli.rollout.placement import Heir, destinations, scaled
+from meshlb.cli.rollout.placement import TargetBackend, destinations, scaled
 from meshlb.cli.rollout.report import Narrator, RolloutStopError
 from meshlb.cli.steer.backend_waiting import STEP_S_MAX, paced_shares, wait_for_empty, what_is_left
 from meshlb.core.upstream.balancing import weights_that_fit
@@ -78,10 +78,10 @@ class PoolSteering:
             held[name] = [override.at]
         self._journal.save()
 
-    def heirs(self, name: str) -> dict[str, Heir]:
+    def targets(self, name: str) -> dict[str, TargetBackend]:
         """Return the other backends that take new sessions; a backup does not count."""
         return {
-            other: Heir(each.weight, each.pins)
+            other: TargetBackend(each.weight, each.pins)
             for other, each in self.backends().items()
             if other not in (name, *self.spares) and each.state == "up" and each.weight
             if not is_failing(each)
@@ -91,8 +91,8 @@ class PoolSteering:
         """Return whether every node that still uses backend `name` has another backend up."""
         nodes = self.cluster.remainder(self.pool, name).nodes
         needy = {node.name for node in nodes if node.state in ("up", "draining")}
-        for heir in self.heirs(name):
-            nodes = self.cluster.remainder(self.pool, heir).nodes
+        for target in self.targets(name):
+            nodes = self.cluster.remainder(self.pool, target).nodes
             needy -= {node.name for node in nodes if node.state == "up"}
             if not needy:
                 break
@@ -119,8 +119,8 @@ class PoolSteering:
         if order_of(self.own(name)) != "maintenance":
             left_s = self.drain(name)
             left = self._until_empty(name, 0.0 if is_urgent else left_s)
-            if not left.empty and (heirs := self.heirs(name)):
-                onto = self._within_limit(destinations(left.pins, heirs, done), name, heirs)
+            if not left.empty and (targets := self.targets(name)):
+                onto = self._within_limit(destinations(left.pins, targets, done), name, targets)
                 self._narrator.say(f"{name}: moving its sessions to {', '.join(sorted(onto))}")
                 for start, end in paced_shares(left.pins, self._move_s):
                     self._look(name)
@@ -136,14 +136,14 @@ class PoolSteering:
             raise RolloutStopError("timeout", f"something is left at {what_is_left(left)}")
 
     def _within_limit(
-        self, onto: dict[str, int], name: str, heirs: Collection[str]
+        self, onto: dict[str, int], name: str, targets: Collection[str]
     ) -> dict[str, int]:
         """Return `onto`, or other weights if the rooms of `name` would not fit there."""
         pool = self.cluster.pool(self.pool)
         if pool.max_connections is None or not pool.has_rooms:
             return onto
         loads = {each.name: each.connections + each.connections_elsewhere for each in pool.backends}
-        free = {heir: pool.max_connections - loads.get(heir, 0) for heir in heirs}
+        free = {target: pool.max_connections - loads.get(target, 0) for target in targets}
         return scaled(weights_that_fit(onto, free, loads.get(name, 0)))
 
     def move(self, name: str, start: float, end: float, onto: Mapping[str, int]) -> None:
@@ -157,7 +157,7 @@ class PoolSteering:
         """Wait, and return the last remainder. Poll often, as other backends may fail meanwhile."""
 
         def close() -> None:
-            if order_of(self.own(name)) == "maintenance" and self.heirs(name):
+            if order_of(self.own(name)) == "maintenance" and self.targets(name):
                 self.move(name, 1.0, 1.0, {})
 
         return wait_for_empty(
@@ -167,7 +167,7 @@ class PoolSteering:
     def _look(self, name: str) -> RemainderView:
         if order_of(self.own(name)) == "up":
             raise RolloutStopError("stopped", f"somebody else has put {name} back into service")
-        if not self.heirs(name):
+        if not self.targets(name):
             self.check_spare(name)
         left = self.cluster.remainder(self.pool, name)
         self._narrator.waiting(what_is_left(left))

@@ -203,14 +203,14 @@ def _backends_of(client: AdminClient, pool: str) -> list[BackendView]:
 
 def _has_room(client: AdminClient, pool: str, leaving: Sequence[BackendKey] = ()) -> bool:
     """Return whether `pool` or its splits have a backend for new sessions outside `leaving`."""
-    heirs = {pool}
+    target_pools = {pool}
     for split in ask_status(client).splits:  # Nodes up to 0.2.0 have none.
         if split.routes and any(each.name == pool for each in split.pools):
-            heirs.update(each.name for each in split.pools if each.weight)
+            target_pools.update(each.name for each in split.pools if each.weight)
     return any(
         each.state == "up" and each.weight and (known.name, each.name) not in leaving
         for known in ask_pools(client)
-        if known.name in heirs
+        if known.name in target_pools
         for each in known.backends
     )
 

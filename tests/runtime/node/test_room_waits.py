@@ -114,29 +114,29 @@ async def test_a_waiting_client_follows_its_room_to_another_pool(tmp_path, proto
         await (await rig.accept_request("g1")).answer(client)
 
 
-@pytest.mark.parametrize("heir", ["s2", "g1"])
-async def test_a_tcp_client_follows_a_room_that_moves_while_it_connects(tmp_path, heir):
+@pytest.mark.parametrize("target", ["s2", "g1"])
+async def test_a_tcp_client_follows_a_room_that_moves_while_it_connects(tmp_path, target):
     async with scripted(tmp_path, "s1", "s2", sticky=TCP_ROOMS, protocol="tcp") as rig:
         await reload_with_green(rig, tmp_path, "split = { app = 1, green = 0 }", TCP_ROOMS)
         rig.origins["s1"].close()
         await rig.exchange(b"edit")
         await eventually(lambda: rig.plane.stats.counters.connect_failures > 0)
-        move_rooms(rig, version_name("green") if heir == "g1" else heir)
+        move_rooms(rig, version_name("green") if target == "g1" else target)
         rig.origins["s1"].open()
-        await (await rig.accept(heir)).hear(b"edit")
+        await (await rig.accept(target)).hear(b"edit")
 
 
-@pytest.mark.parametrize(("comes_back", "heir"), [(True, "s2"), (True, "g1"), (False, "g1")])
-async def test_a_request_follows_a_room_that_moves_while_it_connects(tmp_path, comes_back, heir):
+@pytest.mark.parametrize(("comes_back", "target"), [(True, "s2"), (True, "g1"), (False, "g1")])
+async def test_a_request_follows_a_room_that_moves_while_it_connects(tmp_path, comes_back, target):
     async with scripted(tmp_path, "s1", "s2", sticky=ROOMS) as rig:
         await reload_with_green(rig, tmp_path, SPLIT)
         rig.origins["s1"].close()
         client = await rig.exchange(b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nedit")
         await eventually(lambda: rig.plane.stats.counters.connect_failures > 0)
-        move_rooms(rig, version_name("green") if heir == "g1" else heir)
+        move_rooms(rig, version_name("green") if target == "g1" else target)
         if comes_back:
             rig.origins["s1"].open()
-        await (await rig.accept_request(heir)).answer(client)
+        await (await rig.accept_request(target)).answer(client)
 
 
 @pytest.mark.parametrize("is_denied", [False, True])
@@ -191,7 +191,7 @@ async def test_a_reload_keeps_only_a_rooms_connecting_client_from_its_old_pool(t
 
 
 @pytest.mark.parametrize(
-    ("protocol", "had_split", "heir", "comes_back"),
+    ("protocol", "had_split", "target", "comes_back"),
     [
         ("tcp", False, "g1", True),
         ("tcp", False, "g1", False),
@@ -202,7 +202,7 @@ async def test_a_reload_keeps_only_a_rooms_connecting_client_from_its_old_pool(t
     ],
 )
 async def test_a_client_from_before_a_reload_leaves_a_moved_room_where_it_is(
-    tmp_path, protocol, had_split, heir, comes_back
+    tmp_path, protocol, had_split, target, comes_back
 ):
     async with scripted(tmp_path, "s1", "s2", sticky=TCP_ROOMS, protocol=protocol) as rig:
         await rig.answered()
@@ -217,11 +217,11 @@ async def test_a_client_from_before_a_reload_leaves_a_moved_room_where_it_is(
         rig.config.write_text(text)
         split = SPLIT if protocol == "http" else "split = { app = 1, green = 1 }"
         await reload_with_green(rig, tmp_path, split, TCP_ROOMS)
-        move_rooms(rig, version_name("green") if heir == "g1" else heir)
+        move_rooms(rig, version_name("green") if target == "g1" else target)
         moved = dict(rig.table.pins)
         if comes_back:
             rig.origins["s1"].open()
-        await (await rig.accept_request(heir)).answer(client)
+        await (await rig.accept_request(target)).answer(client)
         assert {key: rig.table.pins[key] for key in moved} == moved
 
 

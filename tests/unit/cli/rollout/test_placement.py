@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.cli.rollout.placement import HEIRS_MAX, LOAD_MAX, Heir, destinations
+from meshlb.cli.rollout.placement import LOAD_MAX, TARGETS_MAX, TargetBackend, destinations
 from meshlb.core.upstream.balancing import weights_that_fit
 
 
@@ -11,8 +11,10 @@ def test_sessions_go_to_backends_that_are_done_and_overload_none(size: int) -> N
     pins, done = {f"s{number}": 1_000 for number in range(size)}, list[str]()
     for name in list(pins):
         moving = pins.pop(name)
-        onto = destinations(moving, {other: Heir(1, count) for other, count in pins.items()}, done)
-        assert len(onto) <= HEIRS_MAX
+        onto = destinations(
+            moving, {other: TargetBackend(1, count) for other, count in pins.items()}, done
+        )
+        assert len(onto) <= TARGETS_MAX
         assert not done or onto.keys() <= set(done)
         for other, weight in onto.items():
             pins[other] += moving * weight // sum(onto.values())
@@ -22,7 +24,9 @@ def test_sessions_go_to_backends_that_are_done_and_overload_none(size: int) -> N
 
 
 def test_a_small_backend_gets_only_a_part_of_a_large_ones_sessions() -> None:
-    onto = destinations(1_000, {"small": Heir(1, 0), "large": Heir(9, 1_000)}, ["small"])
+    onto = destinations(
+        1_000, {"small": TargetBackend(1, 0), "large": TargetBackend(9, 1_000)}, ["small"]
+    )
     assert onto == {"small": 200 * LOAD_MAX, "large": 1_000 - 200 * LOAD_MAX}
 
 

@@ -37,11 +37,11 @@ def test_a_reason_is_read_only_if_the_node_is_too_old_to_report_a_panic():
     assert not is_failing(with_facts(decode(BackendView, backend | {"in_panic": False})))
 
 
-@pytest.mark.parametrize(("has_rooms", "heir"), [(False, "full"), (True, "idle")])
-def test_only_rooms_avoid_an_updated_backend_that_is_at_max_connections(has_rooms, heir):
+@pytest.mark.parametrize(("has_rooms", "target"), [(False, "full"), (True, "idle")])
+def test_only_rooms_avoid_an_updated_backend_that_is_at_max_connections(has_rooms, target):
     loads = {"old": 5, "full": 10, "idle": 0}
     backends = [{"name": name, "connections": count} for name, count in loads.items()]
     pool = decode(PoolView, {"max_connections": 10, "has_rooms": has_rooms, "backends": backends})
     cluster = SimpleNamespace(pool=lambda name: pool, backends=lambda name: {})
     steering = PoolSteering(cluster, "shop", None, None, drain_s=0, move_s=0, finish_s=0)
-    assert list(steering._within_limit({"full": 1}, "old", ("full", "idle"))) == [heir]
+    assert list(steering._within_limit({"full": 1}, "old", ("full", "idle"))) == [target]

@@ -24,13 +24,13 @@ def test_all_nodes_choose_alike_whatever_the_order():
 def test_only_the_keys_of_lost_backends_move_and_they_spread():
     among = many()
     before, after, left = MultiProbe(), MultiProbe(), among[10:]
-    heirs: Counter[str] = Counter()
+    targets: Counter[str] = Counter()
     for key in KEYS:
         was, is_now = before.choose(among, key), after.choose(left, key)
         assert was is is_now or was in among[:10]
         if was is not is_now:
-            heirs[is_now.name] += 1
-    assert len(heirs) > 60
+            targets[is_now.name] += 1
+    assert len(targets) > 60
 
 
 def test_no_backend_gets_twice_its_share():
