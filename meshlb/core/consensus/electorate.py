@@ -33,7 +33,7 @@ its own cluster for another while that cluster may still have a majority.
 
 `Agreement` calls `consider` periodically, and `_next` applies the table above. A list is adopted in
 `decided` after this member's own proposal, or in `receive` from a peer. A *spare* is a member that
-could vote but does not, and an *heir* is a voter that is back under a new name. Where `now` is not
+could vote but does not. Where `now` is not
 a time, it is this member's present `VoteState`; `said` is a member's reported state.
 
 Spec: protocol/spec/values.md, "Voters".
@@ -232,9 +232,9 @@ class Electorate:
     def founders(self) -> Quorum:
         """Return the members that vote on a list when there are no voters, or most are lost."""
         if self.number:
-            heirs = self._heirs()
+            renamed_voters = self._renamed_voters()
             left = {
-                heirs[voter.name].name if voter.name in heirs else voter.name
+                renamed_voters[voter.name].name if voter.name in renamed_voters else voter.name
                 for voter in self._member.state.voters
                 if voter.name not in self._given_up
             }
@@ -275,10 +275,11 @@ class Electorate:
 
         A voter that is present under another name cannot be counted, but is not missing either.
         """
-        heirs = self._heirs()
+        renamed_voters = self._renamed_voters()
         return VotersProven(
             frozenset(
-                heirs[name].name if name in heirs else name for name in self._member.quorum.names
+                renamed_voters[name].name if name in renamed_voters else name
+                for name in self._member.quorum.names
             ),
             frozenset(
                 voter.name
@@ -699,13 +700,17 @@ class Electorate:
         majority. But the lost voters may have agreed on a next list, and changed values under it.
         So if a remaining voter has accepted such a list, all of them continue with that one.
         """
-        voters, stores, heirs = self._member.state.voters, self._stores(), self._heirs()
-        accounted_for = self._given_up | self._under_this_list().keys() | heirs.keys()
+        voters, stores, renamed_voters = (
+            self._member.state.voters,
+            self._stores(),
+            self._renamed_voters(),
+        )
+        accounted_for = self._given_up | self._under_this_list().keys() | renamed_voters.keys()
         if any(voter.name not in accounted_for for voter in voters):
             return None
         if (following := self._member.state.following.value) is not None:
             return NextVoters(FOUNDING_KEY, following)
-        renamed = [heir for heir in heirs.values() if heir.store]
+        renamed = [voter for voter in renamed_voters.values() if voter.store]
         kept = [*left, *renamed]
         kept += self._restored_to_keep(is_any_left=bool(kept))
         named = sorted(kept) or sorted(Voter(*spare) for spare in stores.items())
@@ -741,7 +746,7 @@ class Electorate:
         others = [said for said in self.peers.values() if said and not self._is_related(said)]
         return max((said.number for said in others), default=0)
 
-    def _heirs(self) -> dict[NodeName, Voter]:
+    def _renamed_voters(self) -> dict[NodeName, Voter]:
         """Return the voters that were renamed, as old name -> Voter(new name, store).
 
         Their store is 0 if they no longer have the records from that time. If the voter itself is
@@ -751,15 +756,15 @@ class Electorate:
             return {}
         told = self._under_this_list()
         names = {voter.store: voter.name for voter in self._member.state.voters}
-        heirs: dict[NodeName, Voter] = {}
+        renamed_voters: dict[NodeName, Voter] = {}
         for name, said in sorted(told.items()):
             former = names.get(said.former)
-            if former is None or former in heirs:
+            if former is None or former in renamed_voters:
                 continue
             is_back_without_it = former in told and told[former].store != said.former
             if former not in self._members.live or is_back_without_it:
-                heirs[former] = Voter(name, said.successor)
-        return heirs
+                renamed_voters[former] = Voter(name, said.successor)
+        return renamed_voters
 
     def _under_this_list(self) -> dict[NodeName, VotersState]:
         """Return the last states of this member and the connected ones with the same list."""
@@ -781,7 +786,7 @@ class Electorate:
         said = self._under_this_list().get(voter.name)
         if said is not None:
             return said.store != voter.store
-        return voter.name in self._given_up or voter.name in self._heirs()
+        return voter.name in self._given_up or voter.name in self._renamed_voters()
 
     def _newcomer(self, voters: Collection[Voter]) -> Voter | None:
         """Return a member that ought to vote in addition to `voters`, if any."""
