@@ -113,7 +113,7 @@ async def _run(
 ) -> None:
     async with contextlib.AsyncExitStack() as stack:
         standby, inherited = Standby(), None
-        heir: SuccessorProcess | None = None  # None if the node was told to stop at once.
+        next_process: SuccessorProcess | None = None  # None if the node was told to stop at once.
         stack.push_async_callback(standby.reap)
         kubernetes = NodeKubernetes(settings)
         if inheritance is not None:
@@ -156,13 +156,13 @@ async def _run(
                     is_handing_over = partial(_is_handing_over, parts)
                     as_node.start_soon(keep_running, "watchdog", feed_watchdog, is_handing_over)
                     as_node.start_soon(keep_running, "Kubernetes", kubernetes.run)
-                    heir, lingers = await _live(kept_if_needed(settings), parts)
+                    next_process, lingers = await _live(kept_if_needed(settings), parts)
                     as_node.cancel_scope.cancel()
-                await _wind_down(parts, heir, lingers=lingers)
+                await _wind_down(parts, next_process, lingers=lingers)
                 nursery.cancel_scope.cancel()
-            if heir is not None:
+            if next_process is not None:
                 await stack.aclose()
-                heir.stand_in()
+                next_process.stand_in()
 
 
 def _is_handing_over(parts: ProcessParts) -> bool:
@@ -273,19 +273,21 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
             parcel.close()
             if not successor.keeps_watchdog:
                 await turn_watchdog_off()
-            heir = await parts.supervision.finish_handover(successor.program, channel)
-            return heir, successor.knows_earlier
+            next_process = await parts.supervision.finish_handover(successor.program, channel)
+            return next_process, successor.knows_earlier
         parts.supervision.abort_handover()
 
 
-async def _wind_down(parts: ProcessParts, heir: SuccessorProcess | None, *, lingers: bool) -> None:
+async def _wind_down(
+    parts: ProcessParts, next_process: SuccessorProcess | None, *, lingers: bool
+) -> None:
     if lingers:
-        await run_once("earlier process", _linger, parts, heir)
-    if heir is not None:
-        await parts.supervision.leave_signals_to(heir)
+        await run_once("earlier process", _linger, parts, next_process)
+    if next_process is not None:
+        await parts.supervision.leave_signals_to(next_process)
 
 
-async def _linger(parts: ProcessParts, heir: SuccessorProcess | None) -> None:
+async def _linger(parts: ProcessParts, next_process: SuccessorProcess | None) -> None:
     """Serve the connections that could not move until they end, or leave that to the workers."""
     assert parts.serving is not None
     parts.upgrader.successor = None  # Its exit status is for the process that is watched.
@@ -294,7 +296,7 @@ async def _linger(parts: ProcessParts, heir: SuccessorProcess | None) -> None:
         return
     stop = partial(earlier.stop, parts.serving.plane.settings.node.shutdown_timeout_s)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(keep_running, "signals", parts.supervision.linger, heir, stop)
+        nursery.start_soon(keep_running, "signals", parts.supervision.linger, next_process, stop)
         await earlier.linger()
         nursery.cancel_scope.cancel()
 

@@ -66,25 +66,25 @@ async def test_an_owner_that_cannot_even_be_ended_costs_nobody_else(reactor: Rea
 async def test_an_event_of_a_closed_socket_does_not_reach_the_one_that_reuses_its_number(
     reactor: Reactor,
 ):
-    heirs = []
+    newcomers = []
 
     def replace(party: Party) -> None:
         other = second if party is first else first
-        if heirs or other.events:
+        if newcomers or other.events:
             return
         other.close()
-        heirs.append(Party(reactor))
-        assert heirs[0].fd == other.fd
+        newcomers.append(Party(reactor))
+        assert newcomers[0].fd == other.fd
 
     first, second = Party(reactor, replace), Party(reactor, replace)
     first.partner.send(b"x")
     second.partner.send(b"x")
     await blocked()
-    assert heirs[0].events == 0
-    heirs[0].partner.send(b"x")
+    assert newcomers[0].events == 0
+    newcomers[0].partner.send(b"x")
     await blocked()
-    assert heirs[0].events == 1
-    for party in (first, second, *heirs):
+    assert newcomers[0].events == 1
+    for party in (first, second, *newcomers):
         party.close()
 
 

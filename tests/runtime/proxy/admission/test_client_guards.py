@@ -32,7 +32,7 @@ from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite, exchange, pair
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING, goes_on, tunnel
-from tests.runtime.proxy.upgrade.heir import heir_of, move
+from tests.runtime.proxy.upgrade.successor import move, successor_of
 from tests.runtime.proxy.wire import Wire
 
 
@@ -139,9 +139,9 @@ async def test_a_password_that_is_only_hashed_again_keeps_its_tunnels(tmp_path, 
         ann, for_ann = await tunnel(rig, login("ann", "hush"))
         bob, _ = await tunnel(rig, login("bob", "hush"))
         hash_again(users)
-        async with heir_of(rig) as heir:
+        async with successor_of(rig) as successor:
             if moves:
-                move(rig, heir)
+                move(rig, successor)
             else:
                 await rig.reload()
             await bob.gone()
@@ -417,17 +417,17 @@ async def test_a_tunnel_that_moves_in_an_upgrade_is_judged_by_the_new_file(tmp_p
     (tmp_path / "users").write_text(password("ann", "hush"))
     async with scripted(tmp_path, listener=TO_APP) as rig:
         client, backend = await tunnel(rig)
-        async with heir_of(rig, TO_APP, after) as heir:
-            assert move(rig, heir) == 1
+        async with successor_of(rig, TO_APP, after) as successor:
+            assert move(rig, successor) == 1
             assert await goes_on(client, backend) == stays
 
 
 async def test_a_tunnel_of_a_removed_listener_is_not_judged_by_another_one(tmp_path):
     async with scripted(tmp_path, listener=TO_APP) as rig:
         client, backend = await tunnel(rig)
-        async with heir_of(rig, TO_APP, ROUTE.format("refuse = 403")) as heir:
-            heir.plane.stream_listeners[0].name = "another"
-            assert move(rig, heir) == 1
+        async with successor_of(rig, TO_APP, ROUTE.format("refuse = 403")) as successor:
+            successor.plane.stream_listeners[0].name = "another"
+            assert move(rig, successor) == 1
             assert await goes_on(client, backend)
 
 
@@ -464,7 +464,7 @@ async def test_connections_from_a_release_without_admissions_stay_open(tmp_path)
         client, backend = await tunnel(rig)
         idle = await rig.client()
         await eventually(lambda: rig.tally.connections == 1)
-        async with heir_of(rig) as heir:
+        async with successor_of(rig) as successor:
             load_ = handover.next_load(rig.plane)
             for facts in load_.facts:
                 facts.pop("admission", None)
@@ -472,7 +472,7 @@ async def test_connections_from_a_release_without_admissions_stay_open(tmp_path)
             sockets = [sock.dup() for sock in load_.sockets]
             for sock in sockets:
                 sock.setblocking(False)
-            handover.unpack(heir.plane, load_.facts, sockets)
+            handover.unpack(successor.plane, load_.facts, sockets)
             load_.left()
             assert await goes_on(client, backend)
             await idle.say(get())
@@ -484,8 +484,8 @@ async def test_an_idle_client_in_plain_text_does_not_go_on_where_tls_is_needed(t
     async with scripted(tmp_path, listener=TO_APP) as rig:
         client = await rig.client()
         await eventually(lambda: rig.tally.connections == 1)
-        async with heir_of(rig, TO_APP, site.listener) as heir:
-            assert move(rig, heir) == 1
+        async with successor_of(rig, TO_APP, site.listener) as successor:
+            assert move(rig, successor) == 1
             await client.gone()
 
 

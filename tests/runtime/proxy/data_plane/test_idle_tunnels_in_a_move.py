@@ -15,7 +15,7 @@ from tests.runtime.proxy.listeners.forward_proxy import ALLOW, Names, connect, f
 from tests.runtime.proxy.rig import Rig, eventually, running, tcp
 from tests.runtime.proxy.tls import NAME, TlsSite
 from tests.runtime.proxy.tunnels.opening import silent_tcp_tunnel, tcp_tunnel
-from tests.runtime.proxy.upgrade.heir import heir_of, move
+from tests.runtime.proxy.upgrade.successor import move, successor_of
 from tests.runtime.proxy.wire import Wire
 
 pytestmark = pytest.mark.usefixtures("either_way")
@@ -157,11 +157,11 @@ async def test_a_tunnel_that_an_upgrade_has_moved_delays_the_move_until_its_answ
     await log_in(client, backend)
     await backend.silent()  # The next process has only the kernel's coarse times.
     await client.pass_to(backend, b"query")
-    async with heir_of(rig) as heir:
-        assert move(rig, heir) == 1
-        await expect_delay(heir)
+    async with successor_of(rig) as successor:
+        assert move(rig, successor) == 1
+        await expect_delay(successor)
         await backend.pass_to(client, b"rows")
-        await expect_move(heir)
+        await expect_move(successor)
 
 
 async def expect_delay_after_tickets(rig: Rig, site: TlsSite, client: Wire, backend: Wire) -> None:

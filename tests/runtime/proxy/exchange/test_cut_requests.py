@@ -16,7 +16,7 @@ from tests.runtime.proxy.messages import get, head, post
 from tests.runtime.proxy.rig import LOGGED, Rig, eventually, log_lines, scripted
 from tests.runtime.proxy.sticky import BY_HEADER, KEYED
 from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.upgrade.heir import heir_of, move
+from tests.runtime.proxy.upgrade.successor import move, successor_of
 from tests.runtime.proxy.wire import Wire
 
 pytestmark = pytest.mark.usefixtures("either_way")
@@ -122,11 +122,11 @@ async def test_a_post_of_a_browser_gets_502_even_on_a_new_connection(rig: Rig):
 async def test_a_connection_stays_new_or_reused_in_an_upgrade(rig: Rig, is_reused):
     client = (await rig.answered())[0] if is_reused else await rig.client()
     await eventually(lambda: [each.may_move for each in rig.downstreams] == [True])
-    async with heir_of(rig) as heir:
-        assert move(rig, heir) == 1
+    async with successor_of(rig) as successor:
+        assert move(rig, successor) == 1
         await client.say(post(b"pay"))
         await rig.accept_request()
-        await move_address(heir)
+        await move_address(successor)
         await (expect_502 if is_reused else expect_reset)(client)
 
 

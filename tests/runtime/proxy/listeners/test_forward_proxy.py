@@ -23,7 +23,7 @@ from tests.runtime.proxy.listeners.forward_proxy import (
 from tests.runtime.proxy.messages import head
 from tests.runtime.proxy.rig import Rig, eventually
 from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.upgrade.heir import heir_of, move
+from tests.runtime.proxy.upgrade.successor import move, successor_of
 from tests.runtime.proxy.wire import Origin
 
 
@@ -286,15 +286,15 @@ async def test_another_process_goes_on_with_clients_and_tunnels(tmp_path, names)
         await eventually(
             lambda: rig.tally.connections == 1 and bool(rig.downstreams[0].partial_request)
         )
-        async with heir_of(rig) as heir:
-            await eventually(lambda: (move(rig, heir), not rig.plane.tunnels)[1])
+        async with successor_of(rig) as successor:
+            await eventually(lambda: (move(rig, successor), not rig.plane.tunnels)[1])
             await client.pass_to(there, b"on")
             await idle.say(b"st:%d HTTP/1.1\r\n\r\n" % port_of(rig))
             await idle.hear(ESTABLISHED)
             other = await rig.accept("there", talks=False)
             for wire in (idle, client, there, other):
                 await wire.close()
-            await heir.settled()
+            await successor.settled()
 
 
 async def test_a_name_that_does_not_resolve_costs_a_502_unless_it_did_a_moment_ago(tmp_path, names):

@@ -12,7 +12,7 @@ from meshlb.model import BackendState
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, running
 from tests.runtime.proxy.tunnels.opening import tunnel
-from tests.runtime.proxy.upgrade.heir import heir_of, move
+from tests.runtime.proxy.upgrade.successor import move, successor_of
 from tests.runtime.proxy.wire import Origin
 
 BULK = b"0123456789abcdef" * (1 << 17)
@@ -100,9 +100,9 @@ async def test_a_tunnel_to_a_socket_carries_bulk_and_survives_an_upgrade(tmp_pat
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(one.say, BULK)
                 assert await other.exactly(len(BULK)) == BULK
-        async with heir_of(rig) as heir:
-            assert move(rig, heir) == 1
-            assert heir.backend().connections == 1
+        async with successor_of(rig) as successor:
+            assert move(rig, successor) == 1
+            assert successor.backend().connections == 1
             for one, other in ((client, backend), (backend, client)):
                 await one.pass_to(other, b"on we go")
             await backend.close()

@@ -18,27 +18,27 @@ from tests.runtime.proxy.rig import DictTable, Rig, eventually, scripted
 from tests.runtime.proxy.sticky import KEYED
 from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING, tunnel
-from tests.runtime.proxy.upgrade.heir import BY_HEADER_4S, heir_of, move
+from tests.runtime.proxy.upgrade.successor import BY_HEADER_4S, move, successor_of
 from tests.runtime.proxy.wire import Wire
 
 
 async def test_an_idle_client_goes_on_in_the_other_plane(rig: Rig):
     client, _ = await rig.answered()
-    async with heir_of(rig) as heir:
+    async with successor_of(rig) as successor:
         await client.say(get(b"/next"))  # Nobody has taken it up yet.
-        assert move(rig, heir) == 1
+        assert move(rig, successor) == 1
         await rig.settled(idle_upstreams=1, descriptors=1)
         again = await rig.accept()
         assert (await again.message()).line == b"GET /next HTTP/1.1"
-        await again.answer(client, b"heir")
-        assert heir.in_use["clients"] == 1
+        await again.answer(client, b"next")
+        assert successor.in_use["clients"] == 1
 
 
 async def test_a_client_that_is_announced_as_one_of_tls_is_that_in_the_other_plane(tmp_path):
     async with scripted(tmp_path, listener=EXPECTED) as rig:
         client, _ = await rig.answered(BY_TLS + get())
-        async with heir_of(rig) as heir:
-            assert move(rig, heir) == 1
+        async with successor_of(rig) as successor:
+            assert move(rig, successor) == 1
             await client.say(get())
             request = await (await rig.accept()).message()
             assert request["x-forwarded-for"] == ENDS.source.host.encode()
@@ -51,9 +51,9 @@ async def test_a_head_that_is_split_by_the_move_at_any_byte_is_one_head(rig: Rig
     await eventually(
         lambda: all(c.partial_request for c in rig.downstreams) and len(rig.downstreams) > 9
     )
-    async with heir_of(rig) as heir:
-        assert move(rig, heir) == len(clients)
-        recorder = heir.record()
+    async with successor_of(rig) as successor:
+        assert move(rig, successor) == len(clients)
+        recorder = successor.record()
         for at, client in enumerate(clients, start=1):
             assert (await client.response_to(request[at:])).status == 200
         assert len(recorder.requests) == len(clients)
@@ -61,27 +61,27 @@ async def test_a_head_that_is_split_by_the_move_at_any_byte_is_one_head(rig: Rig
 
 async def test_an_exchange_ends_where_it_began_and_its_client_moves_then(rig: Rig):
     client, backend = await rig.asked()
-    async with heir_of(rig) as heir:
-        assert move(rig, heir) == 0
+    async with successor_of(rig) as successor:
+        assert move(rig, successor) == 0
         await backend.say(ok(b"old"))
         answer = await client.message()
         assert answer.body == b"old"
         assert "connection" not in answer
         await client.say(get())
-        await eventually(lambda: move(rig, heir) == 1)
+        await eventually(lambda: move(rig, successor) == 1)
         again = await rig.accept_request()
         await again.answer(client, b"new")
 
 
-async def test_newcomers_wait_for_the_heir(rig: Rig):
+async def test_newcomers_wait_for_the_successor(rig: Rig):
     handover.pause(rig.plane)
     client = rig.connect_now()
     client.say_now(get())
     await client.silent()
     assert rig.tally.accepted == 0
-    async with heir_of(rig):
+    async with successor_of(rig):
         backend = await rig.accept_request()
-        await backend.answer(client, b"heir")
+        await backend.answer(client, b"next")
 
 
 async def test_bytes_under_way_in_both_directions_arrive_once_and_in_order(tmp_path):
@@ -106,12 +106,12 @@ async def test_bytes_under_way_in_both_directions_arrive_once_and_in_order(tmp_p
             nursery.start_soon(say, client, to_backend)
             nursery.start_soon(say, backend, to_client)
             await trio.sleep(0.02)  # Both are in full flow, and nobody reads: backlogs.
-            async with heir_of(rig) as heir:
+            async with successor_of(rig) as successor:
                 nursery.start_soon(hear, client, to_client)
                 nursery.start_soon(hear, backend, to_backend)
-                await eventually(lambda: move(rig, heir) == 1)
-                await eventually(lambda: not len(heir.plane.tunnels))
-                assert not len(heir.plane.tunnels)
+                await eventually(lambda: move(rig, successor) == 1)
+                await eventually(lambda: not len(successor.plane.tunnels))
+                assert not len(successor.plane.tunnels)
 
 
 @pytest.mark.parametrize("side", ["client", "backend"])
@@ -121,13 +121,13 @@ async def test_a_tunnel_that_is_closed_on_one_side_stays_half_open(tmp_path, sid
         ended, other = (client, backend) if side == "client" else (backend, client)
         await ended.fin()
         await other.ended()
-        async with heir_of(rig) as heir:
-            assert move(rig, heir) == 1
+        async with successor_of(rig) as successor:
+            assert move(rig, successor) == 1
             await other.pass_to(ended, b"still here")
             await other.fin()
             await ended.ended()
-            await eventually(lambda: not len(heir.plane.tunnels))
-            assert not len(heir.plane.tunnels)
+            await eventually(lambda: not len(successor.plane.tunnels))
+            assert not len(successor.plane.tunnels)
 
 
 async def test_messages_of_a_quiet_tunnel_go_on_in_both_directions(tmp_path):
@@ -136,9 +136,9 @@ async def test_messages_of_a_quiet_tunnel_go_on_in_both_directions(tmp_path):
         for number in range(20):
             await client.pass_to(backend, b"to %d" % number)
             await backend.pass_to(client, b"fro %d" % number)
-        async with heir_of(rig) as heir:
+        async with successor_of(rig) as successor:
             await client.say(b"under way")
-            await eventually(lambda: move(rig, heir) == 1)
+            await eventually(lambda: move(rig, successor) == 1)
             await backend.hear(b"under way")
             for number in range(20):
                 await client.pass_to(backend, b"to %d" % number)
@@ -150,16 +150,16 @@ async def test_messages_of_a_quiet_tunnel_go_on_in_both_directions(tmp_path):
 async def test_a_tunnel_keeps_its_pin_alive_in_the_other_plane(tmp_path, unhurried):
     async with scripted(tmp_path, sticky=BY_HEADER_4S) as rig:
         client, backend = await tunnel(rig, KEYED)
-        async with heir_of(rig) as heir:
-            assert move(rig, heir) == 1
+        async with successor_of(rig) as successor:
+            assert move(rig, successor) == 1
             rig.table.touched.clear()
-            assert heir.backend().connections == 1
+            assert successor.backend().connections == 1
             await eventually(lambda: bool(rig.table.touched))
             assert rig.table.touched
             await client.close()
             await backend.ended()
             await backend.close()
-            await eventually(lambda: not heir.backend().connections)
+            await eventually(lambda: not successor.backend().connections)
 
 
 async def test_connections_that_are_put_back_work_as_before(tmp_path):
@@ -188,8 +188,8 @@ async def test_connections_of_removed_listeners_and_backends_are_closed_or_only_
     idle = await rig.client()
     client, backend = await tunnel(rig)
     await eventually(lambda: rig.tally.connections == 1)
-    async with heir_of(rig, 'name = "web"', 'name = "other"') as heir:
-        assert move(rig, heir) == 2
+    async with successor_of(rig, 'name = "web"', 'name = "other"') as successor:
+        assert move(rig, successor) == 2
         await idle.ended()
         await client.pass_to(backend, b"on")
 
@@ -214,16 +214,16 @@ async def test_a_queued_request_goes_on_waiting_in_the_new_process(tmp_path, pie
         client, backend = await rig.asked()
         waiting = await rig.exchange(pieces[0])
         await eventually(lambda: len(rig.backend().capacity.waiting) == 1)
-        async with heir_of(rig) as heir:
+        async with successor_of(rig) as successor:
             assert not rig.backend().capacity.waiting
-            assert move(rig, heir) == 1
+            assert move(rig, successor) == 1
             for piece in pieces[1:]:
                 await waiting.say(piece)
             again = await rig.accept()
             assert (await again.message()).body == (b"" if b"/2" in pieces[0] else b"hello")
-            await again.answer(waiting, b"heir")
+            await again.answer(waiting, b"next")
             await backend.answer(client, b"old")
-            assert move(rig, heir) == 1
+            assert move(rig, successor) == 1
 
 
 async def test_a_queued_request_is_served_if_no_process_takes_over(tmp_path):
@@ -248,12 +248,14 @@ async def test_tunnels_over_tls_are_closed_with_1012_between_two_frames(tmp_path
         await client.say(OPENING)
         backend = await rig.accept_request()
         await backend.accept_upgrade(client, ACCEPTING)
-        async with heir_of(rig) as heir:
-            assert move(rig, heir) == 0
+        async with successor_of(rig) as successor:
+            assert move(rig, successor) == 0
             await client.pass_to(backend, b"last")
             line, there = ParcelService.pair()
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(migration.receive_connections, heir.plane, ParcelService(there))
+                nursery.start_soon(
+                    migration.receive_connections, successor.plane, ParcelService(there)
+                )
                 nursery.start_soon(
                     partial(migration.send_connections, rig.plane, [line], timeout_s=NEVER_S)
                 )
@@ -317,8 +319,8 @@ async def test_a_client_that_has_moved_may_open_http2_only_with_its_first_bytes(
             await (await rig.accept_request()).answer(client)
         await client.say(b"PRI")
         await eventually(lambda: len(rig.downstreams) == 1)
-        async with heir_of(rig) as heir:
-            assert move(rig, heir) == 1
+        async with successor_of(rig) as successor:
+            assert move(rig, successor) == 1
             await client.say(b" * HTTP/2.0\r\n\r\nSM\r\n\r\n")
             assert (await client.exactly(12) == b"HTTP/1.1 505") == has_asked
 
@@ -339,9 +341,9 @@ async def test_a_crowd_is_handed_over_in_several_loads(rig: Rig):
 
 async def test_a_lingering_process_does_not_wait_long_to_move_a_busy_client(rig: Rig, unhurried):
     client, backend = await rig.asked()
-    async with heir_of(rig) as heir, trio.open_nursery() as nursery:
+    async with successor_of(rig) as successor, trio.open_nursery() as nursery:
         line, there = ParcelService.pair()
-        nursery.start_soon(handover.receive_connections, heir.plane, ParcelService(there))
+        nursery.start_soon(handover.receive_connections, successor.plane, ParcelService(there))
         unhurried.autojump_threshold, still_s = 0.001, unhurried.autojump_threshold
         with trio.fail_after(2 * handover.MOVE_S_MAX):
             await handover.send_connections(rig.plane, [line], timeout_s=NEVER_S, lingers=True)

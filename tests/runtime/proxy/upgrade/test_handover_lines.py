@@ -15,7 +15,7 @@ from meshlb.proxy.upgrade import handover as migration
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.upgrade.heir import heir_of
+from tests.runtime.proxy.upgrade.successor import successor_of
 from tests.runtime.proxy.wire import Wire
 
 
@@ -26,19 +26,19 @@ def lines(count: int) -> tuple[list[ParcelService], list[socket.socket]]:
 
 @asynccontextmanager
 async def connected(tmp_path: Path, idle: int) -> AsyncIterator[tuple[Rig, Rig, list[Wire]]]:
-    """A plane with so many idle clients, its heir, and these."""
+    """A plane with so many idle clients, its successor, and these."""
     async with scripted(tmp_path) as rig:
         clients = [await rig.client() for _ in range(idle)]
         await eventually(lambda: rig.tally.connections == idle)
-        async with heir_of(rig) as heir:
-            yield rig, heir, clients
+        async with successor_of(rig) as successor:
+            yield rig, successor, clients
 
 
-async def all_answered(heir: Rig, clients: list[Wire]) -> None:
+async def all_answered(successor: Rig, clients: list[Wire]) -> None:
     for client in clients:
         await client.say(get())
-        backend = await heir.accept_request()
-        await backend.answer(client, b"heir")
+        backend = await successor.accept_request()
+        await backend.answer(client, b"next")
         await backend.close()
 
 
@@ -47,7 +47,7 @@ async def test_loads_go_to_the_takers_in_turn_even_if_one_parcel_would_hold_all(
     tmp_path, monkeypatch, per_parcel, loads
 ):
     monkeypatch.setattr(handover, "MOVES_PER_PARCEL_MAX", per_parcel)
-    async with connected(tmp_path, 8) as (rig, heir, clients):
+    async with connected(tmp_path, 8) as (rig, successor, clients):
         ours, theirs = lines(2)
         takers = [ParcelService(line) for line in theirs]
         taken = [0, 0]
@@ -61,7 +61,7 @@ async def test_loads_go_to_the_takers_in_turn_even_if_one_parcel_would_hold_all(
                 return parcel
 
             takers[number].receive = counted
-            await migration.receive_connections(heir.plane, takers[number])
+            await migration.receive_connections(successor.plane, takers[number])
 
         async with trio.open_nursery() as nursery:
             for number in range(2):
@@ -69,12 +69,12 @@ async def test_loads_go_to_the_takers_in_turn_even_if_one_parcel_would_hold_all(
             await migration.send_connections(rig.plane, ours, timeout_s=NEVER_S)
         assert taken == loads
         assert handover.is_empty(rig.plane)
-        await all_answered(heir, clients)
+        await all_answered(successor, clients)
 
 
 async def test_connections_move_by_another_line_if_one_is_broken(tmp_path, monkeypatch):
     monkeypatch.setattr(handover, "MOVES_PER_PARCEL_MAX", 2)
-    async with connected(tmp_path, 6) as (rig, heir, clients):
+    async with connected(tmp_path, 6) as (rig, successor, clients):
         ours, (broken, sound) = lines(2)
 
         async def hang_up() -> None:
@@ -85,10 +85,10 @@ async def test_connections_move_by_another_line_if_one_is_broken(tmp_path, monke
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(hang_up)
-            nursery.start_soon(migration.receive_connections, heir.plane, ParcelService(sound))
+            nursery.start_soon(migration.receive_connections, successor.plane, ParcelService(sound))
             await migration.send_connections(rig.plane, ours, timeout_s=NEVER_S)
         assert handover.is_empty(rig.plane)
-        await all_answered(heir, clients)
+        await all_answered(successor, clients)
 
 
 async def test_without_a_line_everybody_stays(tmp_path):

@@ -16,20 +16,20 @@ from meshlb.net.fd_passing import Parcel, ParcelService
 from meshlb.proxy.upgrade import handover
 from tests.runtime.proxy.rig import Rig, eventually
 from tests.runtime.proxy.tunnels.opening import tunnel
-from tests.runtime.proxy.upgrade.heir import heir_of
+from tests.runtime.proxy.upgrade.successor import successor_of
 
 ROWS = struct.Struct("=8xQ80x")
 """The counters of one tunnel, with the bytes that were passed from its client."""
 
 
-async def send_tunnels(rig: Rig, heir: Rig, rows: Path, *, sockmap: str = "old") -> None:
+async def send_tunnels(rig: Rig, successor: Rig, rows: Path, *, sockmap: str = "old") -> None:
     """Send the sockmap `old` as 0.5.0 does, and then tunnels whose clients are in `sockmap`."""
     line, other_end = ParcelService.pair()
     load = handover.next_load(rig.plane)
     for facts in load.facts:
         facts["tunnel"][0][-1] = [sockmap, 0, 0]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(handover.receive_connections, heir.plane, ParcelService(other_end))
+        nursery.start_soon(handover.receive_connections, successor.plane, ParcelService(other_end))
         with FileIO(rows, "r+") as file:
             kept = {"name": "old", "pairs_max": 1, "is_shared": False, "files": 4}
             await line.send(Parcel("keep", [kept], [], [file] * 4))
@@ -47,47 +47,47 @@ async def send_tunnels(rig: Rig, heir: Rig, rows: Path, *, sockmap: str = "old")
 async def test_a_fin_waits_until_all_passed_bytes_are_read(rig: Rig, tmp_path, upgrade_fails):
     client, backend = await tunnel(rig)
     (rows := tmp_path / "rows").write_bytes(ROWS.pack(9))
-    async with heir_of(rig) as heir:
-        await send_tunnels(rig, heir, rows)
+    async with successor_of(rig) as successor:
+        await send_tunnels(rig, successor, rows)
         await client.say(b"last")
         await client.fin()
         await backend.hear(b"last")
         await backend.silent()
         if upgrade_fails:
-            load = handover.next_load(heir.plane)
-            heir.plane._reactor.deadlines.expire(trio.current_time() + 1)
+            load = handover.next_load(successor.plane)
+            successor.plane._reactor.deadlines.expire(trio.current_time() + 1)
             load.put_back()
         with FileIO(rows, "r+") as file:
             file.write(ROWS.pack(4))
         await backend.gone()
         await backend.close()
-        await eventually(lambda: not heir.plane.tunnels.sockmaps)
+        await eventually(lambda: not successor.plane.tunnels.sockmaps)
 
 
 async def test_a_tunnel_that_arrives_without_its_sockmap_is_reset(rig: Rig, tmp_path):
     client, _ = await tunnel(rig)
     (rows := tmp_path / "rows").write_bytes(ROWS.pack(0))
-    async with heir_of(rig) as heir:
-        await send_tunnels(rig, heir, rows, sockmap="omitted")
+    async with successor_of(rig) as successor:
+        await send_tunnels(rig, successor, rows, sockmap="omitted")
         with pytest.raises(trio.BrokenResourceError):
             await client.stream.receive_some()
-        assert not heir.plane.tunnels.sockmaps
+        assert not successor.plane.tunnels.sockmaps
 
 
 async def test_a_tunnel_stays_in_the_old_process_if_its_sockmap_is_unusable(rig: Rig):
     client, backend = await tunnel(rig)
-    async with heir_of(rig) as heir:
-        await send_tunnels(rig, heir, Path("/dev/null"))
+    async with successor_of(rig) as successor:
+        await send_tunnels(rig, successor, Path("/dev/null"))
         await client.pass_to(backend, b"still here")
-        assert (len(rig.plane.tunnels), len(heir.plane.tunnels)) == (1, 0)
+        assert (len(rig.plane.tunnels), len(successor.plane.tunnels)) == (1, 0)
 
 
 async def test_a_sockmap_is_sent_on_under_a_name_of_this_process(rig: Rig, tmp_path):
     await tunnel(rig)
     (rows := tmp_path / "rows").write_bytes(ROWS.pack(0))
-    async with heir_of(rig) as heir:
-        await send_tunnels(rig, heir, rows, sockmap="old@0")
-        (kept,) = handover._packed_sockmaps(heir.plane.tunnels.sockmaps).facts
-        load = handover.next_load(heir.plane)
+    async with successor_of(rig) as successor:
+        await send_tunnels(rig, successor, rows, sockmap="old@0")
+        (kept,) = handover._packed_sockmaps(successor.plane.tunnels.sockmaps).facts
+        load = handover.next_load(successor.plane)
         assert kept["name"] == load.facts[0]["tunnel"][0][-1].sockmap == f"old@{os.getpid()}"
         load.put_back()

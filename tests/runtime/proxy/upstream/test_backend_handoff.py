@@ -31,9 +31,9 @@ async def successor(rig: Rig, more: str = "") -> AsyncIterator[Rig]:
     known = as_received(rig.plane.backend_watch.pack())
     rig.plane.stand_down()
     rig.config.write_text(rig.config.read_text() + more)
-    async with started(load(rig.config), rig.table, known_backends=known) as heir:
-        heir.config = rig.config
-        yield heir
+    async with started(load(rig.config), rig.table, known_backends=known) as next_rig:
+        next_rig.config = rig.config
+        yield next_rig
 
 
 async def answer_probe(rig: Rig, response: bytes) -> None:
@@ -47,21 +47,21 @@ async def test_failed_probes_before_and_after_an_upgrade_add_up_to_fall(tmp_path
         await answer_probe(rig, ok())
         await answer_probe(rig, FAILS)
         await rig.accept_request()  # The failure has been counted, and this probe hangs.
-        async with successor(rig) as heir:
+        async with successor(rig) as next_rig:
             await answer_probe(rig, FAILS)
             third = await rig.accept_request()
-            assert heir.backend().state is BackendState.UP
+            assert next_rig.backend().state is BackendState.UP
             await third.say(FAILS)
-            await eventually(lambda: heir.backend().state is BackendState.DOWN)
+            await eventually(lambda: next_rig.backend().state is BackendState.DOWN)
 
 
 async def test_a_backend_that_was_down_is_still_down_while_its_probe_hangs(tmp_path):
     async with scripted(tmp_path, health=BY_PAGE, may_listen=False) as rig:
         await answer_probe(rig, FAILS)
         await rig.accept_request()
-        async with successor(rig) as heir:
-            assert heir.backend().state is BackendState.DOWN
-            assert heir.backend().reason == rig.backend().reason != ""
+        async with successor(rig) as next_rig:
+            assert next_rig.backend().state is BackendState.DOWN
+            assert next_rig.backend().reason == rig.backend().reason != ""
 
 
 async def test_a_new_backend_that_hangs_delays_no_client_and_gets_no_session(tmp_path):
@@ -70,8 +70,11 @@ async def test_a_new_backend_that_hangs_delays_no_client_and_gets_no_session(tmp
     async with scripted(tmp_path, health=BY_PAGE, may_listen=False) as rig:
         await answer_probe(rig, ok())
         await rig.accept_request()
-        async with successor(rig, added) as heir:
-            assert (heir.backend("s1").takes_new, heir.backend("s2").takes_new) == (True, False)
+        async with successor(rig, added) as next_rig:
+            assert (next_rig.backend("s1").takes_new, next_rig.backend("s2").takes_new) == (
+                True,
+                False,
+            )
     hung.close()
 
 
@@ -79,9 +82,9 @@ async def test_a_host_name_keeps_its_addresses_while_name_servers_are_silent(tmp
     names, origin = FakeResolver("127.0.0.1"), Origin()
     async with running(tmp_path, {"s1": f"app.example:{origin.port}"}) as rig:
         names.takes_s = 3_600
-        async with successor(rig) as heir:
-            assert [each.ip for each in heir.backend().endpoints] == ["127.0.0.1"]
-            assert heir.backend().state is rig.backend().state is BackendState.UP
+        async with successor(rig) as next_rig:
+            assert [each.ip for each in next_rig.backend().endpoints] == ["127.0.0.1"]
+            assert next_rig.backend().state is rig.backend().state is BackendState.UP
     origin.close()
 
 

@@ -103,7 +103,7 @@ async def test_a_changed_password_also_applies_to_connected_clients() -> None:
 async def test_the_end_of_a_rotation_cuts_only_the_old_password_also_after_an_upgrade() -> None:
     reactor = patient_reactor()
     with bind_tcp(FREE) as sock, closing(reactor):
-        server_, heir = (
+        server_, successor = (
             server.RedisServer(alone(), ValuesInMemory(), reactor=reactor, password="old")
             for _ in range(2)
         )
@@ -112,14 +112,14 @@ async def test_the_end_of_a_rotation_cuts_only_the_old_password_also_after_an_up
             async with connected(address_of(sock)) as stale, connected(address_of(sock)) as fresh:
                 for client in (stale, fresh):
                     assert await client.ask("AUTH", "old") == b"+OK\r\n"
-                for each in (server_, heir):
+                for each in (server_, successor):
                     each.use_password("new", server.password_digest("old"))
                 assert await fresh.ask("AUTH", "new") == b"+OK\r\n"
-                heir.adopt(await server_.rest(moves=True, complete=True, timeout_s=60))
+                successor.adopt(await server_.rest(moves=True, complete=True, timeout_s=60))
                 server_.stop()
-                await nursery.start(heir.run, sock)
+                await nursery.start(successor.run, sock)
                 assert await stale.ask("PING") == b"+PONG\r\n"
-                heir.use_password("new")
+                successor.use_password("new")
                 assert not await stale.read_to_the_end()
                 assert await fresh.ask("PING") == b"+PONG\r\n"
 
@@ -128,20 +128,20 @@ async def test_clients_stay_when_a_reload_or_an_upgrade_removes_the_password() -
     reactor = patient_reactor()
     with bind_tcp(FREE) as sock, closing(reactor):
         server_ = server.RedisServer(alone(), ValuesInMemory(), reactor=reactor, password="old")
-        heir = server.RedisServer(alone(), ValuesInMemory(), reactor=reactor, password=None)
+        successor = server.RedisServer(alone(), ValuesInMemory(), reactor=reactor, password=None)
         async with running_tasks(reactor.run) as nursery:
             await nursery.start(server_.run, sock)
             async with connected(address_of(sock)) as client:
                 assert await client.ask("AUTH", "old") == b"+OK\r\n"
-                heir.adopt(await server_.rest(moves=True, complete=True, timeout_s=60))
+                successor.adopt(await server_.rest(moves=True, complete=True, timeout_s=60))
                 server_.stop()
-                await nursery.start(heir.run, sock)
+                await nursery.start(successor.run, sock)
                 assert await client.ask("PING") == b"+PONG\r\n"
-            await until(lambda: not heir.counters.clients)
-            heir.use_password("new")
+            await until(lambda: not successor.counters.clients)
+            successor.use_password("new")
             async with connected(address_of(sock)) as client:
                 assert await client.ask("AUTH", "new") == b"+OK\r\n"
-                heir.use_password(None)
+                successor.use_password(None)
                 assert await client.ask("RESET") == b"+RESET\r\n"
                 assert await client.ask("PING") == b"+PONG\r\n"
 

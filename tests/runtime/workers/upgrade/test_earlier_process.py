@@ -20,7 +20,7 @@ from tests.runtime.proxy.messages import get, head
 from tests.runtime.proxy.rig import PATIENCE_S, Rig, scripted
 from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, GOING_AWAY, OPENING
-from tests.runtime.proxy.upgrade.heir import BY_HEADER_4S
+from tests.runtime.proxy.upgrade.successor import BY_HEADER_4S
 from tests.runtime.proxy.wire import Wire
 
 BY_APP_COOKIE = '[[pool.app.sticky]]\nby = "app-cookie"\nname = "SID"\nttl = "4s"'

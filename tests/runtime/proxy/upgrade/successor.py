@@ -12,24 +12,24 @@ BY_HEADER_4S = BY_HEADER + '\nttl = "4s"'
 
 
 @asynccontextmanager
-async def heir_of(rig: Rig, old: str = "", new: str = "") -> AsyncIterator[Rig]:
+async def successor_of(rig: Rig, old: str = "", new: str = "") -> AsyncIterator[Rig]:
     """Another plane at the same sockets, with the same table; the file may be changed first."""
     rig.config.write_text(rig.config.read_text().replace(old, new))
     sockets = {name: sock.dup() for name, sock in rig.plane.sockets.items()}
     handover.pause(rig.plane)
-    async with started(load(rig.config), rig.table, sockets=sockets) as heir:
-        heir.config, heir.origins = rig.config, rig.origins
-        yield heir
+    async with started(load(rig.config), rig.table, sockets=sockets) as successor:
+        successor.config, successor.origins = rig.config, rig.origins
+        yield successor
 
 
-def move(rig: Rig, heir: Rig) -> int:
+def move(rig: Rig, successor: Rig) -> int:
     """Everything that can move, moves; how much that was."""
     moved = 0
     while taken := handover.next_load(rig.plane):
         sockets = [sock.dup() for sock in taken.sockets]
         for sock in sockets:
             sock.setblocking(False)
-        handover.unpack(heir.plane, taken.facts, sockets)
+        handover.unpack(successor.plane, taken.facts, sockets)
         taken.left()
         moved += len(taken.facts)
     return moved
