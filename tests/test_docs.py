@@ -101,7 +101,7 @@ TIMES = {
     "knows within 2 s": ("core.membership.timings.LAN.suspicion_s", 2),
     "a second for every three": ("cluster.pins.anti_entropy.DIGEST_PEERS_MAX", 3),
     "one member every 30 s": ("cluster.pins.anti_entropy.COMPARE_EVERY_S", 30),
-    "wait at most ten seconds": ("cluster.pins.anti_entropy.HASTE_S_MAX", 10),
+    "wait at most ten seconds": ("cluster.pins.anti_entropy.EXPEDITED_S_MAX", 10),
     "have another second": ("net.deadlines.GRACE_S", 1),
     "a tenth of such a time-out": ("net.own_time.STEPS", 10),
     "Up to seven members": ("core.consensus.electorate.VOTERS_MAX", 7),

@@ -122,7 +122,7 @@ class Lane(Generic[E]):
         due_at = deadline - self._ahead_s
         if due_at < self.due_at:
             self.due_at = due_at
-            self._loop.hasten(due_at)
+            self._loop.expedite(due_at)
 
     def wake_only_at(self, deadline: float) -> None:
         """Do as `wake_at`, and drop an earlier deadline, so that the process does not wake then."""
@@ -135,7 +135,7 @@ class Lane(Generic[E]):
         """Delay the pending round until `gathers_until`, to collect more events."""
         self.is_woken = False
         self.due_at = min(self.due_at, self.gathers_until)
-        self._loop.hasten(self.due_at)
+        self._loop.expedite(self.due_at)
 
     def may_gather(self, now: float) -> bool:
         """Return whether a busy node may delay the pending round again, to collect more events."""
@@ -231,7 +231,7 @@ class MemberLoop(ABC):
             self._call_soon(self.run_woken)
             self._is_scheduled = True
 
-    def hasten(self, due_at: float) -> None:
+    def expedite(self, due_at: float) -> None:
         """Move the alarm forward to `due_at`, unless it is set for an earlier time."""
         if due_at < self._alarm_at:
             self._alarm_at = due_at

@@ -30,7 +30,7 @@ class RoomCensus:
         self._tunnels, self._table, self._table_now = tunnels, table, table_now
         self._is_due = trio.Event()
 
-    def hasten(self) -> None:
+    def expedite(self) -> None:
         """Begin the next round at once."""
         self._is_due.set()
 

@@ -237,7 +237,7 @@ async def visited(case: Case, cluster: Cluster, network: Network, seconds: float
     return each
 
 
-def hasten(pid: int) -> None:
+def expedite(pid: int) -> None:
     """Have the threads of a process wait for nobody: on a busy machine each second counts."""
     with suppress(PermissionError):
         for thread in os.listdir(f"/proc/{pid}/task"):
@@ -250,7 +250,7 @@ def measured(name: str, size: int, case: Case, seconds: float) -> list[int]:
         cluster = PROXIES[name](Path(folder), network, size)
         clients = network.host()
         for pid in (os.getpid(), *(child.pid for child in Child.started if child.is_running)):
-            hasten(pid)
+            expedite(pid)
         try:
             with clients.entered():
                 each = asyncio.run(visited(case, cluster, network, seconds))

@@ -66,7 +66,7 @@ NESTED = {
     ),
     "a move is claimed for longer than a barrier may wait": (
         replica.MOVE_S_MAX,
-        anti_entropy.HASTE_S_MAX + slots.HANDOVER_S_MAX,
+        anti_entropy.EXPEDITED_S_MAX + slots.HANDOVER_S_MAX,
     ),
     "hashing outlasts the next claim": (claimer.ALONE_S, CLAIM_S),
     "an inquiry outlasts the claims of its request": (

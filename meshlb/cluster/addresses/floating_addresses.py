@@ -10,7 +10,7 @@ No member holds or removes a listed address that a machine needs (`permanent_add
 
 In each *step*, a member broadcasts a `LeaseRequest` (its *question*). The keys of `Holder.history`
 are the addresses that it holds now. Connections are *stranded* if another member has their address.
-In an upgrade, the old process first renews more often (it is *hasty*), and then *rests*: it stops
+In an upgrade, the old process first renews more often, and then *rests*: it stops
 renewing, and leaves the addresses on the interfaces. The new process *inherits* them.
 
 Spec: protocol/spec/addresses.md.
@@ -268,7 +268,7 @@ class FloatingAddresses:
         """Set when a step is due early, for instance as another member has released an address."""
         self._inherited = frozenset[str]()
         """The addresses of the previous process, until this one serves."""
-        self._is_hasty = False
+        self._is_handing_over = False
         """Whether the next process is about to take over; see `prepare_rest`."""
 
     def _join(self, mesh: Mesh) -> None:
@@ -613,12 +613,12 @@ class FloatingAddresses:
             if self._is_calm():
                 nursery.start_soon(run_once, _PART, self._look_around)
             self._is_free = trio.Event()
-            is_upgrading = self._is_hasty or self._inherited
+            is_upgrading = self._is_handing_over or self._inherited
             with trio.move_on_after(SEEK_S if is_upgrading else self._holder.next_in_s):
                 await self._is_free.wait()
 
     def _start_move(self, step: Step, nursery: trio.Nursery) -> None:
-        if self._moving.locked() or self._is_hasty:
+        if self._moving.locked() or self._is_handing_over:
             return
         if step.for_fitter:
             reason = "another node is fitter"
@@ -629,7 +629,7 @@ class FloatingAddresses:
     def _take_stranded(self, taken: Iterable[str]) -> set[str]:
         """Return, once, the former addresses of this member that are among those `taken` now."""
         self._used.update(self._holder.history)
-        if self._inherited or self._is_hasty or self._clients.are_changing_process:
+        if self._inherited or self._is_handing_over or self._clients.are_changing_process:
             return set()
         stranded = self._used.intersection(taken).difference(self._holder.history)
         self._used -= stranded
@@ -653,7 +653,7 @@ class FloatingAddresses:
         A move that clients have noticed, or that an operator has ordered, is completed first. Any
         other move is left to the next process.
         """
-        self._is_hasty = True
+        self._is_handing_over = True
         self._is_free.set()
         self._long_wait.cancel()
         await self._moving.acquire()  # It is never released, so no further move begins.
@@ -688,7 +688,7 @@ class FloatingAddresses:
     @property
     def is_upgrading(self) -> bool:
         """Whether the next process is about to take over, so that no move can begin."""
-        return self._is_hasty
+        return self._is_handing_over
 
     def come_back(self) -> None:
         """Hold addresses again after `stay_away`."""
@@ -722,10 +722,10 @@ class FloatingAddresses:
         here = still_due(addresses)
         if here and for_good:  # An upgrade must not shorten this wait, as the cut would follow.
             await self._clients.wait_for_long_requests(here)
-        elif here and not self._is_hasty:
+        elif here and not self._is_handing_over:
             with trio.CancelScope() as self._long_wait:
                 await self._clients.wait_for_long_requests(here)
-        if self._is_hasty and not for_good:
+        if self._is_handing_over and not for_good:
             return
         here = still_due(addresses)
         receivers = {address: self._takers(address) for address in here}

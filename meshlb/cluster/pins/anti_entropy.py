@@ -81,10 +81,10 @@ COMPARE_EVERY_S: Final = 30.0
 WORK_EVERY_S: Final = 0.005
 """The pause between two steps of a comparison."""
 
-HASTE_EVERY_S: Final = 0.2
+EXPEDITED_EVERY_S: Final = 0.2
 """How often a peer gets a digest while new pins wait until its table has been compared."""
 
-HASTE_S_MAX: Final = 10.0
+EXPEDITED_S_MAX: Final = 10.0
 """How long new pins wait for the comparison with a peer, which may never answer."""
 
 SCAN_PINS: Final = 512
@@ -172,7 +172,7 @@ class RepairSchedule:
         self._digest_at = math.inf
         self._compare_at = math.inf
         self._work_at = math.inf
-        self._haste_at = math.inf
+        self._expedite_at = math.inf
 
     # Streams -----------------------------------------------------------------------------
 
@@ -216,16 +216,16 @@ class RepairSchedule:
         """Return when `handle_timer` has something to do; infinity while there are no peers."""
         if not self._peers:
             return math.inf
-        if self._work_at == self._haste_at == math.inf and self._digest_at <= self._compare_at:
+        if self._work_at == self._expedite_at == math.inf and self._digest_at <= self._compare_at:
             return self._digest_at  # This is the usual case, and each round asks twice.
-        return min(self._digest_at, self._compare_at, self._work_at, self._haste_at)
+        return min(self._digest_at, self._compare_at, self._work_at, self._expedite_at)
 
     def handle_timer(self, now: float) -> None:
         """Send digests, and start or continue a comparison, as is due."""
         if now >= self._work_at:
             self._work(now)
-        if now >= self._haste_at:
-            self._hasten_all(now)
+        if now >= self._expedite_at:
+            self._expedite_all(now)
         if now >= self._digest_at:
             self._digest_at = next_tick(now - self._ahead_s, DIGEST_EVERY_S) + self._ahead_s
             self._client.give_up_stalled(now)
@@ -240,7 +240,7 @@ class RepairSchedule:
     def postpone(self, lag_s: float, now: float) -> None:
         """Extend the time-outs of comparisons by `lag_s`, the delay of this process."""
         for peer, until in self._awaited.items():
-            self._awaited[peer] = min(until + lag_s, now + HASTE_S_MAX)
+            self._awaited[peer] = min(until + lag_s, now + EXPEDITED_S_MAX)
         self._client.postpone(lag_s, now)
         self._server.postpone(lag_s, now)
 
@@ -262,12 +262,12 @@ class RepairSchedule:
         """Whether a comparison that this node has started is under way."""
         return self._client.is_busy
 
-    def hasten(self, peer: NodeName, now: float) -> None:
+    def expedite(self, peer: NodeName, now: float) -> None:
         """Send digests to `peer` at once and often, as new pins wait for its `on_met`."""
-        self._awaited[peer] = now + HASTE_S_MAX
-        self._haste_at = now
+        self._awaited[peer] = now + EXPEDITED_S_MAX
+        self._expedite_at = now
 
-    def _hasten_all(self, now: float) -> None:
+    def _expedite_all(self, now: float) -> None:
         for peer, until in list(self._awaited.items()):
             if now >= until:
                 _log.warning("timed out comparing stick tables with a peer", peer=peer)
@@ -275,8 +275,8 @@ class RepairSchedule:
             else:
                 self._send_digest(peer)
         is_unplaced = any(self._replication.log_end(peer) is None for peer in self._awaited)
-        wait_s = WORK_EVERY_S if is_unplaced else HASTE_EVERY_S
-        self._haste_at = now + wait_s if self._awaited else math.inf
+        wait_s = WORK_EVERY_S if is_unplaced else EXPEDITED_EVERY_S
+        self._expedite_at = now + wait_s if self._awaited else math.inf
 
     def _met(self, peer: NodeName) -> None:
         self._awaited.pop(peer, None)

@@ -308,7 +308,7 @@ class ReplicatedPins(Machine[Effect]):
 
     def compare_soon(self, peer: NodeName) -> None:
         """Compare tables with `peer` at once, as new pins wait for that."""
-        self.repair.hasten(peer, self._now())
+        self.repair.expedite(peer, self._now())
         self.wake()
 
     def on_stream_opened(

@@ -47,7 +47,7 @@ class KeyTimers(Generic[K]):
         elif before == self.due_at:
             self._find_earliest()
 
-    def hasten(self, key: K, at: float) -> None:
+    def expedite(self, key: K, at: float) -> None:
         """Wake `key`, which has a timer, at `at` at the latest."""
         if at < self._at[key]:
             self.set(key, at)

@@ -88,7 +88,7 @@ SPLIT_PAUSE_MS: Final = SECOND_MS
 """The pause between an order that has failed for some names and the order for the others."""
 
 RETRY_PAUSES_S: Final = PAUSES_S[:4]
-"""The shorter pauses that `hastened` applies, by the number of failures in a row."""
+"""The shorter pauses that `expedited` applies, by the number of failures in a row."""
 
 PERSISTENT_FAILURES: Final = 6
 """The failures in a row after which one name, or the order under way, is suspected as the cause.
@@ -339,7 +339,7 @@ def failed(
     return after
 
 
-def hastened(issuance: Issuance, now_ms: int, *, at_once: bool) -> Issuance:
+def expedited(issuance: Issuance, now_ms: int, *, at_once: bool) -> Issuance:
     """Retry sooner, because an operator may have fixed what has failed.
 
     `at_once` says that the operator has changed the settings.

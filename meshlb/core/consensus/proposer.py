@@ -621,7 +621,7 @@ class Proposer:
         elif len(attempt.answers) - len(done) > len(quorum.names) - quorum.needed:
             self._back_off(attempt, now)
         elif answer.vote is Vote.OUTBID:  # The others may stay silent.
-            self.timers.hasten(attempt.key, now + PATIENCE_S)
+            self.timers.expedite(attempt.key, now + PATIENCE_S)
 
     def _is_last_needed(self, attempt: _Attempt, done: int) -> bool:
         """Return whether this member's vote completes the majority that accepts a value."""
@@ -661,7 +661,7 @@ class Proposer:
         elif attempt.asked:
             # The few that were asked first disagree, but the others may complete a majority.
             self._resend(attempt, now)
-            self.timers.hasten(attempt.key, now + PATIENCE_S)
+            self.timers.expedite(attempt.key, now + PATIENCE_S)
         elif len(done) == quorum.needed:
             # The first majority disagrees. The rest may be down, so wait for them only briefly.
             self.timers.set(attempt.key, min(now + PATIENCE_S, attempt.waiting[0].deadline))
@@ -846,7 +846,7 @@ class Proposer:
         if fetched is None:
             attempt.phase, message = FETCH, DelegateAsk(*head, None, False, None)
             if len(self._delegates(attempt)) > 1:
-                self.timers.hasten(attempt.key, now + RESEND_S)
+                self.timers.expedite(attempt.key, now + RESEND_S)
         else:
             attempt.phase, has_value = REPLACE, fetched.value is not None
             message = DelegateAsk(*head, fetched.version, has_value, attempt.proposed.value)

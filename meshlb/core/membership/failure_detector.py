@@ -119,8 +119,8 @@ class ProbeRotation:
         self._order: list[NodeName] = []
         self._turn = 0
 
-    def hasten(self, name: NodeName) -> None:
-        """Probe `name` next, after the members that were hastened before it."""
+    def expedite(self, name: NodeName) -> None:
+        """Probe `name` next, after the members that were expedited before it."""
         self._urgent[name] = None
 
     def insert(self, name: NodeName) -> None:
@@ -210,7 +210,7 @@ class MemberProber:
         self.rests_until, timings = math.inf, self._timings
         for name in silent:
             if self._probe is None or self._probe.target != name:
-                self.rotation.hasten(name)
+                self.rotation.expedite(name)
         if self._probe is None and silent:
             # Backdate the probe: the ping that has timed out was its first step.
             self._begin(now - timings.ping_timeout_s)

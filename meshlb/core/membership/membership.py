@@ -243,7 +243,7 @@ class Membership:
                 self._majority.stream_closed(peer, now)
                 self._prober.end_rest(now)
                 if self._view.get(peer):
-                    self._prober.rotation.hasten(peer)
+                    self._prober.rotation.expedite(peer)
                 self._contacts.follow(self._view, self._outbox.streams, now)
             case Lagged(lag_s):
                 self._allow_for_lag(since=now - lag_s, now=now)
@@ -287,7 +287,7 @@ class Membership:
         for name in given_up:
             self._accuse(name, MemberState.DEAD, now)
         for name in reprieved:
-            self._prober.rotation.hasten(name)
+            self._prober.rotation.expedite(name)
         self._relay.expire(now)
         for address in self._contacts.pop_due(now):
             self._outbox.emit(Contact(address))
@@ -470,7 +470,7 @@ class Membership:
             self._prober.start_over(now)
             self._relay.clear()
             for suspect in self._suspicions.start_over(self._name, now):
-                self._prober.rotation.hasten(suspect)
+                self._prober.rotation.expedite(suspect)
         elif lag_s > 0:
             # The extra time allows for a fresh answer, once the queues have been read.
             grace_s = lag_s + self._timings.ping_timeout_s
@@ -577,7 +577,7 @@ class Membership:
         self._prober.end_rest(now)
         if after.state is MemberState.SUSPECT:
             self._suspicions.restart(after.name, after.reporter, now)
-            self._prober.rotation.hasten(after.name)
+            self._prober.rotation.expedite(after.name)
         else:
             self._suspicions.clear(after.name)
         if after.is_live and not (before and before.is_live):

@@ -158,7 +158,7 @@ class Claimer:
         key = attempt.proposal.key
         if answer.pin is None or answer.pin.key != key:
             attempt.step = _Step.ASK
-            self.timers.hasten(key, now + RETRY_S)
+            self.timers.expedite(key, now + RETRY_S)
             return
         pin = pin_from_record(answer.pin, now=now)
         if pin.rank > Rank.PROVISIONAL:
@@ -186,7 +186,7 @@ class Claimer:
 
     def view_changed(self, now: float) -> None:
         """Ask the new primary of each key whose primary has changed."""
-        self._fallback.hasten_moves(now)
+        self._fallback.expedite_moves(now)
         for attempt in list(self._attempts.values()):
             if self._node.slots.holders(attempt.proposal.key)[0] != attempt.primary:
                 self._ask(attempt, now)
@@ -196,11 +196,11 @@ class Claimer:
         for key, attempt in self._attempts.items():
             primary = attempt.primary
             if primary is not None and primary in peers and attempt.step is _Step.HEDGE:
-                self.timers.hasten(key, now + self._node.patience_s(primary))
+                self.timers.expedite(key, now + self._node.patience_s(primary))
 
     def peer_caught_up(self, peer: NodeName, now: float) -> None:
         """Send the claims to `peer` again, because those on an earlier stream may be lost."""
-        self._fallback.hasten_moves(now)
+        self._fallback.expedite_moves(now)
         for attempt in list(self._attempts.values()):
             if attempt.primary == peer:
                 self._ask(attempt, now)

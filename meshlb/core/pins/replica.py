@@ -294,7 +294,7 @@ class Fallback:
             if self._confirm_at is None:
                 self._confirm_at = now + CONFIRM_EVERY_S
 
-    def hasten_moves(self, now: float) -> None:
+    def expedite_moves(self, now: float) -> None:
         """Claim the moves at once, before another node proposes other backends for them."""
         if self._moves:
             self._confirm_at = now

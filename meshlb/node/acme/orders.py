@@ -520,7 +520,7 @@ class CertificateIssuer:
                 state = replace(state, ask_ms=at_ms)
             if retry_at_once is None:
                 return state
-            return acme_schedule.hastened(state, at_ms, at_once=retry_at_once)
+            return acme_schedule.expedited(state, at_ms, at_once=retry_at_once)
 
         try:
             known = await self._change(wanted, reschedule)

@@ -38,7 +38,7 @@ class RoomConnections:
 
     def register_open(self) -> None:
         """Register open connections with their rooms, after a sticky rule has become `shared`."""
-        self.census.hasten()
+        self.census.expedite()
         self._reactor.in_turns(self._clients.without_idle_in_c(), join_earlier_streams)
 
     def close_rooms(self, places: Iterable[RoomPlace]) -> None:

@@ -636,7 +636,7 @@ class DataPlane:
     def stand_down(self) -> None:
         """Stop all work except serving open TCP connections: a new process has taken over."""
         self.backend_watch.stop()
-        self.room_connections.census.hasten()
+        self.room_connections.census.expedite()
         self.listeners.end_latecomers()
         for listener in self.listeners:
             listener.acceptor.stop_accepting()

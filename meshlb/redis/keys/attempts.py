@@ -169,7 +169,7 @@ class Attempt:
         is_first = self._contents is None
         document = None
         if current is not None:
-            document = decode(current, self._find, self._find_ranking, is_in_haste=is_first)
+            document = decode(current, self._find, self._find_ranking, blocks_loop=is_first)
         before = _parts_of(document)
         outcome = yield from steps_of(self._change, document, self._now_ms)
         after = outcome.document

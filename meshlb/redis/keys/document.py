@@ -112,7 +112,7 @@ def decode(
     find: Find = lambda name: None,
     find_ranking: Callable[[], Ranking] = Ranking,
     *,
-    is_in_haste: bool = False,
+    blocks_loop: bool = False,
 ) -> Document:
     """Return the document that was stored as `value`.
 
@@ -120,7 +120,7 @@ def decode(
         value: the stored form.
         find: returns the content of a part if it is in memory.
         find_ranking: returns the cached order of the elements.
-        is_in_haste: whether the caller blocks the event loop, and so must not load many parts.
+        blocks_loop: whether the caller blocks the event loop, and so must not load many parts.
     """
     try:
         version, letter, packed = _unpacked(value)
@@ -144,7 +144,7 @@ def decode(
             content = form.unpack(own)
             if isinstance(content, Elements):
                 division = Division(PartList(firsts, names), find, gone)
-                division.is_in_haste = is_in_haste
+                division.blocks_loop = blocks_loop
                 content.divide(division, count)
                 if isinstance(content, Scores):
                     content.find_ranking = find_ranking

@@ -34,7 +34,7 @@ PARTS_MAX: Final = 4_096
 PART_BYTES_LISTED: Final = 16
 """Size of a part's entry in that list."""
 
-PARTS_IN_HASTE_MAX: Final = 16
+PARTS_AT_ONCE_MAX: Final = 16
 """The most parts that are processed in one go; work on more is split into time slices."""
 
 PARTS_JOINED_MAX: Final = 16
@@ -120,7 +120,7 @@ class Rewriting(NamedTuple):
 class Division:
     """How elements are divided among parts."""
 
-    __slots__ = ("find", "gone", "is_in_haste", "is_whole", "loaded", "parts")
+    __slots__ = ("blocks_loop", "find", "gone", "is_whole", "loaded", "parts")
 
     def __init__(self, parts: PartList, find: Find, gone: Iterable[bytes] = ()) -> None:
         """`gone` are elements that were deleted, although parts still have them."""
@@ -129,7 +129,7 @@ class Division:
         """The elements loaded from parts so far, with the values that are stored there."""
         self.is_whole = False
         """Whether all elements were loaded."""
-        self.is_in_haste = False
+        self.blocks_loop = False
         """Whether the caller blocks the event loop, so that loading many parts has to wait."""
 
     def part_of(self, element: bytes) -> bytes:
@@ -191,7 +191,7 @@ class Elements(dict[bytes, V], Generic[V]):
             copy.division = Division(division.parts, division.find, division.gone)
             copy.division.loaded = dict(division.loaded)
             copy.division.is_whole = division.is_whole
-            copy.division.is_in_haste = division.is_in_haste
+            copy.division.blocks_loop = division.blocks_loop
             copy._elsewhere = self._elsewhere
         return copy
 
@@ -222,7 +222,7 @@ class Elements(dict[bytes, V], Generic[V]):
 
     def _load_all(self, division: Division) -> None:
         parts = division.parts.names
-        if division.is_in_haste and len(parts) > PARTS_IN_HASTE_MAX:
+        if division.blocks_loop and len(parts) > PARTS_AT_ONCE_MAX:
             raise MissingError(parts)
         for content in division.contents(parts).values():
             names = content.keys()

@@ -494,7 +494,7 @@ def _ready_for_script(content: Content, now_ms: int) -> None:
         content.drop_expired(now_ms // 1_000)  # Expired chunks cannot be fetched.
     content.contents(content.parts.names)
     if isinstance(content, Elements) and content.division is not None:
-        content.division.is_in_haste = False
+        content.division.blocks_loop = False
 
 
 def reply_of(plan: CommandPlan, replies: Sequence[Reply]) -> Reply:

@@ -120,7 +120,7 @@ class PartCache:
             content = found[1].content
             if isinstance(content, Elements) and content.count_here <= LOADED_MAX:
                 return found[1]
-        document = decode(value, self.contents.get, partial(self.ranking, key), is_in_haste=True)
+        document = decode(value, self.contents.get, partial(self.ranking, key), blocks_loop=True)
         if isinstance(document.content, Elements) and document.content.division is not None:
             self._decoded.put(key, (value, document))
         return document

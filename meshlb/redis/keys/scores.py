@@ -12,7 +12,7 @@ from typing import Final, Self, TypeAlias
 from sortedcontainers import SortedList
 
 from meshlb.redis.keys.elements import (
-    PARTS_IN_HASTE_MAX,
+    PARTS_AT_ONCE_MAX,
     Content,
     Division,
     Elements,
@@ -124,7 +124,7 @@ class Ranking:
 
     def _do(self, purpose: object, parts: int, steps: Generator[None, None, None]) -> None:
         """Run `steps` now if there are few parts, or raise an error to have them run in turns."""
-        if parts > PARTS_IN_HASTE_MAX:
+        if parts > PARTS_AT_ONCE_MAX:
             if self._work is None or self._work[0] != purpose:
                 self._work = purpose, steps
             raise MissingError((), work=self._work[1])

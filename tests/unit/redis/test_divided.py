@@ -278,7 +278,7 @@ async def test_a_script_with_several_keys_may_read_all_of_a_key_with_many_parts(
     values = ValuesInMemory()
     client = RedisClient(values)
     await client.ask("SADD", "s", *(b"%01000d" % number for number in range(500)))
-    assert parts_in(values) > elements.PARTS_IN_HASTE_MAX
+    assert parts_in(values) > elements.PARTS_AT_ONCE_MAX
     script = "redis.call('set', KEYS[2], 1) return #redis.call('smembers', KEYS[1])"
     assert await client.ask("EVAL", script, 2, "s", "other") == b":500\r\n"
 

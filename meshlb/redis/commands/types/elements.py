@@ -19,7 +19,7 @@ from meshlb.redis.keys.changes import (
     write_plan,
 )
 from meshlb.redis.keys.document import Document, Fields, Members
-from meshlb.redis.keys.elements import PARTS_IN_HASTE_MAX, PLACES
+from meshlb.redis.keys.elements import PARTS_AT_ONCE_MAX, PLACES
 from meshlb.redis.keys.list_items import Items
 from meshlb.redis.keys.scores import Scores
 from meshlb.redis.protocol.numbers import integer
@@ -217,7 +217,7 @@ def scanning(empty: C, listed: Callable[[dict[bytes, Any]], Sequence[Reply]]) ->
         def scan(elements: C) -> Reply:
             place = cursor
             found: dict[bytes, Any] = {}
-            for _ in range(PARTS_IN_HASTE_MAX):
+            for _ in range(PARTS_AT_ONCE_MAX):
                 if place >= PLACES or len(found) >= count:
                     break
                 more, place = elements.near(place)

@@ -10,9 +10,9 @@ from meshlb.cluster.pins.anti_entropy import (
     DIGEST_EVERY_S,
     DIGEST_PEERS_MAX,
     EQUAL_DIGESTS_MAX,
+    EXPEDITED_EVERY_S,
+    EXPEDITED_S_MAX,
     FEW_PEERS_MAX,
-    HASTE_EVERY_S,
-    HASTE_S_MAX,
     RECEIVING_S_MAX,
     WORK_EVERY_S,
 )
@@ -359,7 +359,7 @@ def met(world: World, *, name: str) -> list[NodeName]:
     return told
 
 
-def hasten(world: World) -> None:
+def expedite(world: World) -> None:
     world["a"].turns.compare_soon(NodeName("b"))
     world["b"].turns.compare_soon(NodeName("a"))
 
@@ -368,8 +368,8 @@ def test_strangers_whose_tables_are_alike_know_it_at_once() -> None:
     world = World("a", "b")
     world.run(DIGEST_EVERY_S + 0.1)  # both know their sums by now
     met_by_a, met_by_b = met(world, name="a"), met(world, name="b")
-    hasten(world)
-    world.run(HASTE_EVERY_S / 2)
+    expedite(world)
+    world.run(EXPEDITED_EVERY_S / 2)
     assert (met_by_a, met_by_b) == (["b"], ["a"])
     assert not world.sent(BucketHashes)
 
@@ -379,8 +379,8 @@ def test_strangers_whose_disks_differ_compare_at_once_and_have_all_before_they_h
     for name, number in (("a", 1), ("b", 2)):
         world[name].store.put(key_of(number), a_pin())  # no log tells of it
     met_by_a, met_by_b = met(world, name="a"), met(world, name="b")
-    hasten(world)
-    world.run(2 * HASTE_EVERY_S)
+    expedite(world)
+    world.run(2 * EXPEDITED_EVERY_S)
     assert (met_by_a[:1], met_by_b[:1]) == (["b"], ["a"])
     assert world.are_alike()
 
@@ -390,8 +390,8 @@ def test_a_stranger_that_never_answers_is_not_waited_for_for_ever() -> None:
     world["a"].store.put(key_of(1), a_pin())
     met_by_a = met(world, name="a")
     world.loses = lambda message: isinstance(message, Digest | BucketHashes)
-    hasten(world)
-    world.run(HASTE_S_MAX - 1.0)
+    expedite(world)
+    world.run(EXPEDITED_S_MAX - 1.0)
     assert not met_by_a
     world.run(2.0)
     assert met_by_a == ["b"]
@@ -400,9 +400,9 @@ def test_a_stranger_that_never_answers_is_not_waited_for_for_ever() -> None:
 def test_a_stranger_that_is_gone_is_not_waited_for() -> None:
     world = World("a", "b")
     met_by_a = met(world, name="a")
-    hasten(world)
+    expedite(world)
     world.cut("a", "b")
-    world.run(HASTE_S_MAX + 1.0)
+    world.run(EXPEDITED_S_MAX + 1.0)
     assert not met_by_a
 
 
@@ -432,9 +432,9 @@ def test_the_pins_of_a_crowded_bucket_are_divided_among_messages() -> None:
 def test_a_long_stall_extends_the_wait_for_a_comparison_only_up_to_its_limit() -> None:
     world = World("a", "b")
     met_by_a, repair = met(world, name="a"), world["a"].turns.repair
-    repair.hasten(NodeName("b"), world.now)
+    repair.expedite(NodeName("b"), world.now)
     repair.postpone(3_600.0, world.now)
-    repair.handle_timer(world.now + HASTE_S_MAX)
+    repair.handle_timer(world.now + EXPEDITED_S_MAX)
     assert met_by_a == ["b"]
 
 

@@ -28,9 +28,9 @@ def test_a_key_rings_only_at_the_time_that_was_set_last() -> None:
 def test_hastening_never_delays() -> None:
     timers = KeyTimers[SessionKey]()
     timers.set(ONE, 2.0)
-    timers.hasten(ONE, 3.0)
+    timers.expedite(ONE, 3.0)
     assert timers.due_at == 2.0
-    timers.hasten(ONE, 1.0)
+    timers.expedite(ONE, 1.0)
     assert timers.due_at == 1.0
 
 

@@ -236,11 +236,11 @@ def test_an_operator_may_have_a_failure_tried_again_sooner_but_not_often() -> No
     known = Issuance()
     for _ in range(8):
         known = fail(known)
-    sooner = issuance.hastened(known, NOW, at_once=False)
+    sooner = issuance.expedited(known, NOW, at_once=False)
     assert sooner.retry_ms == NOW + 900 * SECOND_MS
-    assert issuance.hastened(sooner, NOW + 60 * SECOND_MS, at_once=False) == sooner
-    assert issuance.hastened(known, NOW, at_once=True).retry_ms == NOW
-    assert issuance.hastened(issued(), NOW, at_once=True) == issued()
+    assert issuance.expedited(sooner, NOW + 60 * SECOND_MS, at_once=False) == sooner
+    assert issuance.expedited(known, NOW, at_once=True).retry_ms == NOW
+    assert issuance.expedited(issued(), NOW, at_once=True) == issued()
 
 
 # Short lives -------------------------------------------------------------------------------

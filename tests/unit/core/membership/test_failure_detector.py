@@ -61,7 +61,7 @@ def test_nobody_waits_longer_than_one_and_a_half_rounds(nine):
 
 
 def test_a_suspect_is_next(nine):
-    nine.prober.rotation.hasten(B)
+    nine.prober.rotation.expedite(B)
     assert turns(nine.prober.rotation, nine.view, 1) == ["b"]
 
 
@@ -86,7 +86,7 @@ def test_a_name_that_joins_again_and_again_takes_one_place():
 
 def test_a_node_does_not_probe_itself_even_when_its_own_stream_closed():
     bench = Bench()
-    bench.prober.rotation.hasten(NodeName("a"))
+    bench.prober.rotation.expedite(NodeName("a"))
     assert bench.advance() == (None, [])
 
 
