@@ -140,9 +140,9 @@ class Fitness:
             return False
         return not any(Duty.ADDRESS in each.costs for each in self._judge.blame.troubles[member])
 
-    def doubted(self, check: Check) -> Collection[str]:
+    def failing_elsewhere(self, check: Check) -> Collection[str]:
         """Return the subjects that fail `check` elsewhere; sensors report these even if healthy."""
-        return {each.subject for each in self._failing_elsewhere() if each.check is check}
+        return {each.subject for each in self._failures_elsewhere() if each.check is check}
 
     def diagnoses(self) -> list[Diagnosis]:
         """Return the troubles of all live members."""
@@ -218,16 +218,20 @@ class Fitness:
         found = [reading for sensor in self._sensors for reading in sensor()]
         if now < self._inherited_at + INHERITED_S:
             found[:0] = self._inherited.readings
-        doubted = {(each.check, each.subject) for each in self._failing_elsewhere()}
-        found = [each for each in found if each.is_failing or (each.check, each.subject) in doubted]
-        if not (found or doubted):
+        failing_elsewhere = {(each.check, each.subject) for each in self._failures_elsewhere()}
+        found = [
+            each
+            for each in found
+            if each.is_failing or (each.check, each.subject) in failing_elsewhere
+        ]
+        if not (found or failing_elsewhere):
             return Report(offered)
-        checks = {check for check, _ in doubted} | {each.check for each in found}
+        checks = {check for check, _ in failing_elsewhere} | {each.check for each in found}
         lag_ms = round(1_000 * self._meter.lag_s)
         load = Load(lag_ms=lag_ms) if any(map(depends_on_load, checks)) else None
         return Report(offered, readings=bounded(found), load=load)
 
-    def _failing_elsewhere(self) -> list[Reading]:
+    def _failures_elsewhere(self) -> list[Reading]:
         return [
             reading
             for name, report in self._exchange.reports.items()
@@ -436,15 +440,17 @@ class ReportExchange:
         if member.name in self._authors:
             self._transport.stream(member.name, _posted(self.own))
 
-    def bypass(self, live: Collection[NodeName], doubted: Collection[NodeName], now: float) -> None:
+    def bypass(
+        self, live: Collection[NodeName], under_test: Collection[NodeName], now: float
+    ) -> None:
         """Repeat this node's report by UDP where TCP may fail; relay reports of cut-off peers."""
         me, short = self.own.author, _posted(self.own.shortened(SHORT_BYTES_MAX))
         peers = [name for name in self._authors if name in live]
-        is_for_all = bool(doubted and self.own.given_up) and now < self._sent_at + DRIFT_S
+        is_for_all = bool(under_test and self.own.given_up) and now < self._sent_at + DRIFT_S
         for name in peers:
             readings = self.reports.get(name, NO_REPORT).readings
-            is_doubted = name in doubted or any(each.member == me for each in readings)
-            if is_for_all or is_doubted or not self._transport.is_linked(name):
+            is_under_test = name in under_test or any(each.member == me for each in readings)
+            if is_for_all or is_under_test or not self._transport.is_linked(name):
                 self._transport.datagram(self._authors[name].address, short)
             cut = {each.member for each in readings if each.check is Check.LINE_CUT}
             # Of the members that `name` still reaches, the first few by name relay its report.

@@ -126,8 +126,8 @@ class NodeValues:
 
     def _disk_readings(self) -> list[Reading]:
         failure = self.shared.degraded or self._flush_failure
-        is_doubted = bool(self._mesh.fitness.doubted(Check.DISK_SLOW))
-        return self.shared.disk.readings(self._mesh.name, failure, needs_proof=is_doubted)
+        fails_elsewhere = bool(self._mesh.fitness.failing_elsewhere(Check.DISK_SLOW))
+        return self.shared.disk.readings(self._mesh.name, failure, needs_proof=fails_elsewhere)
 
     def _fitness_changed(self) -> None:
         given_up = self._mesh.fitness.given_up

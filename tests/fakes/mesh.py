@@ -19,11 +19,11 @@ def a_member(name: str, state: MemberState = MemberState.ALIVE, boot_id: int = 1
 
 
 class FakeFitness:
-    """The duties that members have given up, and what they doubt, as a test says."""
+    """The duties that members have given up, and what fails there, as a test says."""
 
     def __init__(self) -> None:
         self.duties: dict[str, Duty] = {}
-        self.doubts: dict[Check, list[str]] = {}
+        self.failures_elsewhere: dict[Check, list[str]] = {}
         self.offers: dict[Duty, Callable[[], bool]] = {}
         self.offer = self.offers.__setitem__
 
@@ -33,8 +33,8 @@ class FakeFitness:
     def given_up(self, member: str) -> Duty:
         return self.duties.get(member, NO_DUTY)
 
-    def doubted(self, check: Check) -> list[str]:
-        return self.doubts.get(check, [])
+    def failing_elsewhere(self, check: Check) -> list[str]:
+        return self.failures_elsewhere.get(check, [])
 
 
 class FakeMesh:

@@ -64,19 +64,21 @@ class BackendNetwork:
                 by_network.setdefault(network_of(ip), ip)
         return [*by_network.values()][:HOSTS_MAX]
 
-    def doubted(self) -> list[str]:
+    def failing_elsewhere(self) -> list[str]:
         """Return the machines that other members reach badly."""
-        ips = {ip for check in _CHECKS.values() for ip in self._mesh.fitness.doubted(check)}
+        ips = {
+            ip for check in _CHECKS.values() for ip in self._mesh.fitness.failing_elsewhere(check)
+        }
         return sorted(filter(is_ip, ips))[:HOSTS_MAX]
 
     def readings(self) -> Iterator[Reading]:
         """Yield the paths that have become bad, and good ones that other members report as bad."""
-        for ip in {*self._hosts, *self.doubted()}:
+        for ip in {*self._hosts, *self.failing_elsewhere()}:
             state = self._pings.state(ip)
             if state in _CHECKS and ip in self._hosts and ip in self._pings.worked:
                 yield Reading(self._mesh.name, _CHECKS[state], ip, detail=state.value)
             for check in {*_CHECKS.values()} if state is PathState.GOOD else ():
-                if ip in self._mesh.fitness.doubted(check):
+                if ip in self._mesh.fitness.failing_elsewhere(check):
                     yield Reading(self._mesh.name, check, ip, is_failing=False)
 
 

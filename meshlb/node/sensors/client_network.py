@@ -189,7 +189,7 @@ class ClientNetwork:
         for port in self._told[network].ports if network in self._told else ():
             subject = f"port {port} in {network}"
             if (port, True) in seen or (network, port) in self._cleared:
-                if subject in self._mesh.fitness.doubted(Check.CLIENT_PORT):
+                if subject in self._mesh.fitness.failing_elsewhere(Check.CLIENT_PORT):
                     yield Reading(me, Check.CLIENT_PORT, subject, is_failing=False)
             elif (port, False) in seen:
                 yield Reading(me, Check.CLIENT_PORT, subject)
@@ -252,7 +252,7 @@ class ClientNetwork:
             states = [*map(state_of, (*ips, *self._neighbours.get(network, ())))]
             if PathState.GOOD in states:
                 for check in (Check.CLIENT_NETWORK, Check.CLIENT_NETWORK_POOR):
-                    if network in self._mesh.fitness.doubted(check):
+                    if network in self._mesh.fitness.failing_elsewhere(check):
                         yield Reading(me, check, network, is_failing=False)
             elif ips and network in self._neighbours and all(each.is_bad for each in states):
                 is_poor = not all(each.is_broken for each in states)

@@ -178,7 +178,7 @@ class Demand:
             ):
                 return worst, 100  # It could serve nobody, so it need not wait for clients.
             # A report lists only a few of the pools that one network fault has cut off.
-            behind[worst] |= down - local - {*self._fitness.doubted(Check.POOL)}
+            behind[worst] |= down - local - {*self._fitness.failing_elsewhere(Check.POOL)}
         # `kept` is the weight of the open connections, against what may be a mere monitor.
         if self._serves_others(set[str]().union(*behind.values()), fronts):
             kept = OPEN_MAX

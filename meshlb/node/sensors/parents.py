@@ -53,10 +53,15 @@ class ParentSensor:
                     for row in counters.outcome_rows()
                     if row.reason in SUSPICIOUS
                 )
-        doubted, has_failed = self._mesh.fitness.doubted(Check.PARENT), self._failures > before
+        failing_elsewhere, has_failed = (
+            self._mesh.fitness.failing_elsewhere(Check.PARENT),
+            self._failures > before,
+        )
         # A node without clients has no failures, and an upgrade forgets the earlier ones.
         has_failed |= Duty.DNS in self._mesh.fitness.given_up(self._mesh.name)
-        self._due = {a for a in parents if has_failed or self._faults.get(a) or str(a) in doubted}
+        self._due = {
+            a for a in parents if has_failed or self._faults.get(a) or str(a) in failing_elsewhere
+        }
         self._faults = {a: fault for a, fault in self._faults.items() if a in self._due}
         return bool(self._due)
 

@@ -33,7 +33,7 @@ class Pings:
         """Return the state of the path to a machine."""
         return self._paths[ip][1].state if ip in self._paths else PathState.UNSURE
 
-    def tick(self, wanted: Collection[str], doubted: Collection[str] = ()) -> None:
+    def tick(self, wanted: Collection[str], failing_elsewhere: Collection[str] = ()) -> None:
         """End the last round, and begin one to the `wanted` machines."""
         if trio.current_time() < self._sent_at + ANSWER_S_MIN:
             return
@@ -46,7 +46,7 @@ class Pings:
             with suppress(OSError):  # Its state stays unsure.
                 self._paths[ip] = EchoSocket(ip), EchoRecord(has_worked=ip in self.worked)
         for ip, (sock, record) in self._paths.items():
-            sock.send(BURST if record.is_in_doubt or ip in doubted else 1)
+            sock.send(BURST if record.is_in_doubt or ip in failing_elsewhere else 1)
         self._sent_at = trio.current_time()
 
     def note_working(self, place: str) -> None:

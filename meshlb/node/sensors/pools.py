@@ -1,7 +1,7 @@
 """Finds the pools, backends and DNS names that fail at one node but work at others.
 
 If web1 is down for all nodes, no node is sick. So each reports what fails for it, and sends a
-*proof*, a passing reading, for what is *doubted*: failing at another node. Only probes and look-ups
+*proof*, a passing reading, for what is failing at another node. Only probes and look-ups
 decide, which every node makes alike. So no client can make a node look sick. Whether a lost pool
 matters to its clients is a question for `demand`.
 """
@@ -59,7 +59,7 @@ class PoolSensor:
         """The pools in which the scan has found a fault, the latest one last."""
         self._reported: list[PoolName] = []
         self._replace_at = trio.current_time()
-        self._doubted_at: dict[tuple[Check, str], float] = {}
+        self._failing_elsewhere_at: dict[tuple[Check, str], float] = {}
 
     def scan(self) -> None:
         """Look for faults in the next portion of the pools."""
@@ -89,11 +89,13 @@ class PoolSensor:
         """Yield what fails here, and what passes here although it fails at another member."""
         pools, now = self._pools(), trio.current_time()
         faults = [each for n in self._reported if n in pools for each in self._faults(pools[n])]
-        before, self._doubted_at = self._doubted_at, {}
+        before, self._failing_elsewhere_at = self._failing_elsewhere_at, {}
         for check in (Check.POOL, Check.BACKEND, Check.RESOLVER):
             yield from islice((each for each in faults if each.check is check), SUBJECTS_MAX)
-            for subject in self._mesh.fitness.doubted(check):
-                since = self._doubted_at[check, subject] = before.get((check, subject), now)
+            for subject in self._mesh.fitness.failing_elsewhere(check):
+                since = self._failing_elsewhere_at[check, subject] = before.get(
+                    (check, subject), now
+                )
                 pool = pools.get(PoolName(subject.partition("/")[0]))
                 if pool is not None and self._passes(check, subject, pool, since):
                     yield Reading(self._mesh.name, check, subject, is_failing=False)

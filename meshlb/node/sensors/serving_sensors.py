@@ -109,10 +109,15 @@ class ServingSensors:
         self._pools.scan()
         if self._sends_pings:
             # Other members reach these backend machines badly; ping them in bursts, to compare.
-            doubted = self._backends.doubted()
+            failing_elsewhere = self._backends.failing_elsewhere()
             routers = self._gateways.update(self._client_hosts())
-            wanted = {*self._clients.update(), *self._backends.update(), *routers, *doubted}
-            self.pings.tick(wanted, doubted)
+            wanted = {
+                *self._clients.update(),
+                *self._backends.update(),
+                *routers,
+                *failing_elsewhere,
+            }
+            self.pings.tick(wanted, failing_elsewhere)
             self._arrivals.update(self._mesh.fitness.own_troubles())
             self._unopened = unopened_port_readings(
                 self._mesh.name, self._serving, self._clients, self._arrivals, self.pings

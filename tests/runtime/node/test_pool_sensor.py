@@ -6,9 +6,9 @@ from tests.fakes.mesh import FakeMesh
 from tests.runtime.proxy.rig import eventually, scripted
 
 
-def reader(rig, *doubted):
+def reader(rig, *failing_elsewhere):
     mesh = FakeMesh("a")
-    mesh.fitness.doubts[Check.POOL] = doubted
+    mesh.fitness.failures_elsewhere[Check.POOL] = failing_elsewhere
     sensor = PoolSensor(mesh, lambda: rig.plane.pools, rig.plane.backend_watch)
 
     def read():

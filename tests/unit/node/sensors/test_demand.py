@@ -41,7 +41,9 @@ class Node:
         )
         serving.backend = lambda _, name: SimpleNamespace(is_sticky=name != "sorry")
         fitness = SimpleNamespace(
-            own_troubles=self.troubles.copy, own_reasons=self.reasons.copy, doubted=lambda _: ()
+            own_troubles=self.troubles.copy,
+            own_reasons=self.reasons.copy,
+            failing_elsewhere=lambda _: (),
         )
         fitness.is_rare = lambda *_: self.is_rare
         self.listeners = counters.proxy.listeners
