@@ -107,7 +107,7 @@ class _Sample:
 class _LineTest:
     """The test of one link. It counts rounds, not seconds, because this process may be paused."""
 
-    doubted_at: float
+    looked_bad_at: float
     """When the link last looked bad; the test ends `GOOD_S` later."""
     samples: dict[int, _Sample] = field(default_factory=dict)
     unanswered: list[int] = field(default_factory=lambda: [0] * len(Way))
@@ -227,7 +227,7 @@ class LineSensor:
         if is_routine and len(self._peers) > TESTS_MAX:
             keep_newest(self._was_late, peer, is_late, RECENT_MAX)
         if is_late:
-            self._doubt(peer, now)
+            self._keep_testing(peer, now)
 
     def _learn(self, peer: NodeName, sample: _Sample, now: float) -> None:
         """Update the link's baseline, and schedule the first large ping to a new peer."""
@@ -255,10 +255,10 @@ class LineSensor:
     def _carried_large(self, peer: NodeName, now: float) -> bool:
         return peer in self.usual and now < self.usual[peer].large_at + USUAL_KEPT_S
 
-    def _doubt(self, peer: NodeName, now: float) -> None:
+    def _keep_testing(self, peer: NodeName, now: float) -> None:
         """Prolong the test of the link to `peer`, or begin one if that is allowed."""
         if peer in self.tests:
-            self.tests[peer].doubted_at = now
+            self.tests[peer].looked_bad_at = now
         elif len(self.tests) < TESTS_MAX and peer not in self._settled:
             self.tests[peer] = _LineTest(now)
 
@@ -272,20 +272,20 @@ class LineSensor:
                 del self._timed[peer, way]
                 if way is not Way.LARGE or self._carried_large(peer, now):
                     keep_newest(self._was_late, peer, True, RECENT_MAX)
-                    self._doubt(peer, now)
+                    self._keep_testing(peer, now)
         for member in self._peers.values():
             if not is_linked(member.name) and now >= member.since + DIAL_S:
-                self._doubt(member.name, now)
+                self._keep_testing(member.name, now)
         pings = self._large_ping(now) if now >= self._next_large_at else []
         for peer, test in list(self.tests.items()):
             had_fault = test.fault is not None
             test.fault, test.amount = self._fault(peer, test, now)
             if test.fault is not None:
-                test.doubted_at = now
+                test.looked_bad_at = now
                 if not had_fault:  # The other lines show whether the fault is at this end.
                     for other in itertools.islice(self._peers, TESTS_MAX):
-                        self._doubt(other, now)
-            if now > test.doubted_at + GOOD_S:
+                        self._keep_testing(other, now)
+            if now > test.looked_bad_at + GOOD_S:
                 del self.tests[peer]
             # Releases up to 0.4.1 take these pings for signs of life, even from a deaf node.
             elif test.silent_rounds < 2 or self._knows_tests(peer):
@@ -312,7 +312,7 @@ class LineSensor:
             is_alive = self._peers[peer].state is MemberState.ALIVE
             return (Check.LINE_CUT, 0) if is_alive else (test.fault, test.amount)
         lost_at, percent = test.losses()
-        test.doubted_at = max([test.doubted_at, *lost_at])
+        test.looked_bad_at = max([test.looked_bad_at, *lost_at])
         is_lossy = len(lost_at) >= LOSSES_MIN and lost_at[-1] - lost_at[0] >= LOSS_SPAN_S
         has_datagrams = test.unanswered[Way.DATAGRAM] <= ROUNDS
         has_stream = test.unanswered[Way.STREAM] <= self._dial_rounds
