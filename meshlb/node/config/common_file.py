@@ -8,7 +8,7 @@ apply changes nothing, and is reported. The coordinator is `meshlb.node.config.p
 
 A push is *taken* once this node has written it to disk, or has skipped it for good. After
 `keys rotate --stolen`, the node refuses pushes during a *lockdown*. The last push may be the
-thief's, so it is *doubted* until `CommonFile.change` has withdrawn or verified it afterwards.
+thief's, so it is unverified until `CommonFile.change` has withdrawn or verified it afterwards.
 
 Spec: protocol/spec/broadcast.md, B19 to B21, and B121.
 """
@@ -149,7 +149,7 @@ TRIED: Final = Topic("configuration-tried", ProposalReply, in_lockdown=True)
 
 _TAKEN: Final = PayloadCodec(tuple[int, bytes])
 
-_DOUBTED: Final = b"doubted "
+_UNVERIFIED: Final = b"doubted "
 """A prefix of the saved digest: secrets were stolen, and the last push is not withdrawn yet."""
 
 
@@ -220,12 +220,12 @@ class CommonFile:
         self._kept = kept
         self._folder = folder
         self._mesh = mesh
-        number, digest = _loaded(kept) or (0, _DOUBTED if mesh.keys and mesh.keys.note else b"")
-        self._taken = number, digest.removeprefix(_DOUBTED)
+        number, digest = _loaded(kept) or (0, _UNVERIFIED if mesh.keys and mesh.keys.note else b"")
+        self._taken = number, digest.removeprefix(_UNVERIFIED)
         """The number and the digest of the last push that this node has taken."""
-        self._is_doubted = digest.startswith(_DOUBTED)
+        self._is_unverified = digest.startswith(_UNVERIFIED)
         self._saving = threading.Lock()
-        self._update_doubt()
+        self._update_unverified()
         self._faults: tuple[str, ...] = ()
         self._undone = 0
         """The number of the last push that all reporting members reverted to this node's file."""
@@ -292,7 +292,7 @@ class CommonFile:
                 if self._is_behind(agreed) and self._lacks_reports:
                     await self._wait_for_reports()
                     agreed = await self.read_agreed()
-                wait_s = UNSEEN_S if self._is_doubted else CHECK_EVERY_S
+                wait_s = UNSEEN_S if self._is_unverified else CHECK_EVERY_S
                 if self._is_behind(agreed) and not await self._catch_up(agreed):
                     wait_s = AGAIN_S
                 await self.follow_rotations()
@@ -306,7 +306,7 @@ class CommonFile:
     def _is_locked_down(self) -> bool:
         return self._mesh.keys is not None and self._mesh.keys.is_locked_down
 
-    def _update_doubt(self, *, is_withdrawn: bool = False) -> None:
+    def _update_unverified(self, *, is_withdrawn: bool = False) -> None:
         """Record whether the last push may be a thief's; the lockdown may end much earlier."""
 
         def save() -> None:
@@ -315,15 +315,15 @@ class CommonFile:
             except StoreError as error:
                 _log.error("cannot record whether the last push is trusted", reason=str(error))
 
-        is_doubted = self._is_locked_down or (self._is_doubted and not is_withdrawn)
-        if is_doubted != self._is_doubted:
-            self._is_doubted = is_doubted
+        is_unverified = self._is_locked_down or (self._is_unverified and not is_withdrawn)
+        if is_unverified != self._is_unverified:
+            self._is_unverified = is_unverified
             self._mesh.disk.submit("pushed", save)
 
     def _save_taken(self) -> None:
         with self._saving:  # A push saves in another thread.
             number, digest = self._taken
-            self._kept.save((number, _DOUBTED + digest if self._is_doubted else digest))
+            self._kept.save((number, _UNVERIFIED + digest if self._is_unverified else digest))
 
     def _refuse_in_lockdown(self) -> None:
         if self._is_locked_down:
@@ -350,24 +350,24 @@ class CommonFile:
         Raises:
             ValuesError: the change is impossible now, but may still take effect later.
         """
-        self._update_doubt()
+        self._update_unverified()
         keys = self._mesh.keys
-        ends_doubt = self._is_doubted and not self._is_locked_down
+        will_verify = self._is_unverified and not self._is_locked_down
 
         def change(present: Value | None) -> tuple[Value | None, AgreedFile | None]:
             if self._values.is_alone:
                 raise NoMajorityError("this node is cut off from the majority")
             before = AgreedFile() if present is None else common_file.unpack(present.data)
             trusted = before
-            if keys is not None and self._is_doubted:
+            if keys is not None and self._is_unverified:
                 trusted = common_file.withdrawn(before, keys.unstolen_secret)
             after = step(trusted)
             kept = after or trusted
             return present if kept == before else Value(common_file.pack(kept), 0), after
 
         agreed = await self._values.change(KEY, change)
-        self._update_doubt(is_withdrawn=ends_doubt)
-        if keys is not None and not self._is_doubted:
+        self._update_unverified(is_withdrawn=will_verify)
+        if keys is not None and not self._is_unverified:
             keys.drop_note()
         return agreed
 
@@ -389,7 +389,7 @@ class CommonFile:
 
     def file_changed(self) -> None:
         """Report that the node has switched to another file, or has reloaded the same one."""
-        self._update_doubt()
+        self._update_unverified()
         self.file.came_into_force()
         self.compare_tables()
         self._faults = ()
