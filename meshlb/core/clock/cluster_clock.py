@@ -9,7 +9,7 @@ If all three wall clocks jump, the date follows them, and the value still has it
 * The *date* is what clients mean by a point in time. It follows the wall clocks of a majority. The
   *offset* is the clock minus the date, usually 0.
 * A member that has just started only *guesses* the clock, until it hears one that is set, or enough
-  wall clocks to set one. Its *doubt* is the downtime that it assumes meanwhile, but cannot verify.
+  wall clocks to set one. It assumes a downtime meanwhile (`doubt_ms`), which it cannot verify.
 * Each cluster has its own clock. A member that joins another cluster *switches* to its clock.
 * The *generation* grows each time that a majority sets the clock, as after a restart of all
   members. Of two clocks, the later generation normally wins; see `rank`.
