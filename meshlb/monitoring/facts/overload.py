@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from meshlb.counters import BUCKETS_S, ListenerCounters
-from meshlb.monitoring.findings.finding import ERROR, Finding, Trouble
+from meshlb.monitoring.findings.finding import ERROR, Finding, FindingType
 
 LATE_S: Final = 1.0
 """A client that has waited longer than this for its turn is late; one of `BUCKETS_S`."""
@@ -18,7 +18,7 @@ LATE_S: Final = 1.0
 AFFECTED_MIN: Final = 10
 """This many late clients, or shed clients, make a listener overloaded; fewer are noise."""
 
-OVERLOADED: Final = Trouble(
+OVERLOADED: Final = FindingType(
     "not_served",
     ERROR,
     "Listener {listener} is overloaded",

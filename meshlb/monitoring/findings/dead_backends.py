@@ -3,13 +3,13 @@
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
-from meshlb.monitoring.findings.finding import ERROR, Finding, Trouble
+from meshlb.monitoring.findings.finding import ERROR, Finding, FindingType
 from meshlb.monitoring.findings.merging import by_severity, joint_incident
 
 SINGLY_MAX: Final = 3
 """The most dead backends of a pool that each get a message."""
 
-MANY_DOWN: Final = Trouble(
+MANY_DOWN: Final = FindingType(
     "backends_down",
     ERROR,
     "Backends of pool {pool} are down",

@@ -1,8 +1,8 @@
-"""A *finding* is a problem that monitoring reports; a `Trouble` is the template for such findings.
+"""A *finding* is a problem that monitoring reports; a `FindingType` is its template.
 
-A rule declares each `Trouble` that it looks for, and calls it with the figures of a case:
+A rule declares each `FindingType` that it looks for, and calls it with the figures of a case:
 
-    SLOW = Trouble("slow", WARNING, "{pool}", text="Pool {pool} is slow", detail="{took_s:.1f} s")
+    SLOW = FindingType("slow", WARNING, "{pool}", text="Pool {pool} is slow", detail="{took_s} s")
     yield SLOW(pool="app", took_s=2.5)
 
 Decide by a finding's `kind`, `severity`, `about` or template, never by its `text` or `detail`.
@@ -35,10 +35,10 @@ ABOUT_KEYS: Final = ("listener", "route", "pool", "backend", "member", "file")
 """The figures with these names are copied into a finding's `about`."""
 
 KINDS: Final[set[str]] = set()
-"""The kinds of all declared troubles. Each has a section in docs/troubleshooting.md."""
+"""The kinds of all declared finding types. Each has a section in docs/troubleshooting.md."""
 
 
-class Trouble:
+class FindingType:
     """A template for one type of finding; its texts are `str.format` strings.
 
     Attributes:
@@ -79,10 +79,10 @@ class Trouble:
             incident=Incident(since=since),
         )
 
-    def stage(self, severity: str, text: str, *, detail: str = "", grade: int = 0) -> "Trouble":
+    def stage(self, severity: str, text: str, *, detail: str = "", grade: int = 0) -> "FindingType":
         """Return a variant with another severity or text; its findings keep the same id."""
         detail, grade = detail or self.detail, grade or self.grade
-        return Trouble(self.kind, severity, self.subject, text=text, detail=detail, grade=grade)
+        return FindingType(self.kind, severity, self.subject, text=text, detail=detail, grade=grade)
 
 
 class Wording(NamedTuple):
@@ -90,24 +90,24 @@ class Wording(NamedTuple):
 
     text: str
     detail: str = ""
-    trouble: Trouble | None = None
+    finding_type: FindingType | None = None
 
 
 class LazyWording(NamedTuple):
     """A `Wording` that is rendered when it is read, because many findings are never shown."""
 
-    trouble: Trouble
+    finding_type: FindingType
     figures: Fields
 
     @property
     def text(self) -> str:
         """The template's text, with the figures."""
-        return _render(self.trouble.text, self.figures)
+        return _render(self.finding_type.text, self.figures)
 
     @property
     def detail(self) -> str:
         """The template's detail, with the figures."""
-        return _render(self.trouble.detail, self.figures)
+        return _render(self.finding_type.detail, self.figures)
 
 
 class Incident(NamedTuple):
@@ -126,13 +126,13 @@ class Finding(NamedTuple):
     kind: str
     wording: Wording | LazyWording
     subject: str = ""
-    """The rendered `Trouble.subject`, which only the node that made the finding knows."""
+    """The rendered `FindingType.subject`, which only the node that made the finding knows."""
     about: Mapping[str, str] = MappingProxyType({})
     """The objects concerned, such as `{"pool": "app", "backend": "web1"}`; see `ABOUT_KEYS`."""
     backends: tuple[tuple[str, str], ...] = ()
     """The pool and the name of each backend whose clients fail."""
     grade: int = 0
-    """The rank among stages of the same severity; higher is worse. See `Trouble`."""
+    """The rank among stages of the same severity; higher is worse. See `FindingType`."""
     causes: tuple[str, ...] = ()
     """A sentence for each known cause."""
     after_s: float = 0.0
@@ -178,7 +178,7 @@ class Finding(NamedTuple):
 
     def reworded(self, text: str, detail: str) -> "Finding":
         """Return a copy with these finished texts."""
-        return self._replace(wording=Wording(text, detail, self.wording.trouble))
+        return self._replace(wording=Wording(text, detail, self.wording.finding_type))
 
     def with_incident(self, **changes: Any) -> "Finding":
         """Return a copy in which these fields of the `Incident` are replaced."""

@@ -11,7 +11,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.logs.bugs import bugs
 from meshlb.model import Address, MemberState
 from meshlb.monitoring.findings.earlier_releases import as_muted
-from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 from meshlb.monitoring.findings.finding_reports import FindingReports, age_s
 from meshlb.monitoring.findings.merging import OF_A_KIND_MAX, limited, merged
 from meshlb.monitoring.findings.mutes import mutes_in_force, with_mutes
@@ -37,7 +37,7 @@ OF_THE_MACHINE: Final = frozenset(
 )
 """The kinds that only the reporting node can judge, so they do not end while it is away."""
 
-OUTDATED: Final = Trouble(
+OUTDATED: Final = FindingType(
     "unknown", WARNING, "The findings of this node are outdated", detail="see its log"
 )
 

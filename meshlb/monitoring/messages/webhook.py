@@ -34,7 +34,7 @@ from meshlb.logs.bugs import report_bug
 from meshlb.model import NodeName
 from meshlb.monitoring.findings.dead_backends import summed_up
 from meshlb.monitoring.findings.earlier_releases import still_open, unless_posted
-from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, FindingType
 from meshlb.monitoring.findings.verdict import PASSING_KINDS, PASSING_S, ClusterVerdict
 from meshlb.monitoring.history_files import HistoryFile
 from meshlb.monitoring.messages.formats import BUNDLE_BYTES_MAX, body_of, firing_alerts, fitting
@@ -95,7 +95,7 @@ class WebhookNews(NamedTuple):
 
 WEBHOOK: Final = Topic("webhook", WebhookNews, in_lockdown=True)
 
-UNDELIVERED: Final = Trouble(
+UNDELIVERED: Final = FindingType(
     "webhook", WARNING, "Findings cannot be posted to the webhook", detail="{reason}"
 )
 

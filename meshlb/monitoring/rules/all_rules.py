@@ -1,6 +1,6 @@
 """Lists all monitoring rules, and applies them to the evidence of one node.
 
-A new rule is a module that declares its `Trouble`s, and a line in `RULES`.
+A new rule is a module that declares its `FindingType`s, and a line in `RULES`.
 
 To save memory, a witness loads its monitoring only once some rule's `wakes_witness` is true. Other
 members notice if it stops answering, so it wakes only for faults of its own machine. If it has a

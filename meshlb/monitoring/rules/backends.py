@@ -8,13 +8,13 @@ from meshlb.monitoring.findings.finding import (
     ONLY_IF_OPEN,
     WARNING,
     Finding,
-    Trouble,
+    FindingType,
 )
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.unserved import ALL_DRAINING, EMPTY, NONE_UP, POOL_FULL, WEIGHTLESS
 from meshlb.views import iso_time
 
-DOWN: Final = Trouble(
+DOWN: Final = FindingType(
     "backends_down", ERROR, "Backend {backend} of pool {pool} is down", detail="{reason}"
 )
 STARTING: Final = DOWN.stage(WARNING, "Backend {backend} of pool {pool} is not up yet")
@@ -26,25 +26,25 @@ UNSTABLE: Final = DOWN.stage(
     "Backend {backend} of pool {pool} keeps failing and coming back",
     detail="{reason}; look for crashes in its log",
 )
-PANIC: Final = Trouble(
+PANIC: Final = FindingType(
     "panic",
     ERROR,
     "Pool {pool} ignores its health checks, because too few backends pass them",
     detail="{reason}",
 )
-SHARE_MISSED: Final = Trouble(
+SHARE_MISSED: Final = FindingType(
     "share_missed",
     WARNING,
     "Pool {pool} misses its share of split {split}",
     detail="no backend takes new sessions",
 )
-OUTDATED_POOL: Final = Trouble(
+OUTDATED_POOL: Final = FindingType(
     "outdated", WARNING, "The backends of pool {pool} may be outdated", detail="{reason}"
 )
-OUTDATED_OBJECTS: Final = Trouble(
+OUTDATED_OBJECTS: Final = FindingType(
     "outdated", WARNING, "The objects of Kubernetes may be outdated", detail="{reason}"
 )
-REJECTED: Final = Trouble("rejected", WARNING, "{name} is rejected", detail="{reason}")
+REJECTED: Final = FindingType("rejected", WARNING, "{name} is rejected", detail="{reason}")
 
 PASSING: Final = (DOWN, PANIC, NONE_UP, ALL_DRAINING, EMPTY, WEIGHTLESS, POOL_FULL)
 """The errors that a backend's restart or a burst of requests causes for a moment."""
@@ -64,7 +64,7 @@ def with_grace(incidents: Iterable[Finding], evidence: Evidence) -> Iterator[Fin
     }
     for each in incidents:
         may_pass = (
-            each.wording.trouble in PASSING
+            each.wording.finding_type in PASSING
             and each.about.get("pool") not in failing
             and iso_time(evidence.now - grace_s) < (each.since or "") <= iso_time(evidence.now)
         )
@@ -73,7 +73,7 @@ def with_grace(incidents: Iterable[Finding], evidence: Evidence) -> Iterator[Fin
 
 def after_grace(finding: Finding) -> Finding:
     """Return a local finding with the severity that it will have after the grace period."""
-    return finding._replace(severity=ERROR) if finding.wording.trouble in PASSING else finding
+    return finding._replace(severity=ERROR) if finding.wording.finding_type in PASSING else finding
 
 
 def of_backends(evidence: Evidence) -> Iterator[Finding]:
@@ -81,8 +81,10 @@ def of_backends(evidence: Evidence) -> Iterator[Finding]:
     for pool, backends in evidence.pools.items():
         is_served = pool in evidence.status.backends_down  # Else one finding names them all.
         for each in (it for it in backends if it.has_failed):
-            trouble = TAKEN_OUT if not each.is_wanted else STARTING if each.is_starting else DOWN
-            yield trouble(
+            finding_type = (
+                TAKEN_OUT if not each.is_wanted else STARTING if each.is_starting else DOWN
+            )
+            yield finding_type(
                 pool=pool,
                 backend=each.name,
                 reason=each.reason,

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, FindingType
 from meshlb.monitoring.rules.evidence import Evidence
 
-EXPIRING: Final = Trouble(
+EXPIRING: Final = FindingType(
     "certificates",
     WARNING,
     "The certificate {file} expires soon",
@@ -17,15 +17,15 @@ INVALID: Final = EXPIRING.stage(ERROR, "The certificate {file} is not valid", de
 EARLY: Final = EXPIRING.stage(
     ERROR, INVALID.text, detail="it begins at {begins:%Y-%m-%d %H:%M} UTC"
 )
-TRUST: Final = Trouble("certificates", WARNING, "The {what}", detail="{file}: {remedy}")
-EXPIRY: Final = Trouble(
+TRUST: Final = FindingType("certificates", WARNING, "The {what}", detail="{file}: {remedy}")
+EXPIRY: Final = FindingType(
     "certificates",
     WARNING,
     "The {thing} expires soon, at {ends:%Y-%m-%d %H:%M} UTC",
     text="The {what}",
     detail="{file}: {remedy}",
 )
-ORDER_FAILED: Final = Trouble(
+ORDER_FAILED: Final = FindingType(
     "certificates", WARNING, "The order of a certificate for {names} failed", detail="{reason}"
 )
 
@@ -36,8 +36,8 @@ def of_certificates(evidence: Evidence) -> Iterator[Finding]:
     for lifetime in evidence.certificates:
         if condition := lifetime.condition(today):
             begins, ends = lifetime.begins, lifetime.ends
-            trouble = INVALID if today > ends else EARLY if today < begins else EXPIRING
-            yield trouble(file=lifetime.path, condition=condition, begins=begins, ends=ends)
+            finding_type = INVALID if today > ends else EARLY if today < begins else EXPIRING
+            yield finding_type(file=lifetime.path, condition=condition, begins=begins, ends=ends)
     for it in evidence.trust:
         severity = ERROR if it.is_error else WARNING
         yield (EXPIRY if it.ends else TRUST)(severity=severity, file=it.path, **it._asdict())

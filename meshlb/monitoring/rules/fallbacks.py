@@ -6,11 +6,11 @@ The code that uses such a name probes for it, and falls back to public ones.
 from typing import Final
 
 from meshlb.core import expressions
-from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 from meshlb.net import direct_poll
 from meshlb.net.tls import ssl_internals
 
-FALLBACK: Final = Trouble(
+FALLBACK: Final = FindingType(
     "fallback", WARNING, "{cost} with this version of {library}", detail="it lacks {names}"
 )
 

@@ -10,7 +10,7 @@ from operator import or_
 from typing import Final, NamedTuple
 
 from meshlb.core.fitness.checks import NO_DUTY, RULES, Check, Diagnosis, Duty
-from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Finding, FindingType
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.symptoms import OF_FLOWS
 from meshlb.text.name_lists import some
@@ -19,7 +19,9 @@ from meshlb.views import LimitView
 CONFIRMED_S: Final = 4.0
 """The delay before a fault that has moved no duty is reported: about one periodic evaluation."""
 
-SICK: Final = Trouble("sick", WARNING, "{members} {part}", text="{symptom}", detail="{explanation}")
+SICK: Final = FindingType(
+    "sick", WARNING, "{members} {part}", text="{symptom}", detail="{explanation}"
+)
 
 
 class Symptom(NamedTuple):

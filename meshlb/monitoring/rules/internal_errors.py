@@ -5,12 +5,12 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from meshlb.logs.bugs import Bug
-from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 
 SHOWN_S: Final = 24 * 3_600.0
 """How long a finding outlasts its latest error, so that one of the night is seen in the morning."""
 
-INTERNAL_ERROR: Final = Trouble(
+INTERNAL_ERROR: Final = FindingType(
     "internal_error",
     WARNING,
     "{part}",

@@ -14,7 +14,7 @@ from typing import Final
 from meshlb.cluster.backends.overrides import Overrides, Setting, subject_of
 from meshlb.model import BackendName, BackendState, PoolName
 from meshlb.monitoring.facts.rollout_record import DRILL, LEASE_S, RolloutRecord, progress_in
-from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.upstream.pool import Pool
 from meshlb.views import iso_time
@@ -22,14 +22,14 @@ from meshlb.wire.messages import BackendOverride
 
 ROLLOUT: Final = Setting("rollout", RolloutRecord)
 
-LEFT_OUT: Final = Trouble(
+LEFT_OUT: Final = FindingType(
     "left_behind",
     WARNING,
     "{pool}/{backend}",
     text="A {tool} has left backend {backend} of pool {pool} out of service",
     detail="check it, and run `meshlb ready {pool}/{backend}`",
 )
-INHERITED: Final = Trouble(
+INHERITED: Final = FindingType(
     "left_behind",
     WARNING,
     "{pool}/{backend} {order}",
@@ -37,7 +37,7 @@ INHERITED: Final = Trouble(
     " operator set earlier",
     detail="repeat that override, or run `meshlb {undo} {pool}/{backend}`",
 )
-UNWATCHED: Final = Trouble(
+UNWATCHED: Final = FindingType(
     "left_behind",
     WARNING,
     "{pool}",

@@ -4,7 +4,7 @@ import statistics
 from collections.abc import Iterator
 from typing import Final
 
-from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Finding, FindingType
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.views import iso_time
 
@@ -21,34 +21,34 @@ CLOCK_REMEDY: Final = (
     "check with `timedatectl` that the clock is synchronised; if not, `apt install chrony`"
 )
 
-MINORITY: Final = Trouble("majority", ERROR, "This node is in a minority", detail="{reason}")
-UNMET: Final = Trouble(
+MINORITY: Final = FindingType("majority", ERROR, "This node is in a minority", detail="{reason}")
+UNMET: Final = FindingType(
     "members_missing",
     WARNING,
     "No node answers at {address}",
     detail="start it, or remove the address from `cluster.join`",
 )
-DEAD: Final = Trouble("members_missing", ERROR, "Member {member} is dead")
+DEAD: Final = FindingType("members_missing", ERROR, "Member {member} is dead")
 SUSPECT: Final = DEAD.stage(WARNING, "Member {member} does not answer")
-ADDRESS_CONFLICT: Final = Trouble(
+ADDRESS_CONFLICT: Final = FindingType(
     "address_conflict",
     ERROR,
     "Another machine has the floating address {address} too",
     detail="its MAC address is {mac}",
 )
-PERMANENT_ADDRESS: Final = Trouble(
+PERMANENT_ADDRESS: Final = FindingType(
     "address_conflict",
     ERROR,
     "The floating address {address} is the permanent address of {member}",
     detail="it stays on that machine, and does not fail over; remove it from `cluster.addresses`",
 )
-WRONG_CLOCK: Final = Trouble(
+WRONG_CLOCK: Final = FindingType(
     "clocks",
     WARNING,
     "Check the clock of {member}",
     detail="the clock of {member} is {off_s:.0f} s {side} the others; " + CLOCK_REMEDY,
 )
-CLOCKS_DIFFER: Final = Trouble(
+CLOCKS_DIFFER: Final = FindingType(
     "clocks",
     WARNING,
     "Check the clocks of {both}",

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from meshlb.core.monitoring.outages import EVERY_ROUTE, Outage, TrafficScope
-from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, FindingType
 from meshlb.monitoring.rules.blame import describe
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.outcomes import NAME_SERVER, REDIS_PORT, Reason
@@ -38,7 +38,7 @@ EXPLAINS: Final = {
 }
 """The failure reasons that each kind of finding explains, if it names no pool or listener."""
 
-CLIENTS_FAIL: Final = Trouble(
+CLIENTS_FAIL: Final = FindingType(
     "errors",
     ERROR,
     "{service}",

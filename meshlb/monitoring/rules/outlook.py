@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from meshlb.core.majorities import majority_of
-from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, WARNING, Finding, FindingType
 from meshlb.monitoring.rules.evidence import Evidence
 
 LOST_S: Final = 10.0
@@ -30,13 +30,13 @@ DOCTOR_SHARE: Final = 0.05
 DOCTOR_BYTES: Final = 1 << 30
 """`meshlb doctor` warns unless this share and this amount are free; nodes may warn later."""
 
-NEAR_LIMIT: Final = Trouble(
+NEAR_LIMIT: Final = FindingType(
     "limits_near",
     WARNING,
     "Nearly used up: {limit}",
     detail="{used:,} of {most:,} are used; {remedy}",
 )
-NOT_VOTING: Final = Trouble(
+NOT_VOTING: Final = FindingType(
     "redundancy",
     WARNING,
     "Voter {member} does not vote yet",
@@ -49,7 +49,7 @@ NOT_CONNECTED: Final = NOT_VOTING.stage(
     detail="it seems to run, but the connection to it fails; check the network, and that firewalls"
     " allow TCP on the cluster's port",
 )
-NO_SPARE_VOTER: Final = Trouble(
+NO_SPARE_VOTER: Final = FindingType(
     "redundancy",
     WARNING,
     "One more failure stops writes",
@@ -58,7 +58,7 @@ NO_SPARE_VOTER: Final = Trouble(
     " node, or run `meshlb forget NAME` for each that will not return",
 )
 TOO_FEW_VOTERS: Final = NO_SPARE_VOTER.stage(WARNING, "Too few voters are left")
-LAST_BACKEND: Final = Trouble(
+LAST_BACKEND: Final = FindingType(
     "redundancy",
     WARNING,
     "Pool {pool} is down to its last backend",
@@ -69,7 +69,7 @@ ON_BACKUPS: Final = LAST_BACKEND.stage(
     WARNING, "Pool {pool} runs on its backups", detail="repair {failed}", grade=2
 )
 NONE_LEFT: Final = ON_BACKUPS.stage(WARNING, "Pool {pool} has no backend left")
-LAST_HOLDER: Final = Trouble(
+LAST_HOLDER: Final = FindingType(
     "redundancy",
     WARNING,
     "{address}",
@@ -138,8 +138,10 @@ def of_voters(
         yield (NOT_CONNECTED if name in unconnected else NOT_VOTING)(member=name, after_s=after_s)
     missing, spare = sorted(voters - voting), len(voting) - majority_of(len(voters))
     if missing and spare <= 0:
-        trouble, after_s = (TOO_FEW_VOTERS, ONLY_IF_OPEN) if spare else (NO_SPARE_VOTER, after_s)
-        yield trouble(voting=len(voting), voters=len(voters), missing=missing, after_s=after_s)
+        finding_type, after_s = (
+            (TOO_FEW_VOTERS, ONLY_IF_OPEN) if spare else (NO_SPARE_VOTER, after_s)
+        )
+        yield finding_type(voting=len(voting), voters=len(voters), missing=missing, after_s=after_s)
 
 
 def of_pools(evidence: Evidence) -> Iterator[Finding]:
@@ -157,8 +159,8 @@ def of_pools(evidence: Evidence) -> Iterator[Finding]:
         if lost := (failed if len(left) == 1 else regular):
             is_routine = all(each.is_excused for each in lost)
             after_s = ONLY_IF_OPEN if is_routine else max(LOST_S, lost[0].role_known_s)
-            trouble = ON_BACKUPS if regular else LAST_BACKEND
-            yield trouble(pool=pool, left=left[0].name, failed=names, after_s=after_s)
+            finding_type = ON_BACKUPS if regular else LAST_BACKEND
+            yield finding_type(pool=pool, left=left[0].name, failed=names, after_s=after_s)
 
 
 def of_address(address: str, able: Collection[str], failures: Sequence[str]) -> Iterator[Finding]:

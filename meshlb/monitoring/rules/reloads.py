@@ -3,48 +3,50 @@
 from collections.abc import Iterator
 from typing import Final
 
-from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 from meshlb.monitoring.rules.evidence import Evidence
 
 HALF_WAY_S: Final = 5.0
 """How long `keys rotate --stolen` may take between writing `# Stolen` and the new secret."""
 
-RELOAD_FAILED: Final = Trouble("reload_failed", WARNING, "The last reload failed", detail="{why}")
-UPGRADE_FAILED: Final = Trouble(
+RELOAD_FAILED: Final = FindingType(
+    "reload_failed", WARNING, "The last reload failed", detail="{why}"
+)
+UPGRADE_FAILED: Final = FindingType(
     "upgrade_failed", WARNING, "The last upgrade failed", detail="{why}"
 )
-STOLEN_SECRETS: Final = Trouble(
+STOLEN_SECRETS: Final = FindingType(
     "stolen_secrets",
     WARNING,
     "Stolen secrets still work",
     detail="run `meshlb keys rotate --stolen` on the remaining machines",
 )
-LEFTOVER_NOTE: Final = Trouble(
+LEFTOVER_NOTE: Final = FindingType(
     "stolen_secrets",
     WARNING,
     "Stolen secrets may still work: the `secrets_file` has a `# Stolen` line, but no new secret",
     detail="finish `meshlb keys rotate --stolen` on that machine; if the stolen secrets are gone"
     " already, delete the line, also in any tool that writes the file, and send the node a SIGHUP",
 )
-REVOKED_CREDENTIAL: Final = Trouble(
+REVOKED_CREDENTIAL: Final = FindingType(
     "revoked_credential",
     WARNING,
     "The credential `{credential}` is revoked, so its clients are refused",
     detail="put the current one or a new one into {path}, and send the node a SIGHUP",
 )
-OTHER_FILE: Final = Trouble(
+OTHER_FILE: Final = FindingType(
     "other_files",
     WARNING,
     "Member {member} uses another configuration",
     detail="{why}; `meshlb push` gives all nodes the same file",
 )
-ROTATION_OVERDUE: Final = Trouble(
+ROTATION_OVERDUE: Final = FindingType(
     "left_behind",
     WARNING,
     "`meshlb keys rotate {credential}` is not finished",
     detail="the old credential still works after a week; run that command with --finish",
 )
-ROTATION_FAILED: Final = Trouble(
+ROTATION_FAILED: Final = FindingType(
     "reload_failed", WARNING, "`meshlb keys rotate {credential}` is not in force", detail="{why}"
 )
 

@@ -6,7 +6,7 @@ from typing import Final
 from meshlb.core.affinity.rule_check import RuleCheck
 from meshlb.core.affinity.samples import RuleFlaw
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 
 _DETAILS: Final = {
     RuleFlaw.WRONG_NAME: "backends set the cookie {cookie}, but the rule looks for {keys}",
@@ -28,7 +28,7 @@ _DETAILS: Final = {
 }
 
 NOT_STICKY: Final = {
-    flaw: Trouble(
+    flaw: FindingType(
         "stickiness",
         WARNING,
         "{pool}",
@@ -38,7 +38,7 @@ NOT_STICKY: Final = {
     for flaw in RuleFlaw
 }
 
-DUPLICATE_IDS: Final = Trouble(
+DUPLICATE_IDS: Final = FindingType(
     "duplicate_ids",
     WARNING,
     "{pool}",
@@ -46,7 +46,7 @@ DUPLICATE_IDS: Final = Trouble(
     detail="{count} at this node in the last minutes; their requests go to the first issuer",
 )
 
-SPLIT: Final = Trouble(
+SPLIT: Final = FindingType(
     "split_rooms",
     WARNING,
     "{pool}",

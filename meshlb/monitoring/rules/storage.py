@@ -3,30 +3,30 @@
 from collections.abc import Iterator
 from typing import Final
 
-from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Finding, FindingType
 from meshlb.monitoring.rules.evidence import Evidence
 
-PINS: Final = Trouble(
+PINS: Final = FindingType(
     "disk",
     ERROR,
     "The stick table cannot be saved",
     detail="{reason}; {waiting:,} records are only in memory",
 )
-VALUES: Final = Trouble(
+VALUES: Final = FindingType(
     "disk",
     ERROR,
     "Values cannot be saved, so Redis clients are refused",
     text="Values cannot be saved, so this node does not vote",
     detail="{reason}; its Redis clients can write only through a node that can save them",
 )
-MISSED_WRITES: Final = Trouble(
+MISSED_WRITES: Final = FindingType(
     "missed_writes",
     ERROR,
     "This node has missed writes, so Redis clients are refused",
     detail="bring back {voters}, or give these writes up with `meshlb forget`",
 )
-VOTES: Final = Trouble("disk", ERROR, "This node cannot save its votes", detail="{reason}")
-SET_ASIDE: Final = Trouble(
+VOTES: Final = FindingType("disk", ERROR, "This node cannot save its votes", detail="{reason}")
+SET_ASIDE: Final = FindingType(
     "disk",
     WARNING,
     "A damaged store was set aside",

@@ -4,11 +4,11 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from meshlb.config.schema import ListenerSettings
-from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 from meshlb.proxy.traces.variables import faults_of_variables
 
-IGNORED: Final = Trouble("tracing", WARNING, "{variable} is ignored", detail="{reason}")
-UNUSABLE: Final = Trouble(
+IGNORED: Final = FindingType("tracing", WARNING, "{variable} is ignored", detail="{reason}")
+UNUSABLE: Final = FindingType(
     "tracing", WARNING, "OpenTelemetry cannot use its OTEL_ variables", detail="{reason}"
 )
 

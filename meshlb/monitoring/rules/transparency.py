@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 
-NOT_TRANSPARENT: Final = Trouble(
+NOT_TRANSPARENT: Final = FindingType(
     "not_transparent",
     WARNING,
     "Pool {pool} gets datagrams from the node's address, despite `transparent`",

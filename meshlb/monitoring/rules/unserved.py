@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from meshlb.config.schema import Settings, binds_of
 from meshlb.model import BackendState
-from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, FindingType
 from meshlb.views import BackendView, DiscoveryView, FloatingAddressView, iso_time
 
 if TYPE_CHECKING:  # Commands start sooner without these.
@@ -23,7 +23,7 @@ _HTTP_EFFECT = "get 503"
 _EFFECTS = {"http": _HTTP_EFFECT, "tcp": "are disconnected", "udp": "get no answer"}
 """What clients notice if no backend accepts them, by the protocol of their listener."""
 
-NONE_UP: Final = Trouble(
+NONE_UP: Final = FindingType(
     "not_served",
     ERROR,
     "No backend of pool {pool} is up, so clients {effect}",
@@ -40,7 +40,7 @@ WEIGHTLESS: Final = NONE_UP.stage(
     " `meshlb weight` changes that",
     grade=1,
 )
-POOL_FULL: Final = Trouble(
+POOL_FULL: Final = FindingType(
     "not_served",
     ERROR,
     "Pool {pool} is full",
@@ -50,29 +50,29 @@ POOL_FULL: Final = Trouble(
 NO_ROOM: Final = POOL_FULL.stage(
     ERROR, "Pool {pool} has no room", detail="no backend takes clients"
 )
-STRICT: Final = Trouble(
+STRICT: Final = FindingType(
     "not_served",
     ERROR,
     'New sessions are refused without a majority (`mode = "strict"`)',
     detail="{why}",
 )
-NO_HOLDER: Final = Trouble(
+NO_HOLDER: Final = FindingType(
     "not_served", ERROR, "No client is served at {address}", detail="no node holds the address{why}"
 )
-LISTENER_FULL: Final = Trouble(
+LISTENER_FULL: Final = FindingType(
     "not_served",
     ERROR,
     "No new client is served by listener {listener}",
     detail="{why}. New clients wait",
 )
-UNROUTED: Final = Trouble(
+UNROUTED: Final = FindingType(
     "not_served",
     ERROR,
     "No client is served by listener {listener}",
     detail="no route matches their requests; {count:,} {requests} got 404, none was routed",
 )
 """This is reported only in an outage, because scanners cause it."""
-ADDRESS_ABSENT: Final = Trouble(
+ADDRESS_ABSENT: Final = FindingType(
     "address_absent",
     ERROR,
     "{host}",
@@ -115,8 +115,8 @@ def why_pool(
         states.append(f"and {len(backends) - len(states):,} more are not up either")
     is_draining = any(backend.state is BackendState.DRAINING for backend in backends)
     since = iso_time(time.time() - min(backend.for_s for backend in backends))
-    trouble = ALL_DRAINING if is_draining else NONE_UP
-    return trouble(pool=name, effect=effect, why=", ".join(states), since=since)
+    finding_type = ALL_DRAINING if is_draining else NONE_UP
+    return finding_type(pool=name, effect=effect, why=", ".join(states), since=since)
 
 
 def protocols_by_pool(listeners: Iterable["ListenerSettings"]) -> dict[str, set[str]]:

@@ -14,15 +14,15 @@ from tests.unit.monitoring.findings.echoed_verdict import Echo, verdict_with
 
 
 @pytest.mark.parametrize(
-    ("trouble", "count", "holds"),
+    ("finding_type", "count", "holds"),
     [(DOWN, 1, True), (DOWN, 9, True), (PANIC, 1, True), (STARTING, 1, False)],
 )
-async def test_a_mute_outlasts_the_grace_of_an_error(trouble, count, holds) -> None:
+async def test_a_mute_outlasts_the_grace_of_an_error(finding_type, count, holds) -> None:
     async def store(setting, slot, name, mute) -> Receipt:
         mutes.append(mute)
         return Receipt((), (), ())
 
-    found = [trouble(pool="app", backend=f"s{n}", reason="refused") for n in range(count)]
+    found = [finding_type(pool="app", backend=f"s{n}", reason="refused") for n in range(count)]
     mutes, verdict = [], verdict_with(Echo())
     verdict.report(each._replace(severity=WARNING) for each in found)
     (posted,) = summed_up(found, ())

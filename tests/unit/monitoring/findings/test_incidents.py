@@ -84,8 +84,8 @@ def token(days: int) -> Facts:
     return {"trust": [Expiry(Path("t"), "token", TODAY, SOON, "").warning(TODAY - days * DAY)]}
 
 
-def closed(trouble: Any) -> Facts:
-    return {"unserved": [trouble(pool="app", effect="get 503", why="", taken=1, waiting=1)]}
+def closed(finding_type: Any) -> Facts:
+    return {"unserved": [finding_type(pool="app", effect="get 503", why="", taken=1, waiting=1)]}
 
 
 def unmet(addresses: str, **status: object) -> Facts:

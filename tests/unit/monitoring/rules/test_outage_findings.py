@@ -88,7 +88,7 @@ def test_only_faults_of_the_service_are_failures() -> None:
     assert [each for each in outcomes if counts_of(POOL, each, 1).refused] == ["status_404"]
 
 
-@pytest.mark.parametrize("trouble", [DOWN, NONE_UP, POOL_FULL])
+@pytest.mark.parametrize("finding_type", [DOWN, NONE_UP, POOL_FULL])
 @pytest.mark.parametrize(
     ("for_s", "uptime_s", "outages", "severity"),
     [
@@ -100,9 +100,11 @@ def test_only_faults_of_the_service_are_failures() -> None:
     ],
 )
 def test_a_pools_trouble_is_an_error_once_it_lasts_or_hurts(
-    trouble, for_s, uptime_s, outages, severity
+    finding_type, for_s, uptime_s, outages, severity
 ) -> None:
-    finding = trouble(pool="app", backend="s1", effect="get 503", since=iso_time(1_000 - for_s))
+    finding = finding_type(
+        pool="app", backend="s1", effect="get 503", since=iso_time(1_000 - for_s)
+    )
     evidence = evidence_from({"uptime_s": uptime_s}, (), now=1_000, outages=outages)
     assert [(it.id, it.severity) for it in with_grace([finding], evidence)] == [
         (finding.id, severity)
