@@ -11,7 +11,7 @@ Nothing here waits, so the simulator runs it too.
 Fitness is a hint: members may disagree for a moment, and no promise depends on it.
 
 A member's *report* has its readings, the duties that it *offers* to take over, and those that it
-has given up. A *trouble* is a failing check that the judge blames on a member or a line. In a
+has given up. The judge blames each failing check on a member or a line. In a
 *tie*, two sides reach a third member but not each other (see `meshlb.core.membership.ties`). `tick`
 sends the pings that test lines, and calls `review`, which judges and publishes the report.
 
@@ -134,18 +134,20 @@ class Fitness:
         return self._given_up.get(member, NO_DUTY)
 
     def is_serving(self, member: NodeName) -> bool:
-        """Return whether a member is ready, and has no trouble that leads its clients away."""
+        """Return whether a member is ready, and fails no check that leads its clients away."""
         report = self._exchange.reports.get(member, NO_REPORT)
         if Duty.DNS not in report.offered or report.given_up & ENTRY_DUTIES:
             return False
-        return not any(Duty.ADDRESS in each.costs for each in self._judge.blame.troubles[member])
+        return not any(
+            Duty.ADDRESS in each.costs for each in self._judge.blame.failing_checks[member]
+        )
 
     def failing_elsewhere(self, check: Check) -> Collection[str]:
         """Return the subjects that fail `check` elsewhere; sensors report these even if healthy."""
         return {each.subject for each in self._failures_elsewhere() if each.check is check}
 
     def diagnoses(self) -> list[Diagnosis]:
-        """Return the troubles of all live members."""
+        """Return the failing checks of all live members."""
         return self._judge.diagnoses
 
     def strained(self) -> set[NodeName]:
@@ -160,16 +162,16 @@ class Fitness:
         }
 
     def is_rare(self, check: Check, subject: str) -> bool:
-        """Return whether fewer than half of the members that serve clients have this trouble."""
+        """Return whether fewer than half of the members that serve clients fail this check."""
         sick = sum(each[1:3] == (check, subject) for each in self._judge.diagnoses)
         return 0 < 2 * sick < sum(not each.is_witness for each in self._live.values())
 
-    def own_troubles(self) -> list[Diagnosis]:
-        """Return the latest troubles of this node, lasting or not."""
-        return self._judge.blame.troubles.get(self._name, [])
+    def own_failing_checks(self) -> list[Diagnosis]:
+        """Return the latest failing checks of this node, lasting or not."""
+        return self._judge.blame.failing_checks.get(self._name, [])
 
     def own_reasons(self) -> tuple[Diagnosis, ...]:
-        """Return the troubles for which this node has given up duties."""
+        """Return the failing checks for which this node has given up duties."""
         return self._judge.reasons
 
     def review(self) -> None:

@@ -78,12 +78,14 @@ class Readiness:
     def _has_lost_clients(self) -> bool:
         """Return whether the gateway or the clients' network has failed, enough to lose a tie."""
         fitness = self.mesh.fitness
-        troubles = [each for each in fitness.own_troubles() if each.check in CLIENT_PATH_CHECKS]
+        failing_checks = [
+            each for each in fitness.own_failing_checks() if each.check in CLIENT_PATH_CHECKS
+        ]
         if not self.mesh.membership.ownership.other_side:
-            return bool(troubles)  # One side has to lose anyway.
+            return bool(failing_checks)  # One side has to lose anyway.
         # A tie that is decided again loses pins, so the restart of a network must not cause that.
         lasting = {each.check for each in fitness.diagnoses() if each.members == (self.mesh.name,)}
-        return any(each.costs and each.check in lasting for each in troubles)
+        return any(each.costs and each.check in lasting for each in failing_checks)
 
     def explain(self) -> str:
         """Return `why_not_ready` for operators, or its cause if the node waits for Kubernetes."""

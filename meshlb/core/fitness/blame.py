@@ -5,7 +5,7 @@ end may be the cause. If B's link to C is slow too, and that between A and B is 
 it has the most bad links. One member's report alone never costs another member a duty.
 
 A delay that the *lag* of an event loop at either end explains does not count against the link. The
-result is each member's *troubles*, the failing checks that count against it, on which `judge` acts.
+result is the failing checks that count against each member, on which `judge` acts.
 It must not depend on time: the same reports give the same result on every node.
 
 Spec: protocol/spec/fitness.md, "Blame".
@@ -31,17 +31,17 @@ ACCUSERS_MAX: Final = 3
 """The number of members that keep testing their links to one sick member."""
 
 _OTHER_NETWORKS: Final = frozenset({Check.CLIENT_NETWORK_POOR, Check.BACKEND_NETWORK_POOR})
-"""The troubles that show which end of a single link is bad; most machines have only one cable."""
+"""The checks that show which end of a single link is bad; most machines have only one cable."""
 
 _Lines = dict[tuple[NodeName, ...], list[Reading]]
 
 
 class Blame:
-    """The troubles of a cluster at one moment.
+    """The failing checks of a cluster at one moment.
 
     Attributes:
         diagnoses: all of them.
-        troubles: those that count against each member.
+        failing_checks: those that count against each member.
     """
 
     def __init__(self, reports: Mapping[NodeName, Report], witnesses: Collection[NodeName]) -> None:
@@ -50,7 +50,7 @@ class Blame:
         self._own: defaultdict[NodeName, set[Check]] = defaultdict(set)
         self._accusers: defaultdict[NodeName, set[NodeName]] = defaultdict(set)
         self.diagnoses: list[Diagnosis] = []
-        self.troubles: defaultdict[NodeName, list[Diagnosis]] = defaultdict(list)
+        self.failing_checks: defaultdict[NodeName, list[Diagnosis]] = defaultdict(list)
         kinds: defaultdict[tuple[Check, str], _Lines] = defaultdict(dict)
         proven = {r[1:3] for each in reports.values() for r in each.readings if not r.is_failing}
         for author, reading in self._failing():
@@ -81,7 +81,7 @@ class Blame:
         diagnosis = Diagnosis(members, seen.check, seen.subject, seen.amount, seen.detail)
         self.diagnoses.append(diagnosis)
         if against is not None:
-            self.troubles[against].append(diagnosis)
+            self.failing_checks[against].append(diagnosis)
 
     def _blame_ends(self, kind: Check, bad: _Lines) -> None:
         """Blame the members with the most bad links, until no member has more than one left."""
@@ -111,7 +111,7 @@ class Blame:
         if any(self._has_yielded_for(end, LINE_CHECKS) for end in ends):
             return False  # Lag hides whether the line has recovered.
         is_starved = any(
-            each.check is Check.CPU for end in ends for each in self.troubles.get(end, ())
+            each.check is Check.CPU for end in ends for each in self.failing_checks.get(end, ())
         )
         return is_starved or any(self._is_lag(end, seen) for end in ends)
 

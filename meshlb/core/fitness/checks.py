@@ -1,9 +1,9 @@
 """Says which work a node should give up for which fault, if it is alive but sick.
 
 A node with a full disk, for example, should stop serving Redis clients, but can still proxy. Each
-job that can move is a `Duty`. A sensor reports the result of a `Check` as a `Reading`. A failing
-check is a *trouble*, and a `Diagnosis` attributes it to a machine or to a network link (a *line*).
-`RULES` lists the duties that each trouble *costs*, which a healthy node then takes over.
+job that can move is a `Duty`. A sensor reports the result of a `Check` as a `Reading`. A
+`Diagnosis` attributes a failing check to a machine or to a network link (a *line*). `RULES` lists
+the duties that each failing check *costs*, which a healthy node then takes over.
 
 Moving a floating address cuts every connection on it. So only a node that cannot serve its clients
 loses them; slowness, load and a bad disk cost the duties that move for free. The destinations of a
@@ -117,7 +117,7 @@ class CheckRule:
     """How long another node must have been fitter. Nodes notice a common fault at different times,
     and this covers the difference."""
     over_s: float = 30.0
-    """How long the check must pass before the trouble counts as over, as many faults come and go.
+    """How long the check must pass before its fault counts as over, as many come and go.
     It is 0 for checks that explain another finding, and have to end together with it."""
     may_be_load: bool = False
     """Whether clients can cause the fault, which might then follow them to the next node."""
@@ -186,7 +186,7 @@ class Reading(NamedTuple):
 
 
 class Diagnosis(NamedTuple):
-    """One trouble of one machine, or of the network link between two."""
+    """One failing check of one machine, or of the network link between two."""
 
     members: tuple[NodeName, ...]
     """The sick member; or two, sorted, if nobody can tell which end of their link is at fault."""

@@ -3,15 +3,15 @@
 Suppose this node's disk is full and another's is not. This node gives up serving Redis clients, and
 resumes a minute after its disk has recovered. If all disks are full, nothing moves.
 
-Such a job is a *duty*, and a *trouble* is a failing check; `checks` says which duties it *costs*. A
-node that holds a duty is *fit* if none of its troubles costs that duty. The *calm* is a hold-down
-time: `CALM_S`, doubled by each relapse up to `CALM_S_MAX`.
+Such a job is a *duty*; `checks` says which duties a failing check *costs*. A
+node that holds a duty is *fit* if none of its failing checks costs that duty. The *calm* is a
+hold-down time: `CALM_S`, doubled by each relapse up to `CALM_S_MAX`.
 
-    held      → given up   a trouble has cost the duty for some seconds, and another holder is fit
+    held      → given up   a check has cost the duty for some seconds, and another holder is fit
     given up  → held       that has not been so for the calm; or at once, if no fit holder is left
 
-A node decides only about itself. Troubles are not ranked: between two sick nodes nothing moves, so
-some node always keeps each duty.
+A node decides only about itself. Failing checks are not ranked: between two sick nodes nothing
+moves, so some node always keeps each duty.
 
 Spec: protocol/spec/fitness.md, "Duties".
 """
@@ -45,7 +45,7 @@ It starts again whenever a holder of the duty is fitter than this node.
 """
 
 RELAPSE_S: Final = 2 * CALM_S_MAX
-"""How long a duty must have been held for the next trouble not to be a relapse."""
+"""How long a duty must have been held for the next failure not to be a relapse."""
 
 ONE_CABLE_S: Final = 7.0
 """How long a single link must be bad before one end gives up duties; others may yet go bad too."""
@@ -83,8 +83,8 @@ class Judge:
 
     Attributes:
         given_up, reasons: what this node has to report.
-        diagnoses: the lasting troubles of all live members.
-        blame: the latest troubles, lasting or not.
+        diagnoses: the lasting failing checks of all live members.
+        blame: the latest failing checks, lasting or not.
     """
 
     def __init__(self, me: NodeName) -> None:
@@ -136,7 +136,7 @@ class Judge:
         self._diagnose(step_s, now)
 
     def _consider_giving_up(self, duty: Duty, state: _DutyState, step_s: float) -> None:
-        holders = self._holders(duty) if self._troubles(self._me, duty) else []
+        holders = self._holders(duty) if self._failing_checks(self._me, duty) else []
         for holder in filter(self._is_heard, holders):
             advantages = self._advantages(holder, duty)
             if reasons := [each for each in advantages if self._may_move(each, duty, holder)]:
@@ -171,38 +171,38 @@ class Judge:
             if name != self._me and duty in report.offered and duty not in report.given_up
         ]
 
-    def _troubles(self, member: NodeName, duty: Duty) -> list[Diagnosis]:
-        return [each for each in self.blame.troubles[member] if duty in each.costs]
+    def _failing_checks(self, member: NodeName, duty: Duty) -> list[Diagnosis]:
+        return [each for each in self.blame.failing_checks[member] if duty in each.costs]
 
     def _advantages(self, holder: NodeName, duty: Duty) -> list[Diagnosis]:
-        """Return the troubles for which `duty` is better left to `holder`; none if it is unfit."""
-        if self._troubles(holder, duty):
+        """Return the failing checks for which `holder` should have `duty`; none if it is unfit."""
+        if self._failing_checks(holder, duty):
             return []
         proven = {each[:3] for each in self._reports[holder].readings if not each.is_failing}
         return [
             each
-            for each in self._troubles(self._me, duty)
+            for each in self._failing_checks(self._me, duty)
             if not RULES[each.check].needs_proof or (holder, each.check, each.subject) in proven
         ]
 
     def _is_unfit(self, holder: NodeName, duty: Duty) -> bool:
         # Ignore the holder's load if this node is still sick, or gave the duty up for load itself.
-        ignores_load = bool(self._troubles(self._me, duty)) or any(
+        ignores_load = bool(self._failing_checks(self._me, duty)) or any(
             RULES[each.check].may_be_load for each in self._states[duty].reasons
         )
         return any(
             self._has_lasted(each) and not (ignores_load and RULES[each.check].may_be_load)
-            for each in self._troubles(holder, duty)
+            for each in self._failing_checks(holder, duty)
         )
 
-    def _has_lasted(self, trouble: Diagnosis) -> bool:
-        age_s = self._ages_s.get((trouble.members, *_kind(trouble)), -1.0)
-        return round(age_s, 1) >= RULES[trouble.check].after_s
+    def _has_lasted(self, failing_check: Diagnosis) -> bool:
+        age_s = self._ages_s.get((failing_check.members, *_kind(failing_check)), -1.0)
+        return round(age_s, 1) >= RULES[failing_check.check].after_s
 
     def _is_cleared(self, reason: Diagnosis) -> bool:
         """Return whether `reason` is a bad link whose other end has turned out sick, or is gone."""
         return any(
-            end not in self._members or any(map(_is_of_line_or_cpu, self.blame.troubles[end]))
+            end not in self._members or any(map(_is_of_line_or_cpu, self.blame.failing_checks[end]))
             for end in reason.members
             if end != self._me
         )
@@ -218,24 +218,24 @@ class Judge:
 
     # Load.
 
-    def _is_of_start(self, trouble: Diagnosis) -> bool:
-        """Return whether the load of a starting member's first table sync explains `trouble`."""
-        return depends_on_load(trouble.check) and any(
+    def _is_of_start(self, failing_check: Diagnosis) -> bool:
+        """Return whether a starting member's first table sync explains `failing_check`."""
+        return depends_on_load(failing_check.check) and any(
             not (self._members[name].synced or self._members[name].is_witness)
-            for name in trouble.members
+            for name in failing_check.members
         )
 
-    def _may_move(self, trouble: Diagnosis, duty: Duty, holder: NodeName) -> bool:
-        """Return whether `duty` can go to `holder` without taking `trouble` with it."""
-        if self._is_of_start(trouble):
+    def _may_move(self, failing_check: Diagnosis, duty: Duty, holder: NodeName) -> bool:
+        """Return whether `duty` can go to `holder` without taking `failing_check` with it."""
+        if self._is_of_start(failing_check):
             return False
-        if not RULES[trouble.check].may_be_load:
+        if not RULES[failing_check.check].may_be_load:
             return True
         if (load := self._reports[holder].load) is None or load.lag_ms > ROOM_LAG_MS:
             return False
         are_out = [
             duty in report.given_up
-            or any(RULES[each.check].may_be_load for each in self._troubles(name, duty))
+            or any(RULES[each.check].may_be_load for each in self._failing_checks(name, duty))
             for name, report in self._reports.items()
             if duty in report.offered or name == self._me
         ]
@@ -287,16 +287,19 @@ class Judge:
         self._sum_up()
 
 
-def _is_of_line_or_cpu(trouble: Diagnosis) -> bool:
-    return trouble.check in LINE_CHECKS or trouble.check is Check.CPU
+def _is_of_line_or_cpu(failing_check: Diagnosis) -> bool:
+    return failing_check.check in LINE_CHECKS or failing_check.check is Check.CPU
 
 
-def _kind(trouble: Diagnosis) -> tuple[Check, str]:
-    """Return what identifies a trouble; one bad link may fail one check after another."""
-    return Check.LINE_SLOW if trouble.check in LINE_CHECKS else trouble.check, trouble.subject
+def _kind(failing_check: Diagnosis) -> tuple[Check, str]:
+    """Return what identifies a failing check; one bad link may fail one check after another."""
+    return (
+        Check.LINE_SLOW if failing_check.check in LINE_CHECKS else failing_check.check,
+        failing_check.subject,
+    )
 
 
-def _after_s(trouble: Diagnosis, duty: Duty) -> float:
-    if duty in ENTRY_DUTIES and trouble.check is not Check.CLIENT_LINK:
+def _after_s(failing_check: Diagnosis, duty: Duty) -> float:
+    if duty in ENTRY_DUTIES and failing_check.check is not Check.CLIENT_LINK:
         return OUTAGE_S  # Without a link, the addresses have gone anyway.
-    return ONE_CABLE_S if len(trouble.members) > 1 else RULES[trouble.check].after_s
+    return ONE_CABLE_S if len(failing_check.members) > 1 else RULES[failing_check.check].after_s

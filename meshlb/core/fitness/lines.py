@@ -198,7 +198,7 @@ class LineSensor:
         return bool(self.tests or self._settled)
 
     def leave_to_others(self, members: Collection[NodeName]) -> None:
-        """Do not test the links to `members`, whose trouble is known without this node."""
+        """Do not test the links to `members`, whose fault is known without this node."""
         is_needed = len(self._peers) <= TESTS_MAX or self._are_most_late()
         self._settled = () if is_needed else members
         for name in self._settled:

@@ -48,9 +48,9 @@ class Report(NamedTuple):
     given_up: Duty = NO_DUTY
     readings: tuple[Reading, ...] = ()
     reasons: tuple[Diagnosis, ...] = ()
-    """The troubles for which it has given up duties."""
+    """The failing checks for which it has given up duties."""
     load: Load | None = None
-    """None unless some member has a trouble that load might explain."""
+    """None unless some member has a failing check that load might explain."""
 
     def urgent_parts(self) -> object:
         """Return the parts whose changes are sent at once: all but numbers and details."""

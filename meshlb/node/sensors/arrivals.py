@@ -92,15 +92,15 @@ class ClientArrivals:
         """The numbers of the last `VISITS` rounds in which each listener has had a new client."""
         self._began_at = trio.current_time()
 
-    def update(self, troubles: Sequence[Diagnosis]) -> None:
-        """Count another round, in which this node has these `troubles`."""
+    def update(self, failing_checks: Sequence[Diagnosis]) -> None:
+        """Count another round, in which this node has these `failing_checks`."""
         before, self._accepted = self._accepted, Counter({REDIS_PORT: self._redis.remote_clients})
         for listener in self._serving.plane.listeners:
             listener.clients.sum_up()
         for name in self._serving.plane.addresses:
             self._accepted[name] = sum(it.accepted for it in self._serving.listener_counters(name))
         self._rounds.append(self._accepted - before)
-        failing = {each.subject for each in troubles if each.check in INBOUND_CHECKS}
+        failing = {each.subject for each in failing_checks if each.check in INBOUND_CHECKS}
         self._faults = {subject: self._fault(subject) for subject in failing}
         for fault in self._faults.values():
             fault.rounds += 1
@@ -129,20 +129,20 @@ class ClientArrivals:
         ports = {name: at.port for name, at in plane.addresses.items() if name not in udp}
         return ports | ({REDIS_PORT: self._redis.address.port} if self._redis.address else {})
 
-    def percent_missing(self, trouble: Diagnosis) -> int:
-        """Estimate the percentage of new clients that `trouble` keeps away; 0 if they are few."""
-        subject, silent = trouble.subject, self._lan.without_pings
+    def percent_missing(self, failing_check: Diagnosis) -> int:
+        """Estimate the percentage of new clients that `failing_check` keeps away; 0 if few."""
+        subject, silent = failing_check.subject, self._lan.without_pings
         listeners = self._serving.counters().proxy.listeners  # These outlast upgrades.
         used = {name for name in self._accepted if name in listeners and listeners[name].accepted}
         redis = {REDIS_PORT} if self._redis.remote_clients else set()
-        if trouble.check is Check.CLIENT_NETWORK:
+        if failing_check.check is Check.CLIENT_NETWORK:
             if subject not in silent:
                 return 100  # Clients arrive, but large packets get lost.
             if silent[subject]:  # Unlike a client, a member is known to be on that network.
                 return 0 if any(silent[subject]) else 100
             is_served = self._still_serves(subject, used, self._connections(used | redis))
             return self._percent_away(subject, used or redis, if_quiet=0 if is_served else 100)
-        if trouble.check is Check.GATEWAY:
+        if failing_check.check is Check.GATEWAY:
             if subject in self._gateways.silent and any(map(any, silent.values())):
                 return 0  # This machine drops all pings.
             return self._percent_without_gateway(subject, used or redis)

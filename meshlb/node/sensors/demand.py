@@ -1,11 +1,11 @@
 """Finds out whether a fault of this node affects enough clients to justify a failover.
 
 Suppose only this node cannot reach the pool of a statistics page. Moving its floating address would
-cut all connections, which that page is not worth. So for a *trouble* (a failing check and its
-subject) that `needs_demand`, the node gives up duties only once this module has set the reading's
-`amount`: the percentage of new clients that fail by it. It counts their outcomes only while another
-member passes such a check, so a healthy node pays nothing, and no client can make it look sick.
-`arrivals` estimates the clients that do not even reach the node.
+cut all connections, which that page is not worth. So for a failing check that `needs_demand`, the
+node gives up duties only once this module has set the reading's `amount`: the percentage of new
+clients that fail by it. It counts their outcomes only while another member passes such a check, so
+a healthy node pays nothing, and no client can make it look sick. `arrivals` estimates the clients
+that do not even reach the node.
 
 Spec: protocol/spec/fitness.md, F15.
 """
@@ -44,7 +44,7 @@ _FAILED: Final = labels(
     *(Reason.STILL_WAITING, Reason.GAVE_UP, Reason.UNANSWERED),
 )
 
-_Trouble = tuple[Check, str]
+_FailingCheck = tuple[Check, str]
 
 _NO_POOL: Final = ""
 _PARENTS_OF: Final = "/"
@@ -62,7 +62,7 @@ class _Counts(NamedTuple):
 
 
 class Demand:
-    """The share of clients that each trouble of this node keeps from being served."""
+    """The share of clients that each failing check of this node keeps from being served."""
 
     def __init__(
         self, fitness: Fitness, serving: Serving, gateways: GatewaySensor, arrivals: ClientArrivals
@@ -70,9 +70,9 @@ class Demand:
         self._fitness, self._serving, self._gateways = fitness, serving, gateways
         self._arrivals, self._connected = arrivals, Counter[str]()
         self._rounds = deque[_Counts](maxlen=ROUNDS_MAX + 1)
-        self._percent: dict[_Trouble, int] = {}
-        self._kept: dict[_Trouble, int] = {}
-        """The troubles for which this node has given up duties, with their percentages then."""
+        self._percent: dict[_FailingCheck, int] = {}
+        self._kept: dict[_FailingCheck, int] = {}
+        """The failing checks that have cost this node duties, with their percentages then."""
 
     def weighed(self, reading: Reading) -> Reading:
         """Return `reading`, with the percentage of affected clients as `amount` if it is high."""
@@ -80,9 +80,11 @@ class Demand:
         return reading._replace(amount=percent) if percent and reading.is_failing else reading
 
     def update(self) -> None:
-        """Count the clients of another round, and weigh the troubles again."""
+        """Count the clients of another round, and weigh the failing checks again."""
         # `it[1:3]` is the check and the subject of a diagnosis.
-        lost = {it[1:3]: it for it in self._fitness.own_troubles() if RULES[it.check].needs_demand}
+        lost = {
+            it[1:3]: it for it in self._fitness.own_failing_checks() if RULES[it.check].needs_demand
+        }
         if any(check not in INBOUND_CHECKS for check, _ in lost):
             self._rounds.append(self._count())
         else:
@@ -90,7 +92,11 @@ class Demand:
         self._percent = dict(self._weigh(lost))
         # Keep the old percentages: clients that have failed over would be affected if they
         # returned.
-        self._kept = {trouble: self._kept[trouble] for trouble in lost if trouble in self._kept}
+        self._kept = {
+            failing_check: self._kept[failing_check]
+            for failing_check in lost
+            if failing_check in self._kept
+        }
         for it in self._fitness.own_reasons():
             if RULES[it.check].needs_demand and it.amount and not self._never_had(it[1:3]):
                 self._kept[it.check, it.subject] = it.amount
@@ -122,30 +128,32 @@ class Demand:
         backend = self._serving.backend(PoolName(pool), BackendName(name))
         return backend is not None and not backend.is_sticky
 
-    def _weigh(self, lost: Mapping[_Trouble, Diagnosis]) -> Iterator[tuple[_Trouble, int]]:
-        behind: dict[_Trouble, set[str]] = {}
-        for trouble, diagnosis in lost.items():
+    def _weigh(
+        self, lost: Mapping[_FailingCheck, Diagnosis]
+    ) -> Iterator[tuple[_FailingCheck, int]]:
+        behind: dict[_FailingCheck, set[str]] = {}
+        for failing_check, diagnosis in lost.items():
             if diagnosis.check in INBOUND_CHECKS:
-                yield trouble, self._arrivals.percent_missing(diagnosis)
-            elif services := {*self._services_behind(trouble)}:
-                behind[trouble] = services
+                yield failing_check, self._arrivals.percent_missing(diagnosis)
+            elif services := {*self._services_behind(failing_check)}:
+                behind[failing_check] = services
         if behind and len(self._rounds) > BURST_ROUNDS:
             yield self._most_needed(behind)
 
-    def _never_had(self, trouble: _Trouble) -> bool:
+    def _never_had(self, failing_check: _FailingCheck) -> bool:
         """Return whether this machine may lack a gateway or a local tool on purpose."""
-        (check, subject), plane = trouble, self._serving.plane
+        (check, subject), plane = failing_check, self._serving.plane
         if check is not Check.POOL or (pool := plane.pools.get(PoolName(subject))) is None:
             return check is Check.GATEWAY and not self._gateways.has_worked(subject)
         has_run = any(map(plane.backend_watch.prober.has_ever_passed, pool.backends.values()))
         is_main = any(each.pool == subject for each in plane.settings.listeners)
-        return _is_local(pool) and not (has_run or is_main or self._fitness.is_rare(*trouble))
+        return _is_local(pool) and not (has_run or is_main or self._fitness.is_rare(*failing_check))
 
     def _clients(self) -> Counter[str]:
         return self._rounds[-1].asked - self._rounds[0].asked + self._connected
 
-    def _services_behind(self, trouble: _Trouble) -> Iterator[str]:
-        (check, subject), plane = trouble, self._serving.plane
+    def _services_behind(self, failing_check: _FailingCheck) -> Iterator[str]:
+        (check, subject), plane = failing_check, self._serving.plane
         if check is Check.BACKEND_NETWORK:
             network = network_of(subject)
             yield from (name for name, pool in plane.pools.items() if network in _networks(pool))
@@ -155,15 +163,15 @@ class Demand:
         if check is Check.POOL:
             asked = self._clients()
             pools = (pool for name, pool in plane.pools.items() if name in asked)
-            if self._never_had(trouble) and (_NO_POOL in asked or any(map(_is_up, pools))):
+            if self._never_had(failing_check) and (_NO_POOL in asked or any(map(_is_up, pools))):
                 return  # Otherwise anybody could drive clients away, by asking for that tool.
             yield subject
         for listener in plane.settings.listeners:
             if any(subject == str(each.url or each.pool) for each in parents_of(listener)):
                 yield _PARENTS_OF + listener.name
 
-    def _most_needed(self, behind: dict[_Trouble, set[str]]) -> tuple[_Trouble, int]:
-        """Return the trouble with most victims, and the percentage that all of them have."""
+    def _most_needed(self, behind: dict[_FailingCheck, set[str]]) -> tuple[_FailingCheck, int]:
+        """Return the failing check with most victims, and the percentage that all of them have."""
         first, last, plane = self._rounds[0], self._rounds[-1], self._serving.plane
         victims = {it: _victims({it: behind[it]}, first, last) for it in behind}
         worst = max(behind, key=lambda it: (victims[it], it[0] is not Check.BACKEND))
@@ -212,14 +220,14 @@ class Demand:
         elsewhere = sum(count for service, count in self._connected.items() if service not in lost)
         return elsewhere > MONITORS_MAX and self._arrivals.would_cut_many()
 
-    def _has_parent_but(self, lost: Collection[_Trouble]) -> bool:
+    def _has_parent_but(self, lost: Collection[_FailingCheck]) -> bool:
         listeners = self._serving.plane.settings.listeners
         urls = (each.url for listener in listeners for each in parents_of(listener) if each.url)
         return any((Check.PARENT, str(url)) not in lost for url in urls)
 
 
-def _victims(behind: Mapping[_Trouble, set[str]], since: _Counts, until: _Counts) -> int:
-    """Return how many clients these troubles have failed between two counts."""
+def _victims(behind: Mapping[_FailingCheck, set[str]], since: _Counts, until: _Counts) -> int:
+    """Return how many clients these failing checks have failed between two counts."""
     found = Counter[str]()
     for (check, _), services in behind.items():
         if check is Check.BACKEND:

@@ -118,7 +118,7 @@ class ServingSensors:
                 *failing_elsewhere,
             }
             self.pings.tick(wanted, failing_elsewhere)
-            self._arrivals.update(self._mesh.fitness.own_troubles())
+            self._arrivals.update(self._mesh.fitness.own_failing_checks())
             self._unopened = unopened_port_readings(
                 self._mesh.name, self._serving, self._clients, self._arrivals, self.pings
             )

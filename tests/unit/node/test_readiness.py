@@ -46,9 +46,9 @@ def test_the_loser_of_a_tie_is_unfit_only_while_a_winner_lives() -> None:
     ],
 )
 def test_a_node_that_clients_cannot_reach_brings_no_pool_to_a_tie(check, percent, pools) -> None:
-    troubles = [Diagnosis(("lb-1",), check, amount=percent)]
+    failing_checks = [Diagnosis(("lb-1",), check, amount=percent)]
     mesh = SimpleNamespace(
-        name="lb-1", fitness=SimpleNamespace(own_troubles=troubles.copy, diagnoses=list)
+        name="lb-1", fitness=SimpleNamespace(own_failing_checks=failing_checks.copy, diagnoses=list)
     )
     pool = SimpleNamespace(backends={"s1": SimpleNamespace(healthy=True, is_sticky=True)})
     serving = SimpleNamespace(plane=SimpleNamespace(pools={"app": pool}))
@@ -58,5 +58,5 @@ def test_a_node_that_clients_cannot_reach_brings_no_pool_to_a_tie(check, percent
     assert readiness.count_pools() == int(check is Check.DISK_FAILED), "the tie is still open"
     view.other_side = {"lb-2"}
     assert readiness.count_pools() == 1, "the trouble has not lasted yet"
-    mesh.fitness.diagnoses = troubles.copy
+    mesh.fitness.diagnoses = failing_checks.copy
     assert readiness.count_pools() == pools

@@ -30,7 +30,7 @@ def blame(accusations: str, lag_ms: int = 0) -> Blame:
 def test_bad_lines_are_blamed_on_the_fewest_members(accusations, named, blamed) -> None:
     found = blame(accusations)
     assert " ".join("".join(each.members) for each in found.diagnoses) == named
-    assert "".join(found.troubles) == blamed
+    assert "".join(found.failing_checks) == blamed
 
 
 def test_a_round_trip_that_lag_explains_accuses_nobody() -> None:
@@ -48,7 +48,7 @@ def test_a_slow_line_has_not_recovered_because_all_nodes_lag() -> None:
         for name in "bc"
     }
     reports["a"] = Report(reasons=(Diagnosis(("a",), Check.LINE_SLOW),), load=Load(lag_ms=200))
-    assert list(Blame(reports, ()).troubles) == ["a"]
+    assert list(Blame(reports, ()).failing_checks) == ["a"]
 
 
 def test_a_poor_way_to_the_clients_shows_which_end_of_a_pair_is_sick() -> None:
@@ -57,7 +57,10 @@ def test_a_poor_way_to_the_clients_shows_which_end_of_a_pair_is_sick() -> None:
         "a": Report(readings=(Reading("a", poor), Reading("b", Check.LINE_SLOW))),
         "b": Report(readings=(Reading("b", poor, is_failing=False),)),
     }
-    assert [each.check for each in Blame(reports, ()).troubles["a"]] == [poor, Check.LINE_SLOW]
+    assert [each.check for each in Blame(reports, ()).failing_checks["a"]] == [
+        poor,
+        Check.LINE_SLOW,
+    ]
 
 
 @pytest.mark.parametrize(("check", "blamed"), [(Check.NO_STREAM, "a"), (Check.LINE_SLOW, "")])
@@ -66,4 +69,4 @@ def test_a_starved_machine_explains_late_answers_but_no_missing_stream(check, bl
     for name in "bc":
         readings = Reading("a", check, amount=900), Reading(name, Check.CPU, amount=200)
         reports[name] = reports["a"]._replace(readings=readings)
-    assert "".join(Blame(reports, ()).troubles) == blamed
+    assert "".join(Blame(reports, ()).failing_checks) == blamed

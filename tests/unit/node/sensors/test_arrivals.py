@@ -53,18 +53,18 @@ class ListeningNode:
     def sample(self, ports: set[int]) -> list[TcpActivity]:
         return [each for port in ports for each in self.open.get(port, ())]
 
-    def accept(self, *troubles: Diagnosis, rounds: int = ROUNDS_MAX, **per_round: int) -> int:
-        """Accept so many clients at each listener; return the weight of the troubles."""
+    def accept(self, *failing_checks: Diagnosis, rounds: int = ROUNDS_MAX, **per_round: int) -> int:
+        """Accept so many clients at each listener; return the weight of the failing checks."""
         for _ in range(rounds):
             self.redis.remote_clients += per_round.get("redis", 0)
             for name, counters in self.counters.items():
                 counters.accepted += per_round.get(name, 0)
-            self.arrivals.update(troubles)
-        return sum(map(self.arrivals.percent_missing, troubles))
+            self.arrivals.update(failing_checks)
+        return sum(map(self.arrivals.percent_missing, failing_checks))
 
 
 @pytest.mark.parametrize(
-    ("trouble", "arriving", "percent"),
+    ("failing_check", "arriving", "percent"),
     [
         (WEB, {"web": 1}, 80),  # Only a monitor is left.
         (WEB, {"web": 50}, 0),  # A flood crowds the probes out.
@@ -77,9 +77,9 @@ class ListeningNode:
         (NETWORK, {"web": 5}, 100),  # Only small packets pass.
     ],
 )
-async def test_a_port_or_gateway_matters_if_its_clients_stay_away(trouble, arriving, percent):
+async def test_a_port_or_gateway_matters_if_its_clients_stay_away(failing_check, arriving, percent):
     (node := ListeningNode()).accept(web=5)
-    assert node.accept(trouble, **arriving) == percent
+    assert node.accept(failing_check, **arriving) == percent
 
 
 async def test_the_redis_port_matters_although_its_clients_rarely_connect():
@@ -134,23 +134,23 @@ async def test_the_use_of_ports_is_known_after_an_upgrade():
     assert [node.accept(STATS), node.accept(WEB)] == [0, 100]
 
 
-@pytest.mark.parametrize(("trouble", "port"), [(REDIS, 6379), (WEB, 80)])
+@pytest.mark.parametrize(("failing_check", "port"), [(REDIS, 6379), (WEB, 80)])
 @pytest.mark.parametrize(
     ("connection", "percent"),
     [(BUSY, 0), (IDLE, 0), (JUST_OPENED, 0), (LISTENING, 0), (HANGING, 100), (FALLEN_SILENT, 100)],
 )
-async def test_working_connections_excuse_a_quiet_port(trouble, port, connection, percent):
+async def test_working_connections_excuse_a_quiet_port(failing_check, port, connection, percent):
     (node := ListeningNode()).accept(redis=1, web=30, rounds=1)
     node.open = {80: [BUSY] * 30, 6379: [BUSY]}
     node.open[port] = [connection] * len(node.open[port])
-    assert node.accept(trouble) == percent
+    assert node.accept(failing_check) == percent
 
 
-@pytest.mark.parametrize(("trouble", "arriving"), [(REDIS, {"web": 1}), (WEB, {"stats": 1})])
-async def test_working_connections_are_no_excuse_if_new_ones_have_dropped(trouble, arriving):
+@pytest.mark.parametrize(("failing_check", "arriving"), [(REDIS, {"web": 1}), (WEB, {"stats": 1})])
+async def test_working_connections_are_no_excuse_if_new_ones_have_dropped(failing_check, arriving):
     (node := ListeningNode()).accept(redis=1, web=1, stats=1)
     node.open = {80: [BUSY] * 30, 6379: [BUSY] * 10}
-    assert node.accept(trouble, **arriving) == 100
+    assert node.accept(failing_check, **arriving) == 100
 
 
 @pytest.mark.parametrize(
@@ -176,12 +176,12 @@ async def test_an_application_that_cannot_connect_again_is_missed(reconnects, pe
     assert node.accept(REDIS) == percent
 
 
-@pytest.mark.parametrize("trouble", [STATS, REDIS])
+@pytest.mark.parametrize("failing_check", [STATS, REDIS])
 @pytest.mark.parametrize(("websockets", "percent"), [(0, 100), (1, 0), (30, 0)])
-async def test_nobody_is_cut_for_the_single_visitor_of_a_port(trouble, websockets, percent):
+async def test_nobody_is_cut_for_the_single_visitor_of_a_port(failing_check, websockets, percent):
     (node := ListeningNode()).accept(web=1, stats=1, redis=1, rounds=1)
     node.open[80] = [IDLE] * websockets
-    assert node.accept(trouble) == percent
+    assert node.accept(failing_check) == percent
 
 
 @pytest.mark.parametrize(("websockets", "per_s", "percent"), [(5, 1, 0), (5, 4, 50), (0, 1, 100)])

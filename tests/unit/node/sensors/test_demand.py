@@ -20,7 +20,7 @@ class Node:
     """A node with these pools behind one listener."""
 
     def __init__(self, *, has_run_tool: bool = False, parent: Address | None = None) -> None:
-        self.counters, self.open, self.troubles, self.reasons = ListenerCounters(), {}, [], []
+        self.counters, self.open, self.failing_checks, self.reasons = ListenerCounters(), {}, [], []
         self.backends = {
             pool: Backend(BackendSettings.model_validate({"name": "s", "address": f"{host}:80"}))
             for pool, host in HOSTS.items()
@@ -41,7 +41,7 @@ class Node:
         )
         serving.backend = lambda _, name: SimpleNamespace(is_sticky=name != "sorry")
         fitness = SimpleNamespace(
-            own_troubles=self.troubles.copy,
+            own_failing_checks=self.failing_checks.copy,
             own_reasons=self.reasons.copy,
             failing_elsewhere=lambda _: (),
         )
@@ -52,19 +52,21 @@ class Node:
         self.demand = Demand(fitness, serving, None, arrivals)
 
     def lose(self, check: Check, *subjects: str) -> None:
-        self.troubles += [Diagnosis(("a",), check, each) for each in subjects]
+        self.failing_checks += [Diagnosis(("a",), check, each) for each in subjects]
         for pool, backend in self.backends.items():
             backend.set_healthy(pool not in subjects)
 
     def serve(self, pools: str, rounds: int = ROUNDS_MAX, outcome=None, backend="") -> int:
-        """Get a request a round for each of the `pools`; return the weight of the troubles."""
+        """Get a request a round for each of the `pools`; return the weight of the failures."""
         for _ in range(rounds):
             for pool, times in Counter(pools.split()).items():
                 is_up = pool not in self.backends or self.backends[pool].healthy
                 usual = Reason.SERVED if is_up else Reason.NO_BACKEND
                 self.counters.count(outcome or usual, f"{pool}/{backend}/", times)
             self.demand.update()
-        return sum(self.demand.weighed(Reading("a", *each[1:3])).amount for each in self.troubles)
+        return sum(
+            self.demand.weighed(Reading("a", *each[1:3])).amount for each in self.failing_checks
+        )
 
 
 @pytest.mark.parametrize(
@@ -183,11 +185,11 @@ def test_one_burst_is_no_demand():
 
 def test_a_loss_that_has_driven_clients_away_matters_until_it_is_repaired():
     (node := Node()).lose(Check.POOL, "app")
-    node.reasons.append(node.troubles[0]._replace(amount=50))
+    node.reasons.append(node.failing_checks[0]._replace(amount=50))
     assert node.serve("") == 50
     node.reasons.clear()  # The next node has turned out to lack another pool.
     assert node.serve("") == 50
-    node.troubles.clear()
+    node.failing_checks.clear()
     node.serve("")
     node.lose(Check.POOL, "app")
     assert node.serve("") == 0
