@@ -66,10 +66,8 @@ class BackendUsage:
 
     def everywhere(self) -> dict[BackendId, ClusterLoadView]:
         """Return the load of the nodes in `counted` on each backend, without asking them."""
-        tunnels_here, waiting_here = (
-            self._serving.backend_counts.tunnels(),
-            self._serving.backend_counts.waiting(),
-        )
+        tunnels_here = self._serving.backend_counts.tunnels()
+        waiting_here = self._serving.backend_counts.waiting()
         found = {}
         for backend, connections in self._serving.backend_counts.connections().items():
             connections += self._connections.elsewhere(backend)

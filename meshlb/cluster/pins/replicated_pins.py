@@ -6,7 +6,7 @@ handled as they come; their effects leave with the next round of `meshlb.cluster
 a commit without a flush. Within a round the replication log is sent before the messages, so that a
 *marker* ("you now have all my pins") never overtakes the pins that were confirmed before it.
 
-`claim_soon` and the `on_…` methods feed the *claim machine*, which is the pure protocol, and
+`claim_soon`, `on_event` and `on_frame` feed the *claim machine*, which is the pure protocol, and
 collect its effects. In a round, the loop then calls `decide`, `commit`, `tell` and `answer`.
 
 `CatchingUp` chooses among three ways to get a peer's table:
@@ -210,8 +210,7 @@ class ReplicatedPins(Machine[Effect]):
 
         # Pins beyond the disk's quota stay in memory, where the worker that claims cannot see them.
         quota = self._store.room
-        has_pins_in_memory = quota.counts
-        if has_pins_in_memory:
+        if quota.counts:
             proposal = self._use_pins_in_memory(proposal)
 
         # When space is short, a new key that a client may have made up gets only a brief lifetime.
@@ -556,7 +555,7 @@ each pin corrects that."""
 
 
 class CatchingUp:
-    """Chooses how this node gets the pins of a peer's table that its own lacks."""
+    """Chooses how this node gets the pins of a peer's table that its own lacks; see above."""
 
     def __init__(self, store: TableStore, replication: Replication, repair: RepairSchedule) -> None:
         self._store = store

@@ -440,7 +440,7 @@ class Primary:
             for pending in self._pending.by_key.values()
             if pending.backup == peer and pending.pin is not None
         ]
-        # A pin without a request number has never been sent, so its claims are decided again.
+        # A pending pin without a request number has sent no proposal yet, so it is decided again.
         self._decide_again([pending for pending in for_peer if not pending.request], now)
         for pending in for_peer:
             if pending.request:
@@ -649,9 +649,8 @@ class HolderQueries:
         """
         node = self._node
         is_in_view = holder.name in node.slots.owners or holder.name == node.excused
-        has_restarted = (
-            holder.name in node.lives
-        )  # The stream is not to `holder`, so to another process.
+        # The stream is not to `holder`, so to another process.
+        has_restarted = holder.name in node.lives
         is_replaced = is_in_view and has_restarted
         has_left = not is_in_view and not has_restarted
         return node.barrier.is_complete and (is_replaced or has_left)

@@ -474,10 +474,8 @@ def _of_certificates(config: ConfigParts) -> dict[str, Numbers]:
 
 def _of_backends(serving: Serving, counted: WorkerCounters) -> dict[str, Numbers]:
     proxy = counted.proxy
-    connections, idle = (
-        serving.backend_counts.connections(),
-        counted.idle_upstreams + serving.idle_upstreams(),
-    )
+    connections = serving.backend_counts.connections()
+    idle = counted.idle_upstreams + serving.idle_upstreams()
     queues = [
         ((pool, backend), queue)
         for name, queue in proxy.queues.items()

@@ -245,9 +245,8 @@ class Reloader:
             if self._is_partly_applied:
                 settings = _for_full_reload(settings)
             change = await self._serving.plane.prepare(settings)
-            if (
-                self._serving.handover.is_paused
-            ):  # The next membership, if there is one, applies them.
+            if self._serving.handover.is_paused:
+                # The next membership, if there is one, applies the settings.
                 change.close()
                 return
             await self._commit_or_undo(change)

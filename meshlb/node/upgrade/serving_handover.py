@@ -64,8 +64,8 @@ class ServingHandover:
                 release that has no `earlier_line`.
         """
         assert self.nursery is not None
-        self.is_paused = True
         of_ended_workers = self._workers.ended_counters()
+        self.is_paused = True
 
         def counters() -> WorkerCounters:
             return total(

@@ -1,8 +1,8 @@
 """Holds what the listeners of a data plane have loaded: certificates, users and forward proxies.
 
-Loading may fail and takes time, so a reload does it in threads, and without changing anything. The
-plane's `commit` then puts the results into the attributes. In a partial reload, `only` lists the
-Kubernetes sites and listeners that have changed; it is None in a full one.
+Loading may fail and takes time, so a reload does it in threads, without changing the attributes.
+The plane's `commit` then puts the results there. In a partial reload, `only` lists the Kubernetes
+sites and listeners that have changed; it is None in a full one.
 """
 
 from collections.abc import Mapping

@@ -21,7 +21,8 @@ class RoomConnections:
     """The tunnels and event streams of a data plane that belong to rooms.
 
     Attributes:
-        census: finds the tunnels that are at another backend than their pin names.
+        census: finds the tunnels that are at another backend than their pin names, and registers
+            those of a rule that has become `shared`.
     """
 
     def __init__(

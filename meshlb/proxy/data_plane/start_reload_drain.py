@@ -472,7 +472,7 @@ class DataPlane:
                 watch_failover(pool, self.cut_offs.cut_off, self._reactor.call_after_batch)
 
     def _end_streams(self, backend: Backend, is_leaving: IsLeaving) -> None:
-        """End the event streams and UDP flows to a backend that is being drained."""
+        """End the event streams and UDP flows to `backend` that `is_leaving` selects."""
         # In a worker from before an upgrade, only `connections` is up to date.
         if backend.connections or backend.in_use:
             end_event_streams(self.clients.busy_connections(), backend, is_leaving)
@@ -621,15 +621,15 @@ class DataPlane:
         """Use another stick table from now on, also for the claims that wait."""
         self.table.use(table, table_now)
         self.tunnels.rooms.start_over()
-        self._pass_clock_to_listeners()
+        self._clear_decisions_and_pass_clock()
 
     def pause_table(self) -> None:
         """Leave claims and look-ups to another process until `use_table` (`PinsDuringUpgrade`)."""
         self.table.pause()
         self.tunnels.rooms.start_over()
-        self._pass_clock_to_listeners()
+        self._clear_decisions_and_pass_clock()
 
-    def _pass_clock_to_listeners(self) -> None:
+    def _clear_decisions_and_pass_clock(self) -> None:
         for listener in self.listeners:
             listener.context.use_clock(table_ahead_s=self._factory.table_ahead_s())
 

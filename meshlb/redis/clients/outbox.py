@@ -3,8 +3,8 @@
 Bytes reach the socket in one of three ways, the cheapest first:
 
     `send_now`  writes at once, if nothing is queued;
-    `_flush`    writes all that was queued during a batch of the reactor, in one system call;
-    `run`       is a task that writes whatever the kernel did not accept.
+    `_flush`    writes what a batch of the reactor has queued, in one system call;
+    `run`       is a task that writes large amounts, and whatever the kernel did not accept.
 """
 
 from collections import deque
@@ -51,7 +51,7 @@ class Outbox:
     Attributes:
         size_bytes: how much is queued, including what `run` is writing at the moment.
         is_broken: whether a write has failed, so that further replies are dropped.
-        on_sent: called when queued bytes have been written; set only while the client is drained.
+        on_sent: called when queued bytes are written or dropped; set only during a drain.
     """
 
     def __init__(

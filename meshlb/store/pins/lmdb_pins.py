@@ -13,6 +13,8 @@ A pin passes three stages, and a read searches them in this order, behind a cach
     after `commit`    it is in the write-ahead journal (`pin_journal`), and in `_batch` for reads
     later             it is in the *tables*, which are LMDB's databases
 
+A pin beyond the disk's quota stays in memory, where a read looks last.
+
 A record refers to the names of its pool, backend and node by numbers (`NameNumbers`). A *retired*
 pin has expired and is not counted, but is still stored. *Notes* are metadata, such as
 `last_contact`. *Table time* is the clock by which pins expire.
@@ -529,7 +531,8 @@ class LmdbPins:
 
     def put(self, key: SessionKey, pin: Pin) -> None:
         """Store `pin` as the record of `key`. Reads see it at once; `commit` makes it durable."""
-        # `known` is the key's present record, and `counted` the same unless it is retired.
+        # `known` is the key's present record, unless that is held beyond the quota. `counted` is
+        # the same, unless it is retired.
         known = counted = self._recent.get(key) or self._unwritten.get(key)
         if (
             known is None
