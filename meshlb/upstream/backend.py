@@ -19,9 +19,9 @@ For one that `is_cut_off`, `takes_pinned` and `takes_new` are false, but `is_rea
 `is_in_service` are unaffected. `may_return` is `takes_pinned`, except that it also holds before the
 first probe of a backend that is not retired. `is_full` depends only on the load.
 
-A *visit* is one use of the backend by a request, tunnel or UDP flow. It begins with `enter` and
+Each use of the backend by a request, tunnel or UDP flow begins with `enter` and
 ends with `leave`, which keeps connection counts and passive health checks in one place. Only the
-fast path counts on its own, and only visits whose outcome changes nothing else.
+fast path counts on its own, and only uses whose outcome changes nothing else.
 
 A host name may have several addresses, for instance that of a service with replicas. Each address
 is an `Endpoint`, with its own health and idle connections; together they are the backend that pins
@@ -47,7 +47,7 @@ from meshlb.net.sockets.connecting import known_place
 from meshlb.net.stream import ReactorStream, close_in_turns
 from meshlb.upstream.health.outage import Outage
 from meshlb.upstream.health.udp_port import UdpPort
-from meshlb.upstream.outcome import UNUSED, BackendVerdict, VisitOutcome
+from meshlb.upstream.outcome import UNUSED, BackendOutcome, BackendVerdict
 from meshlb.upstream.queueing import Capacity, Queue
 
 NOT_PROBED: Final = "not probed yet"
@@ -146,7 +146,7 @@ class Backend:
         elsewhere: exchanges and tunnels of other nodes that use it, as far as they are known.
         waiting_elsewhere: requests of other nodes that wait for it, as far as they are known.
         occupancy: the count shared by several processes of a node; None if there is one process.
-        shared_count: `occupancy.own`, this process's counter, which each visit changes.
+        shared_count: `occupancy.own`, this process's counter, which `enter` and `leave` change.
         capacity: the queue before the backend; None if connections are not limited.
 
     Attributes for the reuse of connections:
@@ -154,7 +154,7 @@ class Backend:
         reserved: the HTTP/2 connections in use, by the client that may send more requests there.
 
     Attributes for passive health checks:
-        failures: how many visits in a row have failed, not counting those without a verdict.
+        failures: how many uses in a row have failed, not counting those without a verdict.
         patience: `on_failure` is called after this many failures in a row, and after each further
             multiple of it; 0: never.
         outage: the time in which the backend refuses connections, for instance while it restarts.
@@ -165,7 +165,7 @@ class Backend:
         on_update: called with this backend after each probe and each change of its state.
         on_state: like `on_update`, for its pool.
         on_failure: called with this backend, or one of its endpoints, when that has refused a
-            connection, or has failed `patience` visits in a row.
+            connection, or has failed `patience` times in a row.
     """
 
     # The C code reads these slots; see `proxy/native/slots.h`.
@@ -514,7 +514,7 @@ class Backend:
             return self.connections + self.elsewhere
         return self.occupancy.everywhere()
 
-    # Visits
+    # Uses of the backend
 
     def enter(self) -> None:
         """Count an exchange, a tunnel or a flow that begins, or an attempt to connect for one."""
@@ -523,8 +523,8 @@ class Backend:
         if whole.shared_count is not None:
             whole.shared_count[0] += 1
 
-    def leave(self, outcome: VisitOutcome = UNUSED) -> None:
-        """End a visit that began with `enter`, and judge the backend by its `outcome`."""
+    def leave(self, outcome: BackendOutcome = UNUSED) -> None:
+        """End a use that began with `enter`, and judge the backend by its `outcome`."""
         whole = self.whole
         whole.connections -= 1
         if whole.shared_count is not None:
@@ -540,12 +540,12 @@ class Backend:
             self.record(outcome.verdict)
 
     def record(self, verdict: BackendVerdict) -> None:
-        """Record a result for passive health checks; `leave` calls this at the end of a visit."""
+        """Record a result for passive health checks; `leave` calls this at the end of each use."""
         if verdict is BackendVerdict.GOOD:
             self.failures = 0
             return
         if self.is_cut_off:
-            return  # The node has ended the visit, so the backend is not to blame.
+            return  # The node has ended this use itself, so the backend is not to blame.
         self.failures += 1
         if verdict is BackendVerdict.UNREACHED or self.is_exhausting:
             self.whole.on_failure(self)

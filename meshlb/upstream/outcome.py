@@ -1,4 +1,4 @@
-"""The result of one *visit* (a request, tunnel, flow or connection attempt) to a backend.
+"""The result of one use of a backend: a request, tunnel, flow or connection attempt.
 
 `Backend.leave` uses it for passive health checks: a 503 or a refused connection is a failure.
 """
@@ -19,7 +19,7 @@ class BackendVerdict(enum.Enum):
     """It has refused the connection, or not accepted it in time."""
 
 
-class VisitOutcome(NamedTuple):
+class BackendOutcome(NamedTuple):
     """The outcome of a request, tunnel, flow or connection attempt; times are in seconds."""
 
     status: int = 0
@@ -34,12 +34,12 @@ class VisitOutcome(NamedTuple):
     down_bytes: int = 0
     """The size of the response body."""
     verdict: BackendVerdict = BackendVerdict.NONE
-    """What a visit without a status says about the backend; `leave` judges a status itself."""
+    """What an outcome without a status says about the backend; `leave` judges a status itself."""
 
 
-UNUSED: Final = VisitOutcome()
-"""The outcome of a visit that says nothing about the backend's health."""
+UNUSED: Final = BackendOutcome()
+"""An outcome that says nothing about the backend's health."""
 
-FAILED: Final = VisitOutcome(verdict=BackendVerdict.FAILED)
+FAILED: Final = BackendOutcome(verdict=BackendVerdict.FAILED)
 
-UNREACHED: Final = VisitOutcome(verdict=BackendVerdict.UNREACHED)
+UNREACHED: Final = BackendOutcome(verdict=BackendVerdict.UNREACHED)

@@ -104,7 +104,7 @@ from meshlb.upstream.connections.reuse import (
     ANNOUNCED_MAX,
     release,
 )
-from meshlb.upstream.outcome import FAILED, UNUSED, VisitOutcome
+from meshlb.upstream.outcome import FAILED, UNUSED, BackendOutcome
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.waits import Wait
 
@@ -516,7 +516,7 @@ class Exchange(ResponseReceiver):
         # Only a server's last response counts for its health, or one request could take it down.
         changes_address = backend.spreads and decision.key is None
         is_same_server = decision.backend is backend and not changes_address
-        self.drop_upstream(UNUSED if is_same_server else VisitOutcome(response.status))
+        self.drop_upstream(UNUSED if is_same_server else BackendOutcome(response.status))
         delay_s = max(each.retry_delay_s() for each in state.route.filters.wants_retry)
         ConnectionSearch(self).connect_in_task(fresh=False, delay_s=delay_s)
         return True
@@ -879,7 +879,7 @@ class Exchange(ResponseReceiver):
         upstream = self.upstream
         return self.state.phase is AWAITING_DOWNLOAD if upstream is None else upstream.answering
 
-    def drop_upstream(self, outcome: VisitOutcome | None = None) -> None:
+    def drop_upstream(self, outcome: BackendOutcome | None = None) -> None:
         """Drop the backend of the current request, and what is buffered of its response.
 
         `outcome` is reported to the backend; by default it follows from the response so far.
@@ -899,7 +899,7 @@ class Exchange(ResponseReceiver):
             )
             self._release(upstream, outcome or so_far, reusable=False)
 
-    def _release(self, upstream: Upstream, outcome: VisitOutcome, *, reusable: bool) -> None:
+    def _release(self, upstream: Upstream, outcome: BackendOutcome, *, reusable: bool) -> None:
         """Report `outcome` to the backend and give `upstream` away, unless that has been done."""
         if self.unreleased is upstream:  # A failed write to the client may have called `close`.
             self.unreleased = None

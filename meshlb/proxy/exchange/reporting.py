@@ -25,7 +25,7 @@ from meshlb.proxy.logs.access_line import CLIENT_CLOSED_REQUEST, PROTOCOLS, Acce
 from meshlb.proxy.logs.connection_log import line_after
 from meshlb.proxy.logs.request_counts import CANDIDATES_MAX, Latest, place_of
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.outcome import VisitOutcome
+from meshlb.upstream.outcome import BackendOutcome
 from meshlb.upstream.pool import FILES
 
 _SUCCESSES: Final = frozenset(range(200, 400))
@@ -38,7 +38,7 @@ _LEFT_ITS_BACKEND: Final = (PinResult.MOVED, PinResult.BYPASSED)
 
 def finish(
     state: RequestState, backend: Backend | None, *, failed: Backend | None = None
-) -> VisitOutcome:
+) -> BackendOutcome:
     """Count and log the request, which is finished.
 
     Args:

@@ -53,7 +53,7 @@ from meshlb.proxy.traces.tracers import Tracer
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import Connector
 from meshlb.upstream.connections.http1 import BegunResponse
-from meshlb.upstream.outcome import BackendVerdict, VisitOutcome
+from meshlb.upstream.outcome import BackendOutcome, BackendVerdict
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.queueing import QueuedRequest
 from meshlb.upstream.waits import Wait, Waits
@@ -457,7 +457,7 @@ class RequestState:
 
     # Attempts at backends
 
-    def backend_outcome(self) -> VisitOutcome:
+    def backend_outcome(self) -> BackendOutcome:
         """Return how the request has been served so far, for the statistics of its backend."""
         asked_at = self.asked_at
         if self.waits is not None and self.decision is not None and self.decision.is_shared:
@@ -473,7 +473,7 @@ class RequestState:
             self.sent_bytes,
             _NO_VERDICT,
         )
-        return tuple.__new__(VisitOutcome, fields)  # This saves a call of Python code.
+        return tuple.__new__(BackendOutcome, fields)  # This saves a call of Python code.
 
     def note_seen(self) -> None:
         """Note that the unanswered request leaves a backend which may have begun to process it."""

@@ -29,7 +29,7 @@ from meshlb.proxy.logs.request_counts import place_of
 from meshlb.proxy.routing.route import Route
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
 from meshlb.upstream.connections.http1 import Upstream
-from meshlb.upstream.outcome import FAILED, VisitOutcome
+from meshlb.upstream.outcome import FAILED, BackendOutcome
 
 
 class TimedExchange(RunningExchange, Protocol):
@@ -42,7 +42,7 @@ class TimedExchange(RunningExchange, Protocol):
 
     def reject(self, error: DownstreamError) -> None: ...
 
-    def drop_upstream(self, outcome: VisitOutcome | None = None) -> None: ...
+    def drop_upstream(self, outcome: BackendOutcome | None = None) -> None: ...
 
     def upstream_failed(self, upstream: Upstream, error: UpstreamError) -> None: ...
 

@@ -76,7 +76,7 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.discovery.endpoint_affinity import best_endpoints
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.health.prober import ProbeTarget
-from meshlb.upstream.outcome import UNREACHED, UNUSED, BackendVerdict, VisitOutcome
+from meshlb.upstream.outcome import UNREACHED, UNUSED, BackendOutcome, BackendVerdict
 from meshlb.upstream.pool import Pool
 
 KEPT_BYTES_MAX = 4_096
@@ -624,7 +624,7 @@ class UdpFlow:
         pool = self._current_pool
         return pool.has_tcp_clients and pool.settings.health.protocol != "udp"
 
-    def _wait_or_move(self, outcome: VisitOutcome) -> None:
+    def _wait_or_move(self, outcome: BackendOutcome) -> None:
         """Wait for the backend's port to open, unless another backend will do as well."""
         backend = self._backend
         assert backend is not None
@@ -658,7 +658,7 @@ class UdpFlow:
             else:
                 self._listener.pacer.add(self, backend)
 
-    def _redispatch(self, outcome: VisitOutcome) -> None:
+    def _redispatch(self, outcome: BackendOutcome) -> None:
         """Choose another backend, because this one cannot be reached."""
         backend, listener = self._backend, self._listener
         assert backend is not None
@@ -689,7 +689,7 @@ class UdpFlow:
             dispatch.unreachable(backend, error)
         self._take_step(dispatch)
 
-    def _leave_backend(self, outcome: VisitOutcome = UNUSED) -> None:
+    def _leave_backend(self, outcome: BackendOutcome = UNUSED) -> None:
         with Contained("connections"):
             self._count_bytes()
         sock, self._sock = self._sock, None

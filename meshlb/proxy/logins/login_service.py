@@ -44,7 +44,7 @@ from meshlb.proxy.rewriting.headers import HeaderEdits
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
 from meshlb.upstream.connections.reuse import release, take_idle, take_named
-from meshlb.upstream.outcome import FAILED, UNUSED, BackendVerdict, VisitOutcome
+from meshlb.upstream.outcome import FAILED, UNUSED, BackendOutcome, BackendVerdict
 from meshlb.upstream.pool import Pool
 
 TRIES_MAX: Final = 3
@@ -415,7 +415,7 @@ class AuthRequest(ResponseReceiver):
         assert self.response is not None
         self._upstream = None
         status, now = self.response.status, trio.current_time()
-        outcome = VisitOutcome(status, self._asked_at, now, now)
+        outcome = BackendOutcome(status, self._asked_at, now, now)
         release(upstream, outcome, reusable=reusable)
         self.done.set()
 

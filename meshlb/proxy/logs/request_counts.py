@@ -21,7 +21,7 @@ from meshlb.proxy.logs import reasons
 from meshlb.proxy.logs.sampling import Candidate, Sampler
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.outcome import VisitOutcome
+from meshlb.upstream.outcome import BackendOutcome
 from meshlb.upstream.pool import FILES, Pool
 
 T = TypeVar("T")
@@ -33,7 +33,7 @@ CANDIDATES_MAX: Final = 8
 """The most served requests of one backend that wait to be sampled, and the most refused ones."""
 
 Ended = tuple[int, float, float, float, int, int]
-"""A finished request: the first six fields of its `VisitOutcome`."""
+"""A finished request: the first six fields of its `BackendOutcome`."""
 
 
 USUAL_STATUS: Final = 200
@@ -88,7 +88,7 @@ class RequestCounts:
         self,
         pool: Pool | None,
         backend: Backend | None,
-        outcome: VisitOutcome,
+        outcome: BackendOutcome,
         served_on: str | None = None,
     ) -> Latest:
         """Count a request that `backend` has answered or failed to answer; return its `Latest`.

@@ -151,7 +151,7 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(IS_FULL, "upstream.queueing") \
     OBJECT(ROOM, "upstream.queueing") \
     OBJECT(end_failed, "net.containment") \
-    OBJECT(VisitOutcome, "upstream.outcome") \
+    OBJECT(BackendOutcome, "upstream.outcome") \
     OBJECT(BUCKETS_S, "counters") \
     OBJECT(GRPC_ERRORS, "proxy.logs.reasons") \
     OBJECT(renew_in_flight, "proxy.exchange.timeouts") \

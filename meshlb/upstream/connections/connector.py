@@ -86,7 +86,7 @@ from meshlb.upstream.connections.reuse import (
 from meshlb.upstream.discovery.endpoint_affinity import EndpointChooser
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.health.outage import RESTART_S_MAX
-from meshlb.upstream.outcome import UNUSED, BackendVerdict, VisitOutcome
+from meshlb.upstream.outcome import UNUSED, BackendOutcome, BackendVerdict
 from meshlb.upstream.queueing import QueuedRequest
 from meshlb.upstream.session_learner import SessionLearner
 from meshlb.upstream.session_meter import SampleQueue, SessionMeter
@@ -112,7 +112,7 @@ class UpgradingUpstream(Upstream):
 
     __slots__ = ()
 
-    def end_exchange(self, outcome: VisitOutcome, *, reusable: bool) -> bool:
+    def end_exchange(self, outcome: BackendOutcome, *, reusable: bool) -> bool:
         """End the exchange, and return False: no other one follows."""
         return super().end_exchange(outcome, reusable=False)
 

@@ -56,7 +56,7 @@ from meshlb.net.tls.channel import RECORD_BYTES, was_cut
 from meshlb.net.tls.failures import reason_with_backend
 from meshlb.outcomes import Reason
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.outcome import VisitOutcome
+from meshlb.upstream.outcome import BackendOutcome
 
 INTERIM_RESPONSES_MAX: Final = 100
 """The most 1xx heads that a backend may send at a time; more are answered with 502.
@@ -725,7 +725,7 @@ class Upstream(ReactorStream):
             no_delay(self._sock)
             keep_alive(self._sock)
 
-    def end_exchange(self, outcome: VisitOutcome, *, reusable: bool) -> bool:
+    def end_exchange(self, outcome: BackendOutcome, *, reusable: bool) -> bool:
         """End the exchange with `outcome`, and return whether another one could follow here.
 
         Only `reuse.release` calls this, and decides what becomes of the connection.

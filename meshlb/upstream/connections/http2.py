@@ -63,7 +63,7 @@ from meshlb.net.tls.failures import reason_with_backend
 from meshlb.outcomes import Reason
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import CUT_OFF, BegunResponse, ResponseReceiver, Upstream
-from meshlb.upstream.outcome import VisitOutcome
+from meshlb.upstream.outcome import BackendOutcome
 
 STREAMS_MAX: Final = 100
 """The most exchanges on one connection, if the backend allows that; more open another one."""
@@ -257,7 +257,7 @@ class Http2Upstream(Upstream):
         """Return whether another exchange can begin here, even one with a body."""
         return self.shared.takes_bodies
 
-    def end_exchange(self, outcome: VisitOutcome, *, reusable: bool) -> bool:
+    def end_exchange(self, outcome: BackendOutcome, *, reusable: bool) -> bool:
         """End the exchange, whether it was completed or its stream was reset."""
         self._stream.close()
         self._stream = self._sock = StreamChannel(self.shared, self)

@@ -53,7 +53,7 @@ from meshlb.net.tls.channel import TlsChannel
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.http2 import Http2Upstream, SharedConnection
-from meshlb.upstream.outcome import VisitOutcome
+from meshlb.upstream.outcome import BackendOutcome
 
 IDLE_CONNECTIONS_MAX: Final = 1_024
 """The most idle keep-alive connections to one backend; further ones are closed."""
@@ -80,7 +80,7 @@ ClientKey = tuple[int, bytes] | None
 for a client that makes one request at a time, and so has nothing to share a connection with."""
 
 
-def release(upstream: Upstream, outcome: VisitOutcome, *, reusable: bool) -> None:
+def release(upstream: Upstream, outcome: BackendOutcome, *, reusable: bool) -> None:
     """End the exchange on `upstream` with `outcome`; then keep the connection, or close it.
 
     `reusable`: the exchange has ended cleanly, as far as the caller knows.

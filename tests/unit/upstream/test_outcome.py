@@ -4,7 +4,7 @@ import pytest
 
 from meshlb.config.schema import BackendSettings
 from meshlb.upstream.backend import Backend, Endpoint
-from meshlb.upstream.outcome import FAILED, UNREACHED, UNUSED, VisitOutcome
+from meshlb.upstream.outcome import FAILED, UNREACHED, UNUSED, BackendOutcome
 
 
 class ObservedBackend:
@@ -16,14 +16,14 @@ class ObservedBackend:
         self.reported: list[Backend] = []
         self.backend.on_failure = self.reported.append
 
-    def visit(self, *outcomes: VisitOutcome) -> None:
+    def visit(self, *outcomes: BackendOutcome) -> None:
         for outcome in outcomes:
             self.backend.enter()
             self.backend.leave(outcome)
 
 
-def answered(status: int) -> VisitOutcome:
-    return VisitOutcome(status)
+def answered(status: int) -> BackendOutcome:
+    return BackendOutcome(status)
 
 
 @pytest.mark.parametrize(

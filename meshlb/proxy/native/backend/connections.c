@@ -47,7 +47,7 @@ leave_backend(FastPath *self, PyObject *backend, int status)
         return is_awaited(GET(backend, whole, backend)) ? call(self, backend, "leave", NULL)
                                                         : count_use(backend, -1);
     PyObject *arguments =
-        Py_BuildValue("(N)", PyObject_CallFunction(VisitOutcome_OBJECT, "i", status));
+        Py_BuildValue("(N)", PyObject_CallFunction(BackendOutcome_OBJECT, "i", status));
     int result = arguments == NULL ? -1 : call(self, backend, "leave", arguments);
     Py_XDECREF(arguments);
     return result;

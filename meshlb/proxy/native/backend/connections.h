@@ -15,7 +15,7 @@ int count_use(PyObject *backend, int by);
 /* Returns whether `whole` has room for a request now; 0 also with an exception. */
 int has_room(FastPath *self, PyObject *whole);
 
-/* Ends a visit whose response had `status`; -1 with an exception. Python judges the backend's
+/* Leaves a backend whose response had `status`; -1 with an exception. Python judges the backend's
  * health and wakes the requests that wait, so it is called if there is such work. */
 int leave_backend(FastPath *self, PyObject *backend, int status);
 
