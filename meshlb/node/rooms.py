@@ -254,7 +254,11 @@ class Rooms:
             return False  # The next client moves the pin, if there is one.
         if str(backend.address) != place.address:
             return True
-        of_ip = table.look_up(endpoint_key(place.key), table.now()) if backend.spreads else None
+        of_ip = (
+            table.look_up(endpoint_key(place.key), table.now())
+            if backend.has_many_endpoints
+            else None
+        )
         return of_ip is not None and bool(place.ip) and of_ip.backend != code_of(place.ip)
 
     def _repeat(self, key: SessionKey) -> None:

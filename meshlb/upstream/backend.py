@@ -136,8 +136,8 @@ class Backend:
         place: the address to connect to; None if `is_named`.
         endpoints: the addresses of the host name; empty before it has been looked up.
         whole: for an endpoint, the backend that it belongs to; else the backend itself.
-        spreads: whether the name has ever had several addresses, so that each session is pinned to
-            one of them.
+        has_many_endpoints: whether the name has ever had several addresses (IPv6 ones count only
+            without IPv4), so that each session is pinned to one of them.
         turn: counts requests without a session, which use the endpoints in turn; None before the
             first one.
 
@@ -161,7 +161,8 @@ class Backend:
         udp_port: the replies and refusals that datagrams have got.
 
     Callbacks, in addition to the `on_change` of the constructor:
-        on_share: called when its share of new sessions has changed, or `takes_new` or `spreads`.
+        on_share: called when its share of new sessions has changed, or `takes_new` or
+            `has_many_endpoints`.
         on_update: called with this backend after each probe and each change of its state.
         on_state: like `on_update`, for its pool.
         on_failure: called with this backend, or one of its endpoints, when that has refused a
@@ -172,7 +173,7 @@ class Backend:
     name: BackendName
     whole: "Backend"
     takes_pinned: bool
-    spreads: bool
+    has_many_endpoints: bool
     announces: ProxyVersion | None
     idle: list[ReactorStream]
     reserved: dict[Hashable, list[ReactorStream]]
@@ -198,6 +199,7 @@ class Backend:
         "elsewhere",
         "endpoints",
         "failures",
+        "has_many_endpoints",
         "health",
         "idle",
         "is_falling",
@@ -218,7 +220,6 @@ class Backend:
         "reason",
         "reserved",
         "shared_count",
-        "spreads",
         "stands_by",
         "starts_until",
         "state_since",
@@ -271,7 +272,7 @@ class Backend:
         self.is_named = self.place is None
         self.endpoints: list[Endpoint] = []
         self.whole = self
-        self.spreads = False
+        self.has_many_endpoints = False
         self.turn: int | None = None
         # Load
         self.connections = self.elsewhere = self.waiting_elsewhere = 0
@@ -637,8 +638,8 @@ def set_addresses(backend: Backend, addresses: Sequence[tuple[str, int]]) -> Non
     ipv4_count = len(after) - ipv6_count
     # One IPv4 and one IPv6 address may be the same machine. So count the IPv4 addresses, and the
     # IPv6 ones only if there are no others.
-    if not backend.spreads and (ipv4_count or ipv6_count) > 1:
-        backend.spreads = True
+    if not backend.has_many_endpoints and (ipv4_count or ipv6_count) > 1:
+        backend.has_many_endpoints = True
         backend.on_share()
     for endpoint in before:
         if endpoint not in backend.endpoints:

@@ -33,7 +33,7 @@ def _pack_pool(pool: Pool) -> dict[str, Any]:
             backend.name: {
                 "address": str(backend.address),
                 "endpoints": [[each.ip, each.since_ms] for each in backend.endpoints],
-                "spreads": backend.spreads,
+                "spreads": backend.has_many_endpoints,
                 "reason": backend.reason,
             }
             for backend in pool.backends.values()
@@ -111,7 +111,7 @@ def _restore_addresses(backend: Backend, packed: Mapping[str, Any] | None) -> bo
     """Give `backend` the addresses of its host name; return False if it had another name."""
     if packed is None or packed["address"] != str(backend.address):
         return False
-    backend.spreads, backend.reason = packed["spreads"], packed["reason"]
+    backend.has_many_endpoints, backend.reason = packed["spreads"], packed["reason"]
     backend.set_healthy(False)  # Until the probes of its addresses are restored.
     set_addresses(backend, packed["endpoints"])
     return True

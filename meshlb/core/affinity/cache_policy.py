@@ -92,7 +92,7 @@ class CachePolicy(Generic[B]):
         if pin is None or backend is None or pin.rank is not Rank.QUORATE:
             return now
         # See `SessionFinder._outranks`. The backend of an id that has lost may come back.
-        cookie_decides = pin.backend == backend.name and not backend.spreads
+        cookie_decides = pin.backend == backend.name and not backend.has_many_endpoints
         is_id = not rule.kind.yields_to_ids
         stays_outranked = is_id == cookie_decides
         return pin.expires_at - rule.quiet_s if stays_outranked else now

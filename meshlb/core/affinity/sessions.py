@@ -334,7 +334,7 @@ class SessionFinder:
         if (backend := self._usable_backend(issued.pin)) is None:
             return False
         pin = by_cookie.pin
-        return pin is None or pin.backend != issued.pin.backend or backend.spreads
+        return pin is None or pin.backend != issued.pin.backend or backend.has_many_endpoints
 
     def ids_in(self, request: RequestHead) -> list[tuple[KeyRule, bytes]]:
         """Return all values in places where clients send issued ids."""

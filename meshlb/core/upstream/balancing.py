@@ -94,7 +94,7 @@ class Routable(Candidate, Protocol):
         """Whether sessions are pinned here; if not, existing pins stay as they are."""
 
     @property
-    def spreads(self) -> bool:
+    def has_many_endpoints(self) -> bool:
         """Whether the backend has several addresses, so that a session needs a pin to one."""
 
 

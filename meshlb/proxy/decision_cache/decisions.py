@@ -90,8 +90,8 @@ class KnownSession(NamedTuple):
     place: int = 0
     moves: int = 0
     """The pin's index in `StickTable.moves`, and the result of `moves_of` when this was cached."""
-    spreads: bool = False
-    """The value of `Backend.spreads` when this was cached."""
+    has_many_endpoints: bool = False
+    """The value of `Backend.has_many_endpoints` when this was cached."""
     other_place: int = 0
     """The `place` of a second pin that the decision depends on, and that `moves` includes; or 0."""
     pinned_name: bytes = b""
@@ -314,7 +314,7 @@ class Decisions:
             # This is `moves_of`, inlined; `moves[0]` counts changes that affect all pins.
             or session.moves != (moves[0] and moves[0] + moves[session.place])
             or not session.backend.takes_pinned
-            or session.backend.whole.spreads is not session.spreads
+            or session.backend.whole.has_many_endpoints is not session.has_many_endpoints
         ):
             return None
         return session
@@ -342,7 +342,7 @@ class Decisions:
             self.sessions.pop(key, None)
             return None
         until, check_logins_from, moves = terms
-        if spreads := backend.whole.spreads:
+        if has_many_endpoints := backend.whole.has_many_endpoints:
             until = min(until, pool.connector.endpoints.stays_until(decision, backend))
         rule, other_place = decision.rule, 0
         for other_rule, other_key in decision.other_keys:
@@ -360,7 +360,7 @@ class Decisions:
             until - table_ahead_s,
             place_of_moves(self.moves, decision.key),
             moves,
-            spreads,
+            has_many_endpoints,
             other_place,
             b"" if rule is None else _pinned_name(rule),
         )

@@ -514,7 +514,7 @@ class Exchange(ResponseReceiver):
         self.decision_cache = None
         reporting.count_discarded(state, upstream.backend, response.status)
         # Only a server's last response counts for its health, or one request could take it down.
-        changes_address = backend.spreads and decision.key is None
+        changes_address = backend.has_many_endpoints and decision.key is None
         is_same_server = decision.backend is backend and not changes_address
         self.drop_upstream(UNUSED if is_same_server else BackendOutcome(response.status))
         delay_s = max(each.retry_delay_s() for each in state.route.filters.wants_retry)

@@ -185,7 +185,7 @@ def _agreed_session(
     pool: Pool, decision: Decision[Backend], request: RequestHead, secure: bool
 ) -> KnownSession | None:
     agreed = decision.backend
-    if agreed is None or agreed.spreads or pool.backends.get(agreed.name) is not agreed:
+    if agreed is None or agreed.has_many_endpoints or pool.backends.get(agreed.name) is not agreed:
         return None
     if decision.key is None or (backend := _address_of(pool, decision)) is None:
         return None

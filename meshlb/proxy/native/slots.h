@@ -55,7 +55,7 @@
     SLOT(backend, name, str) \
     SLOT(backend, whole, Backend) \
     SLOT(backend, takes_pinned, bool) \
-    SLOT(backend, spreads, bool) \
+    SLOT(backend, has_many_endpoints, bool) \
     SLOT(backend, announces, object) \
     SLOT(backend, idle, list) \
     SLOT(backend, reserved, dict) \

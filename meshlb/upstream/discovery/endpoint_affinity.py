@@ -83,7 +83,7 @@ class EndpointChooser:
         """Return the endpoint for `decision` if nothing has to be awaited; None: call `find`."""
         backend, rule, key = decision.backend, decision.rule, decision.key
         assert backend is not None
-        if len(backend.endpoints) == 1 and not backend.spreads:
+        if len(backend.endpoints) == 1 and not backend.has_many_endpoints:
             return backend.endpoints[0]
         here = best_endpoints(backend)
         if not here:
@@ -94,7 +94,7 @@ class EndpointChooser:
             backend.turn += 1
             here = _not_draining(here)
             return here[backend.turn % len(here)]
-        if not backend.spreads:
+        if not backend.has_many_endpoints:
             return _choose(here, key, decision.pin, decision.client_cookie)
         now = self._table_now()
         pin = self._table.look_up(endpoint_key(key), now)
@@ -153,7 +153,7 @@ class EndpointChooser:
         if decision.rule is None or key is None:
             return _not_draining(here)[0]
         chosen = _choose(here, key, decision.pin, decision.client_cookie)
-        if not backend.spreads:
+        if not backend.has_many_endpoints:
             return chosen
         pin = self._table.look_up(endpoint_key(key), self._table_now())
         if pin is not None and (found := _pinned(backend, pin, here, failed)) is not None:
@@ -244,7 +244,7 @@ def _choose(
 
 def endpoint_proposals(proposals: Iterable[Proposal], backend: Backend) -> list[Proposal]:
     """Return the pins to the endpoint, for sessions that the endpoint itself has begun."""
-    if not isinstance(backend, Endpoint) or not backend.whole.spreads:
+    if not isinstance(backend, Endpoint) or not backend.whole.has_many_endpoints:
         return []
     return [
         Proposal(endpoint_key(p.key), p.pool, backend.code, p.by, p.ttl_s, p.max_age_s)

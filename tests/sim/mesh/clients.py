@@ -58,7 +58,7 @@ class SimBackend:
     connections: int = 0
     precedence: tuple[int, bool] = (0, False)
     is_sticky: bool = True
-    spreads: bool = False
+    has_many_endpoints: bool = False
     warmth: float = 1.0
 
     @property

@@ -117,8 +117,8 @@ session_holds(FastPath *self, const Facts *facts, PyObject *session)
     return self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)) && of_all &&
            of_all + of_key == (uint64_t)integer_at(session, MOVES) &&
            GET(backend, takes_pinned, backend) == Py_True &&
-           GET(backend, spreads, GET(backend, whole, backend)) ==
-               PyTuple_GET_ITEM(session, SPREADS);
+           GET(backend, has_many_endpoints, GET(backend, whole, backend)) ==
+               PyTuple_GET_ITEM(session, HAS_MANY_ENDPOINTS);
 }
 
 PyObject *

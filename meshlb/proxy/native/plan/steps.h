@@ -69,7 +69,7 @@ enum {
     UNTIL,
     PLACE,
     MOVES,
-    SPREADS,
+    HAS_MANY_ENDPOINTS,
     OTHER_PLACE,
     PINNED_NAME
 };

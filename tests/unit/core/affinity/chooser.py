@@ -34,7 +34,7 @@ class Backend:
     is_full: bool = False
     precedence: tuple[int, bool] = (0, False)
     is_sticky: bool = True
-    spreads: bool = False
+    has_many_endpoints: bool = False
     weight: int = 1
     load: int = 0
     warmth: float = 1.0

@@ -367,7 +367,7 @@ def test_an_issued_id_chooses_among_the_addresses_of_the_backend_of_the_cookie()
     pool.ask(cookie)  # The cookie gets its pin when it comes back.
     key = issue(pool, "s1", sid=b"7")
     assert pool.ask(cookie, target=b"/?sid=7").key != key
-    pool.backends["s1"].spreads = True
+    pool.backends["s1"].has_many_endpoints = True
     assert pool.ask(cookie, target=b"/?sid=7").key == key
 
 

@@ -67,7 +67,7 @@ def test_an_address_rule_for_tcp_clients_still_allows_the_shortcut():
 
 def test_a_backend_with_several_addresses_needs_full_routing_and_keeps_its_turn():
     pool = FakePool(COOKIE)
-    pool.backends["s2"].spreads = True
+    pool.backends["s2"].has_many_endpoints = True
     assert backend_name(pool.chooser.begin_unrecorded(NOW)) == "s1"
     assert pool.chooser.begin_unrecorded(NOW) is None
     assert backend_name(pool.ask()) == "s2"
@@ -96,7 +96,7 @@ def test_no_key_or_nonce_is_used_twice_across_draws():
 
 def test_an_upgrade_and_a_backend_with_several_addresses_get_their_pin_at_once():
     pool = FakePool(COOKIE)
-    pool.backends["s2"].spreads = True
+    pool.backends["s2"].has_many_endpoints = True
     upgrade, spread = pool.ask(b"Connection: upgrade", b"Upgrade: tunnel"), pool.ask()
     pool.ask()
     pinned = {key: pin.backend for key, pin in pool.table.pins.items()}

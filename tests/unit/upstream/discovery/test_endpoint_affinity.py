@@ -169,7 +169,7 @@ async def test_a_backend_is_up_while_one_endpoint_is_and_reports_the_failed_ones
 async def test_ipv4_is_tried_first_and_ipv6_where_that_is_down() -> None:
     node = Node(DictTable(), A, SIX)
     assert [e.ip for e in best_endpoints(node.backend)] == [A]
-    assert not node.backend.spreads
+    assert not node.backend.has_many_endpoints
     node.backend.endpoints[0].set_healthy(False)
     assert [e.ip for e in best_endpoints(node.backend)] == [SIX]
 
