@@ -137,7 +137,7 @@ class PoolViews:
             pool
             for pool in pools
             if pool.settings.max_connections is not None
-            or not any(backend.takes_new for backend in pool.backends.values())
+            or not any(backend.accepts_new for backend in pool.backends.values())
         ]
         views = self._views_of(suspects, with_loads=False) if suspects else ()
         protocols = protocols_by_pool(self._serving.plane.settings.listeners) if suspects else {}

@@ -75,7 +75,7 @@ def _pools(split: Split[Pool], pins: Mapping[PoolName, int]) -> Iterable[SplitPo
             weight=split.weights[pool.name],
             configured_weight=max(0, split.configured[pool.name]),
             share=shares[pool.name],
-            is_available=pool.chooser.balancer.takes_sessions,
+            is_available=pool.chooser.balancer.accepts_sessions,
             moves_sessions=split.loses_sessions(pool),
             pins=pins.get(pool.name, 0),
         )
@@ -91,7 +91,7 @@ def covered_pools(plane: DataPlane) -> set[PoolName]:
     """Return the unavailable pools whose routes can all use another pool of their split."""
     splits = plane.route_splits.values()
     pools = (pool for split in splits for pool in split.pools)
-    unavailable = {pool.name for pool in pools if not pool.chooser.balancer.takes_sessions}
+    unavailable = {pool.name for pool in pools if not pool.chooser.balancer.accepts_sessions}
     if not unavailable:
         return unavailable
     # A pool has no substitute if no pool of its split can take new sessions,

@@ -79,7 +79,7 @@ class SurplusClosing:
         count: int,
         kind: ConnectionKind = ConnectionKind.WEBSOCKETS,
         *,
-        is_serving: Callable[[Backend], bool] = attrgetter("takes_pinned"),
+        is_serving: Callable[[Backend], bool] = attrgetter("accepts_pinned"),
     ) -> None:
         """Close this many tunnels of a kind soon, or fewer if too few pause.
 

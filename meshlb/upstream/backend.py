@@ -1,23 +1,23 @@
 """One backend as this node sees it: its state, its load, its addresses, its idle connections.
 
 The state has two sources: health checks (`healthy`), and what an operator has set for the whole
-cluster (`admin_state`). `takes_new` and `takes_pinned` are recomputed when either changes, so a
-request only reads them. In this table, `is_ready` equals `takes_new`:
+cluster (`admin_state`). `accepts_new` and `accepts_pinned` are recomputed when either changes, so a
+request only reads them. In this table, `is_ready` equals `accepts_new`:
 
-| healthy | admin_state | and             | state       | takes_pinned | takes_new | is_in_service |
-|---------|-------------|-----------------|-------------|--------------|-----------|---------------|
-| yes     | UP          |                 | UP          | yes          | yes       | yes           |
-| yes     | UP          | asks_for_drain  | DRAINING    | yes          | no        | yes           |
-| yes     | UP          | weight 0        | UP          | yes          | no        | no            |
-| yes     | UP          | is_falling      | UP          | yes          | no        | no            |
-| yes     | DRAINING    |                 | DRAINING    | yes          | no        | no            |
-| no      | UP/DRAINING |                 | DOWN        | no           | no        | no            |
-| any     | MAINTENANCE |                 | MAINTENANCE | no           | no        | no            |
+healthy | admin_state | and            | state       | accepts_pinned | accepts_new | is_in_service
+--------|-------------|----------------|-------------|----------------|-------------|--------------
+yes     | UP          |                | UP          | yes            | yes         | yes
+yes     | UP          | asks_for_drain | DRAINING    | yes            | no          | yes
+yes     | UP          | weight 0       | UP          | yes            | no          | no
+yes     | UP          | is_falling     | UP          | yes            | no          | no
+yes     | DRAINING    |                | DRAINING    | yes            | no          | no
+no      | UP/DRAINING |                | DOWN        | no             | no          | no
+any     | MAINTENANCE |                | MAINTENANCE | no             | no          | no
 
 Two conditions override the table. For a backend that `is_retired`, all four predicates are false.
-For one that `is_cut_off`, `takes_pinned` and `takes_new` are false, but `is_ready` and
-`is_in_service` are unaffected. `may_return` is `takes_pinned`, except that it also holds before the
-first probe of a backend that is not retired. `is_full` depends only on the load.
+For one that `is_cut_off`, `accepts_pinned` and `accepts_new` are false, but `is_ready` and
+`is_in_service` are unaffected. `may_return` is `accepts_pinned`, except that it also holds before
+the first probe of a backend that is not retired. `is_full` depends only on the load.
 
 Each use of the backend by a request, tunnel or UDP flow begins with `enter` and
 ends with `leave`, which keeps connection counts and passive health checks in one place. Only the
@@ -112,8 +112,8 @@ class Backend:
         health: the health check settings that differ from those of the pool.
 
     Attributes of its state:
-        takes_new: whether a new pin, or a request without one, may be sent here.
-        takes_pinned: whether a request that is pinned here may be sent here.
+        accepts_new: whether a new pin, or a request without one, may be sent here.
+        accepts_pinned: whether a request that is pinned here may be sent here.
         state_since: when `state` last changed, in seconds of the monotonic clock.
         reason: the fault that the last probe has found; empty if there was none.
         asks_for_drain: whether the latest probe that it passed got the `drain_status`. This is not
@@ -161,7 +161,7 @@ class Backend:
         udp_port: the replies and refusals that datagrams have got.
 
     Callbacks, in addition to the `on_change` of the constructor:
-        on_share: called when its share of new sessions has changed, or `takes_new` or
+        on_share: called when its share of new sessions has changed, or `accepts_new` or
             `has_many_endpoints`.
         on_update: called with this backend after each probe and each change of its state.
         on_state: like `on_update`, for its pool.
@@ -172,7 +172,7 @@ class Backend:
     # The C code reads these slots; see `proxy/native/slots.h`.
     name: BackendName
     whole: "Backend"
-    takes_pinned: bool
+    accepts_pinned: bool
     has_many_endpoints: bool
     announces: ProxyVersion | None
     idle: list[ReactorStream]
@@ -188,6 +188,8 @@ class Backend:
         "_healthy",
         "_on_change",
         "_retired",
+        "accepts_new",
+        "accepts_pinned",
         "address",
         "announces",
         "asks_for_drain",
@@ -223,8 +225,6 @@ class Backend:
         "stands_by",
         "starts_until",
         "state_since",
-        "takes_new",
-        "takes_pinned",
         "turn",
         "udp_port",
         "waiting_elsewhere",
@@ -254,7 +254,7 @@ class Backend:
         self._healthy = True
         self._admin_state = BackendState.UP
         self._retired = self.is_falling = False
-        self.takes_new = self.takes_pinned = False
+        self.accepts_new = self.accepts_pinned = False
         self._dated_state = BackendState.UP  # The state to which `state_since` refers.
         self.state_since = time.monotonic()
         self.reason = ""
@@ -435,7 +435,7 @@ class Backend:
     @property
     def may_return(self) -> bool:
         """Whether it is worth waiting for the backend while it refuses connections."""
-        return self.takes_pinned or (self.reason == NOT_PROBED and not self._retired)
+        return self.accepts_pinned or (self.reason == NOT_PROBED and not self._retired)
 
     @property
     def admin_state(self) -> BackendState:
@@ -445,21 +445,23 @@ class Backend:
         return self._admin_state
 
     def _derive(self) -> None:
-        """Recompute `weight`, `takes_new` and `takes_pinned`, and notify the callbacks."""
+        """Recompute `weight`, `accepts_new` and `accepts_pinned`, and notify the callbacks."""
         state = self.state
-        before = self.takes_new, self.takes_pinned, self.weight
+        before = self.accepts_new, self.accepts_pinned, self.weight
         override = self.weight_override
         self.weight = self.configured_weight if override is None else override
-        self.takes_new = self.is_ready
-        self.takes_pinned = state in (BackendState.UP, BackendState.DRAINING) and not self._retired
+        self.accepts_new = self.is_ready
+        self.accepts_pinned = (
+            state in (BackendState.UP, BackendState.DRAINING) and not self._retired
+        )
         if self.is_cut_off:
-            self.takes_new = self.takes_pinned = False
+            self.accepts_new = self.accepts_pinned = False
         if state is not self._dated_state:
             self._dated_state = state
             self.state_since = time.monotonic()
-        if not self.takes_pinned:
+        if not self.accepts_pinned:
             self.close_idle()
-        if (self.takes_new, self.takes_pinned, self.weight) != before:
+        if (self.accepts_new, self.accepts_pinned, self.weight) != before:
             self.on_share()
         self.on_update(self)
         if self.capacity is not None:

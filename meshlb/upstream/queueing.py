@@ -74,8 +74,8 @@ class LimitedBackend(Protocol):
 
     name: BackendName
     connections: int
-    takes_new: bool
-    takes_pinned: bool
+    accepts_new: bool
+    accepts_pinned: bool
     precedence: tuple[int, bool]
 
     @property
@@ -324,13 +324,13 @@ class Capacity:
         """End the wait of one request if that is possible; return whether to try another one."""
         backend = self.backend
         if self.waiting:
-            if not backend.takes_pinned:
+            if not backend.accepts_pinned:
                 next(iter(self.waiting)).end(ELSEWHERE)
                 return False
             if has_room := self._may_admit():
                 next(iter(self.waiting)).end(ROOM)
             return has_room
-        if not (self.roaming and backend.takes_new and self._has_room()):
+        if not (self.roaming and backend.accepts_new and self._has_room()):
             return False
         backup, before = backend.precedence[0], backend.connections
         first = next((turn for turn in self.roaming if turn.backup >= backup), None)

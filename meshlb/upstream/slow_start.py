@@ -122,7 +122,7 @@ class SlowStart:
         if backend.is_retired:
             return  # Its successor may be the same server, with other settings.
         known = self._serving.get(id_)
-        if not backend.takes_new:
+        if not backend.accepts_new:
             if known is None:
                 return
             del self._serving[id_]

@@ -57,7 +57,7 @@ class Wires:
     def send(self, peer: NodeName, message: Message) -> None:
         self._queued[peer].append(encode_message(message))
 
-    def takes_more(self, peer: NodeName) -> bool:
+    def accepts_more(self, peer: NodeName) -> bool:
         return True
 
     def peers(self) -> Collection[NodeName]:

@@ -38,7 +38,7 @@ class Member:
     def send(self, peer: NodeName, message: Message) -> None:
         self.world.carry(self.name, peer, message)
 
-    def takes_more(self, peer: NodeName) -> bool:
+    def accepts_more(self, peer: NodeName) -> bool:
         return self.has_room
 
     def peers(self) -> list[NodeName]:

@@ -101,7 +101,7 @@ class Member:
         encoded = codec.encode([message])
         assert len(encoded) > CHECKED_BYTES_MAX or codec.decode(encoded) == (message,), message
 
-    def takes_more(self, peer: NodeName) -> bool:
+    def accepts_more(self, peer: NodeName) -> bool:
         return True
 
     def peers(self) -> list[NodeName]:

@@ -30,7 +30,7 @@ def without_backend(plane: DataPlane, scope: str) -> Iterator[str]:
         if (
             scope in (EVERYTHING, name)
             and name in needed
-            and not pool.chooser.balancer.takes_sessions
+            and not pool.chooser.balancer.accepts_sessions
         ):
             yield f"new clients of pool {name} get no backend: {_why_closed(pool)}"
     for split in plane.route_splits.values():
@@ -39,7 +39,7 @@ def without_backend(plane: DataPlane, scope: str) -> Iterator[str]:
 
 
 def _closed_pools(split: Split[Pool], *, is_changed: bool) -> Iterator[str]:
-    able = [pool for pool in split.pools if pool.chooser.balancer.takes_sessions]
+    able = [pool for pool in split.pools if pool.chooser.balancer.accepts_sessions]
     weights = " ".join(f"{pool.name}={100 * (pool in able[:1])}" for pool in split.pools)
     for pool in split.pools:
         if pool in able or not split.weights[pool.name]:

@@ -75,10 +75,10 @@ class DrainCommands:
         uses = cluster.answers.values()
         missing = {str(n): why for n, why in sorted(cluster.missing.items()) if n not in ignored}
         pins = max((use.pins for use in uses), default=0)
-        takes_sessions = any(map(_takes_sessions, uses))
-        pools = pool.sharing(backend.name) if takes_sessions else ()
+        accepts_sessions = any(map(_accepts_sessions, uses))
+        pools = pool.sharing(backend.name) if accepts_sessions else ()
         returning_s = max((self._cookies_return_s(each, backend) for each in pools), default=0.0)
-        if takes_sessions and not (pins or returning_s):
+        if accepts_sessions and not (pins or returning_s):
             returning_s = await self._expired_pins_return_s(pool, backend)
         is_saving = pool.has_rooms and self._saving_s(backend.name)
         return RemainderView(
@@ -222,13 +222,13 @@ def _choose(key: bytes, weights: Mapping[BackendName, int]) -> BackendName:
     return max(weights, key=lambda name: score(key, name, weights[name]))
 
 
-def _takes_sessions(use: BackendUse) -> bool:
+def _accepts_sessions(use: BackendUse) -> bool:
     """Return whether a node may still send the clients with a pin or a cookie to the backend."""
     return use.state not in ("", BackendState.MAINTENANCE)
 
 
 def _is_empty(use: BackendUse) -> bool:
-    has_sessions = use.pins > 0 and _takes_sessions(use)
+    has_sessions = use.pins > 0 and _accepts_sessions(use)
     return use.is_drained and not (use.in_flight or use.tunnels or use.waiting or has_sessions)
 
 

@@ -35,13 +35,13 @@ def targets_in(pool: Pool) -> list[Backend]:
     targets = [
         each
         for each in pool.backends.values()
-        if each.takes_new and each.is_sticky and each.precedence[0] == level
+        if each.accepts_new and each.is_sticky and each.precedence[0] == level
     ]
     # Prefer backends that are open in all pools that share sessions, or these would move again.
     return [
         each
         for each in targets
-        if all(other.backends[each.name].takes_new for other in pool.sharing(each.name))
+        if all(other.backends[each.name].accepts_new for other in pool.sharing(each.name))
     ] or targets
 
 

@@ -181,7 +181,9 @@ def _weights_in(pool: Pool) -> dict[BackendName, int]:
         message = f"the `slow_start` of {', '.join(cold)} is not over; repeat this afterwards"
         raise AdminError(409, "slow_start", message)
     level = targets[0].precedence[0]
-    backups = {b.name: 0 for b in pool.backends.values() if b.takes_new and b.precedence[0] > level}
+    backups = {
+        b.name: 0 for b in pool.backends.values() if b.accepts_new and b.precedence[0] > level
+    }
     return {each.name: each.weight for each in targets} | backups
 
 

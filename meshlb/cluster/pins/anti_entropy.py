@@ -502,7 +502,7 @@ class ComparisonClient:
             return
         read = 0
         while asked.todo and read < SCAN_PINS and asked.ranges_open < RANGES_OPEN_MAX:
-            if not self._streams.takes_more(asked.peer):
+            if not self._streams.accepts_more(asked.peer):
                 break
             bucket, theirs = asked.todo.popleft()
             records = _live(self._store, bucket, now)
@@ -608,7 +608,7 @@ class ComparisonServer:
         """Send the hashes of some of the buckets that differ."""
         read = 0
         for peer, served in self._served.items():
-            if not served.is_told and read < SCAN_PINS and self._streams.takes_more(peer):
+            if not served.is_told and read < SCAN_PINS and self._streams.accepts_more(peer):
                 read += self._send_hashes(peer, served, now)
                 served.heard_at = now  # The peer need not answer hashes that equal its own.
 

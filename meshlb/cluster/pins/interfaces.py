@@ -30,7 +30,7 @@ class Streams(Protocol):
         """Queue a message on the stream to `peer`; drop it if there is none."""
         ...
 
-    def takes_more(self, peer: NodeName) -> bool:
+    def accepts_more(self, peer: NodeName) -> bool:
         """Return whether the stream to `peer` has room for messages that can wait."""
         ...
 

@@ -131,7 +131,7 @@ class PullServer:
         """
         has_more = False
         for peer, sender in list(self.served.items()):
-            if self._streams.takes_more(peer):
+            if self._streams.accepts_more(peer):
                 try:
                     part = sender.next_part(stamp_ms=self._stamps.last_ms, now=table_now)
                 except StoreError:

@@ -506,7 +506,7 @@ class LinkStreams:
                 return
         self._waiting.setdefault(link, []).append(known[0])
 
-    def takes_more(self, peer: NodeName) -> bool:
+    def accepts_more(self, peer: NodeName) -> bool:
         """Return whether the link to `peer` has room for messages that can wait."""
         link = None if self.links is None else self.links.to(peer)
         return link is not None and link.is_low

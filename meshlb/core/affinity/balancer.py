@@ -73,10 +73,10 @@ class Balancer(Generic[B]):
     @property
     def first(self) -> tuple[int, bool]:
         """The precedence of the backends where new sessions start unless they are full."""
-        return _lowest_precedence(b for b in self._backends.values() if b.takes_new)
+        return _lowest_precedence(b for b in self._backends.values() if b.accepts_new)
 
     @property
-    def takes_sessions(self) -> bool:
+    def accepts_sessions(self) -> bool:
         """Whether a new session can begin in this pool; a "sorry" page begins none."""
         candidates = self._candidates
         if candidates is None or not self.is_notified:
@@ -96,7 +96,7 @@ class Balancer(Generic[B]):
         start there stay there.
         """
         return any(
-            other.takes_new
+            other.accepts_new
             and other.name != backend.name
             and other.name not in failed
             and other.precedence <= backend.precedence
@@ -126,7 +126,7 @@ class Balancer(Generic[B]):
         backend = placement.favoured
         if (
             backend is not None
-            and backend.takes_new
+            and backend.accepts_new
             and self._backends.get(backend.name) is backend
         ):
             return backend
@@ -170,7 +170,7 @@ class Balancer(Generic[B]):
         if proposal.is_shared:
             return self._hash_shared(proposal)
         former = self._backends.get(proposal.moved_from)
-        failed = (former.name,) if former is not None and former.takes_new else ()
+        failed = (former.name,) if former is not None and former.accepts_new else ()
         chosen = self.choose(proposal.key, failed, self.hash_policy())
         return chosen.name if chosen is not None and chosen.is_sticky else proposal.backend
 
@@ -179,7 +179,7 @@ class Balancer(Generic[B]):
         scores = [
             (-b.precedence[0], score(proposal.key, b.name, b.weight), b.name)
             for b in self._backends.values()
-            if b.takes_new and b.is_sticky and b.name != proposal.moved_from
+            if b.accepts_new and b.is_sticky and b.name != proposal.moved_from
         ]
         return max(scores)[2] if scores else proposal.backend
 
@@ -199,11 +199,11 @@ class Balancer(Generic[B]):
 
     def _find_candidates(self, failed: Collection[BackendName]) -> list[B]:
         """Return the backends where new sessions may start, and remember them if none `failed`."""
-        candidates = [b for b in self._backends.values() if b.takes_new and b.name not in failed]
+        candidates = [b for b in self._backends.values() if b.accepts_new and b.name not in failed]
         backup_level, _ = _lowest_precedence(candidates)
         candidates = [b for b in candidates if b.precedence[0] == backup_level]
         for partner in self.partners:  # Avoid backends where a partner would move the session.
-            up = {b.name for b in partner._backends.values() if b.takes_pinned}
+            up = {b.name for b in partner._backends.values() if b.accepts_pinned}
             if any(b.name in up and b.is_sticky for b in candidates):
                 candidates = [b for b in candidates if b.name in up or not b.is_sticky]
         if not self.may_wait:  # Otherwise `_prefer_not_full` decides on the zone, for each pick.

@@ -317,7 +317,7 @@ class Dispatch(Generic[P, B]):
 def _is_to_blame(pool: DispatchPool, error: UpstreamError) -> bool:
     """Return whether `error` is a failure of `pool`, and not of a full queue or of this node."""
     is_unreached = error.status != 503 or isinstance(error, SharedKeyError)
-    return is_unreached or not any(each.takes_pinned for each in pool.backends.values())
+    return is_unreached or not any(each.accepts_pinned for each in pool.backends.values())
 
 
 def _final_error(

@@ -101,7 +101,7 @@ class OldCookie:
         """
         for backend in filter(None, map(backends.get, self._names_in(value))):
             is_open = not backend.drained_at or abs(now - backend.drained_at) < ttl_s
-            if is_open and backend.takes_pinned and backend.is_sticky:
+            if is_open and backend.accepts_pinned and backend.is_sticky:
                 return backend
         return None
 
@@ -175,7 +175,7 @@ class OldHash:
         name = (
             self._ring.find(hashed, up) if self._ring else self._choose(hashed, self._servers, up)
         )
-        return backends[name] if name is not None and backends[name].takes_new else None
+        return backends[name] if name is not None and backends[name].accepts_new else None
 
     def _address_of(self, client: bytes) -> bytes:
         """Return the address in the form that the old proxy hashes; empty if it is not one."""

@@ -147,7 +147,7 @@ class Split(Generic[V]):
         able = [
             pool
             for pool in self.pools
-            if pool.chooser.balancer.takes_sessions and pool not in failed
+            if pool.chooser.balancer.accepts_sessions and pool not in failed
         ]
         return {pool: weights[pool.name] for pool in able if weights[pool.name]} or {
             pool: 1
@@ -312,7 +312,7 @@ class Split(Generic[V]):
         return (
             pool not in failed
             and not self.loses_sessions(pool)
-            and pool.chooser.balancer.takes_sessions
+            and pool.chooser.balancer.accepts_sessions
         )
 
     def _begin(
@@ -329,7 +329,7 @@ class Split(Generic[V]):
         if pin is not None and (pool := self._named_by(pin.backend, failed)) is not None:
             return pool, None
         pool = near or self.draw(1, failed)[0]
-        if not pool.chooser.balancer.takes_sessions:
+        if not pool.chooser.balancer.accepts_sessions:
             return pool, None
         keys = tuple(each.found.key for each, its in sessions if self._can_begin(its, failed))
         by_hash = NO_BACKEND if near else self._by_hash(key, failed)

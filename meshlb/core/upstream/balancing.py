@@ -63,11 +63,11 @@ class Routable(Candidate, Protocol):
     """A backend as routing sees it."""
 
     @property
-    def takes_new(self) -> bool:
+    def accepts_new(self) -> bool:
         """Whether new pins, and requests without a pin, may go here."""
 
     @property
-    def takes_pinned(self) -> bool:
+    def accepts_pinned(self) -> bool:
         """Whether existing pins may be followed here."""
 
     @property

@@ -181,7 +181,7 @@ class OutageWatch:
             return not place.pool
         if outage.reasons[0] in WITHOUT_BACKEND:
             return not any(
-                backend.takes_new and backend.state_since > outage.last
+                backend.accepts_new and backend.state_since > outage.last
                 for backend in pool.backends.values()
             )
         return True

@@ -361,7 +361,7 @@ class EarlierProcesses:
     ) -> None:
         """Make `process` close tunnels; it does not know itself which backends still serve."""
         found = ((place, place.find(self._plane)) for place in process.backends)
-        serving = [place for place, backend in found if backend and backend.takes_pinned]
+        serving = [place for place, backend in found if backend and backend.accepts_pinned]
         if process.line.is_flushed:
             process.line.put("surplus", websockets=count, kind=kind.value, backends=serving)
 

@@ -313,7 +313,7 @@ class Decisions:
             or now >= session.until
             # This is `moves_of`, inlined; `moves[0]` counts changes that affect all pins.
             or session.moves != (moves[0] and moves[0] + moves[session.place])
-            or not session.backend.takes_pinned
+            or not session.backend.accepts_pinned
             or session.backend.whole.has_many_endpoints is not session.has_many_endpoints
         ):
             return None

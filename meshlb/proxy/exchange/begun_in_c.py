@@ -97,7 +97,7 @@ def resume(exchange: Exchange, request: RequestHead, begun: BegunExchange) -> No
     state.take_over_record(begun.session, begun.traceparent, waits)
     exchange.context.recorder.resumed += 1
     exchange.method = request.method
-    exchange.takes_chunks = request.minor == 1
+    exchange.accepts_chunked = request.minor == 1
     state.forwarded_at = begun.asked_at + begun.pin_s + begun.queue_s
     state.connector = begun.session.connector
     exchange.decision_cache = None
@@ -119,7 +119,7 @@ def resume(exchange: Exchange, request: RequestHead, begun: BegunExchange) -> No
     exchange.learns = state.connector.learner.is_active or bool(state.route.filters.wants_retry)
     exchange.upstream = upstream
     exchange.changed_body = None
-    exchange.wants_plain_body = not exchange.takes_chunks
+    exchange.wants_plain_body = not exchange.accepts_chunked
     if begun.response is None and state.route.filters.change_body:
         exchange.prepare_body_changes(request, upstream)
     upstream.resume(exchange, begun_in=begun.batch)

@@ -116,7 +116,7 @@ class Exchange(ResponseReceiver):
     """The current request of one client.
 
     Attributes:
-        takes_chunks: the client speaks HTTP/1.1.
+        accepts_chunked: the client speaks HTTP/1.1.
         upstream, unreleased, kept: backend connections; see the table in the module's docstring.
         decision_cache: the cache that gets the request's routing decision; None: it is not cached.
         changed_body: changes the body of the response, as by compressing it; None: it is unchanged.
@@ -132,6 +132,7 @@ class Exchange(ResponseReceiver):
         "_sent_head",
         "_sent_request",
         "_session_key",
+        "accepts_chunked",
         "changed_body",
         "connection",
         "context",
@@ -140,7 +141,6 @@ class Exchange(ResponseReceiver):
         "is_in_room",
         "kept",
         "state",
-        "takes_chunks",
         "unreleased",
         "upstream",
     )
@@ -158,7 +158,7 @@ class Exchange(ResponseReceiver):
         self.closed = False
         # Set in phase 1.
         self.method = b""
-        self.takes_chunks = True
+        self.accepts_chunked = True
         # Set in phase 5.
         self.decision_cache: Decisions | None = None
         self._session_key = b""
@@ -186,7 +186,7 @@ class Exchange(ResponseReceiver):
         state.reset(request, context.reactor.now)
         context.recorder.served += 1
         self.method = request.method
-        self.takes_chunks = request.minor == 1
+        self.accepts_chunked = request.minor == 1
         if request.is_final_recipient:  # `Max-Forwards: 0`, so this proxy has to answer.
             state.route = context.routes.nowhere
             self.refuse(200)
@@ -337,7 +337,7 @@ class Exchange(ResponseReceiver):
             context.remember(self._session_key, state.route.pool, decision, upstream.backend)
         join_if_stream(self)
         self.changed_body = None
-        self.wants_plain_body = not self.takes_chunks
+        self.wants_plain_body = not self.accepts_chunked
         if state.route.filters.change_body:
             self.prepare_body_changes(request, upstream)
         # With neither success nor a backlog, the write has failed.
@@ -615,12 +615,12 @@ class Exchange(ResponseReceiver):
         if upstream.talks_at_once and upstream.trailers:  # They may carry a gRPC status.
             self.state.judge_trailers(upstream.trailers)
         if self.download is not None and self._await_download(
-            partial(_end_response, connection, b"" if self.takes_chunks else upstream.trailers)
+            partial(_end_response, connection, b"" if self.accepts_chunked else upstream.trailers)
         ):
             self._release(upstream, self.state.backend_outcome(), reusable=reusable)
             return
         outcome = reporting.finish(self.state, upstream.backend)
-        if not self.takes_chunks and (trailers := upstream.trailers):
+        if not self.accepts_chunked and (trailers := upstream.trailers):
             connection.write_trailers(trailers)
         self._release(upstream, outcome, reusable=reusable)
         connection.end_response()
@@ -704,7 +704,7 @@ class Exchange(ResponseReceiver):
         """End a response that has begun, so that the client can tell that it is incomplete."""
         # If the backend's response has a length or is chunked, an HTTP/1.1 client notices the
         # truncation by itself. Otherwise the client gets a reset.
-        client_sees_truncation = upstream.states_end and self.takes_chunks
+        client_sees_truncation = upstream.states_end and self.accepts_chunked
         disconnect_client = partial(
             _disconnect_truncated, self.connection, error, client_sees_truncation
         )

@@ -182,7 +182,7 @@ async def _follow_with_old_settings(exchange: RoomExchange, forwarded_at: float)
         return
     if pin is not None and pin.backend != place.backend and place.rule != REROUTED:
         backends = (pool.backends.get(pin.backend) for pool in state.find_route(request).pools)
-        if any(each is not None and each.takes_pinned for each in backends):
+        if any(each is not None and each.accepts_pinned for each in backends):
             _start_over(exchange, upstream, request)
             return
     rooms.begin_write(exchange)

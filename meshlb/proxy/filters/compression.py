@@ -67,7 +67,7 @@ class Compression(Filter):
         if request.upgrade:
             return None
         coding = chosen(request.field(b"accept-encoding"))
-        return CompressedResponse(coding, takes_chunks=request.minor == 1)
+        return CompressedResponse(coding, accepts_chunked=request.minor == 1)
 
     def plan(self, draft: PlanDraft) -> None:
         draft.inspect.append(Step(Do.COMPRESS, _codings, (DECIDING_FIELDS, BODY_FIELDS)))
@@ -158,16 +158,16 @@ class CompressedResponse(ChangedBody):
 
     __slots__ = ("_coding",)
 
-    def __init__(self, coding: bytes, *, takes_chunks: bool) -> None:
+    def __init__(self, coding: bytes, *, accepts_chunked: bool) -> None:
         """Compress with `coding`. If it is empty, only add `Vary`, which caches need."""
-        super().__init__(takes_chunks=takes_chunks)
+        super().__init__(accepts_chunked=accepts_chunked)
         self._coding = coding
 
     @classmethod
-    def behind_head(cls, coding: bytes, has_length: bool, takes_chunks: bool) -> Self:
+    def behind_head(cls, coding: bytes, has_length: bool, accepts_chunked: bool) -> Self:
         """Return the compressor for a response whose head the C code has written."""
-        made = cls(coding, takes_chunks=takes_chunks)
-        made._change, made._is_framed = CODINGS[coding](is_held=has_length), takes_chunks
+        made = cls(coding, accepts_chunked=accepts_chunked)
+        made._change, made._is_framed = CODINGS[coding](is_held=has_length), accepts_chunked
         return made
 
     def pass_on(self, piece: bytes, is_last: bool) -> bytes:

@@ -114,7 +114,7 @@ class Prefix(Filter):
             return then
         site = SiteMap(self.strip, request.host, self._names_of(origin))
         hrefs = WebdavUrls(request.target, site.map_reference)
-        return PlacedAnswer(hrefs, takes_chunks=request.minor == 1, then=then)
+        return PlacedAnswer(hrefs, accepts_chunked=request.minor == 1, then=then)
 
     def edit_response(
         self, state: FilteredRequest, request: RequestHead, response: FilteredResponse

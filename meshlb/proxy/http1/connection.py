@@ -589,7 +589,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         """
         if response.status == CONTINUE:
             self._awaits_continue = False
-        if self.exchange.takes_chunks and not self.backlog:
+        if self.exchange.accepts_chunked and not self.backlog:
             self.send(b"%b%b\r\n" % (response.line, response.forward))
 
     def _outlives_early_answer(self, response: ResponseHead) -> bool:
@@ -611,7 +611,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self._keep_alive = False
         if self._discard_limits is not None:
             self._discard_rest()
-        if not self.exchange.takes_chunks:
+        if not self.exchange.accepts_chunked:
             head = self._http10_head(response, added)
         elif not self._keep_alive:
             head = b"%b%b%bConnection: close\r\n\r\n" % (response.line, response.forward, added)
@@ -642,7 +642,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         is_last = (
             not (goes_on and self._keep_alive)
             or self.uploading
-            or not self.exchange.takes_chunks
+            or not self.exchange.accepts_chunked
             or self._is_last_response
             or bool(self._buffer)
         )

@@ -242,7 +242,7 @@ class ForwardExchange(Exchange):
         """Handle a complete head: identify the user, and continue at once if the user is known."""
         self.state.reset(request, self.context.reactor.now)
         self.method = request.method
-        self.takes_chunks = request.minor == 1
+        self.accepts_chunked = request.minor == 1
         if self._is_within_limit("client"):
             self._log_in(request)
 

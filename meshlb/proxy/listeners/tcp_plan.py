@@ -192,7 +192,7 @@ class TcpPlan:
             return None
         if backend.endpoints:
             backend = pool.connector.endpoints.find_now(decision)
-        if backend is None or not backend.takes_pinned:
+        if backend is None or not backend.accepts_pinned:
             return None
         ttl_s, label = (None, "") if rule is None else (rule.ttl_s, rule.label)
         return self._plans(self, pool, backend, ttl_s, label)

@@ -161,7 +161,7 @@ def _pinned_backend(listener: "FlowHost", pool: Pool, client: bytes) -> Backend 
     """Return the backend to which `client` is pinned now, if that is usable."""
     session = pool.chooser.sessions.find(None, client, listener.context.table_now)
     own = pool.backends.get(session.pin.backend) if session and session.pin else None
-    return own if own is not None and own.takes_pinned else None
+    return own if own is not None and own.accepts_pinned else None
 
 
 def _endpoints_of(backend: Backend) -> Sequence[Backend]:
@@ -182,7 +182,7 @@ def may_leave_stand_in(listener: "FlowHost", pool: Pool, stand_in: Backend, clie
     if whole.is_sticky:
         return False
     rank = whole.precedence[0]
-    return any(each.takes_new and each.precedence[0] < rank for each in pool.backends.values())
+    return any(each.accepts_new and each.precedence[0] < rank for each in pool.backends.values())
 
 
 class FlowHost(Protocol):
@@ -302,7 +302,7 @@ class UdpFlow:
     ) -> None:
         """Forward a datagram of the client; the first may come with the `choice` to follow."""
         self._count_received(datagram)
-        if self._backend is not None and not self._backend.takes_pinned:
+        if self._backend is not None and not self._backend.accepts_pinned:
             self._leave_backend()
         self._forward(datagram)
         if choice is not None:
@@ -400,7 +400,7 @@ class UdpFlow:
         """Take a turn of the `BacklogPacer`; return the number of bytes."""
         assert self._backend is not None
         self.progress_at = self._listener.reactor.now
-        if not self._backend.takes_pinned:
+        if not self._backend.accepts_pinned:
             self._leave_backend()
             self._decide()
             return 0
@@ -604,7 +604,7 @@ class UdpFlow:
             # A router needs smaller packets, and from now on the kernel makes them.
             self._send_waiting()
             self._latest = None  # A router that refuses those too must not cause a loop.
-        elif isinstance(error, ConnectionRefusedError) and self._backend.takes_pinned:
+        elif isinstance(error, ConnectionRefusedError) and self._backend.accepts_pinned:
             assert self._sock is not None
             self._watch_port(self._backend, self._sock)
             self._wait_or_move(UNREACHED)
@@ -648,7 +648,7 @@ class UdpFlow:
             self._is_held = False
             self._listener.closed_ports.get(backend, {}).pop(self, None)
             self.progress_at = self._listener.reactor.now  # Replies get their time from now.
-            if not backend.takes_pinned:  # After a reload, its name may have another address.
+            if not backend.accepts_pinned:  # After a reload, its name may have another address.
                 self._leave_backend()
                 self._decide()
             elif not is_back:
@@ -682,7 +682,7 @@ class UdpFlow:
                 return
         dispatch = self._dispatch_in(self._current_pool)
         error = UpstreamError(502, "the port is unreachable", outcome=Reason.PORT_UNREACHABLE)
-        is_pinned = self._decision.pin is not None and backend.takes_pinned
+        is_pinned = self._decision.pin is not None and backend.accepts_pinned
         if is_pinned and self._spares_tcp_clients:
             dispatch.divert(backend, error)
         else:
@@ -916,7 +916,7 @@ class UdpFlow:
         pool = self._listener.pools.every.get(PoolName(place.pool))
         if pool is not None and (whole := pool.backends.get(BackendName(place.backend))):
             for backend in (whole, *whole.endpoints):
-                if backend.takes_pinned and ProbeTarget.of(backend, pool) == place:
+                if backend.accepts_pinned and ProbeTarget.of(backend, pool) == place:
                     self._pool, self._decision = pool, Decision(whole)
                     now = self._listener.context.table_now
                     if session := pool.chooser.sessions.find(None, self._client, now):
@@ -947,7 +947,7 @@ class UdpFlow:
         backend = self._backend
         if backend is None or backend not in backends:
             return
-        if backend.takes_pinned or not self._is_held:  # Otherwise `end_wait` moves it.
+        if backend.accepts_pinned or not self._is_held:  # Otherwise `end_wait` moves it.
             self.move_on()
 
     def move_on(self) -> None:

@@ -166,10 +166,10 @@ int
 deliver_by_http1(FastPath *self, Exchange *exchange, const Piece *piece)
 {
     assert(exchange->stream.id == 0);
-    int takes_chunks = !exchange->facts.is_http10;
+    int accepts_chunked = !exchange->facts.is_http10;
     Span chunk =
-        takes_chunks ? piece->body : content_of(piece->body, piece->before, self->translated);
-    int needs_framing = piece->before.is_until_close && takes_chunks;
+        accepts_chunked ? piece->body : content_of(piece->body, piece->before, self->translated);
+    int needs_framing = piece->before.is_until_close && accepts_chunked;
     if (chunk.at != NULL && (needs_framing || piece->head.size)) {
         Writer out = writer_of(self->out);
         advance(&out, piece->head.size);
@@ -188,7 +188,7 @@ deliver_by_http1(FastPath *self, Exchange *exchange, const Piece *piece)
     PyObject *connection = Py_NewRef(exchange->connection);
     int is_last = exchange->is_last, may_send_more = exchange->body_bytes > 0;
     /* If the end of the connection may be that of the body, TLS has to send its close_notify. */
-    may_send_more |= !takes_chunks && records_of(connection) != NULL;
+    may_send_more |= !accepts_chunked && records_of(connection) != NULL;
     enter_phase(self, connection, HEAD_OBJECT);
     int failed = end_exchange(self, exchange, piece->counts) < 0 ||
                  (unsent.size && call_with_bytes(self, connection, "send_rest", unsent) < 0) ||

@@ -54,7 +54,7 @@
     SLOT(upstream, connect_s, float) \
     SLOT(backend, name, str) \
     SLOT(backend, whole, Backend) \
-    SLOT(backend, takes_pinned, bool) \
+    SLOT(backend, accepts_pinned, bool) \
     SLOT(backend, has_many_endpoints, bool) \
     SLOT(backend, announces, object) \
     SLOT(backend, idle, list) \

@@ -53,14 +53,14 @@ class BodyChange(Protocol):
 class ChangedBody(ABC):
     """One response whose body may change. Its pieces arrive without chunk framing."""
 
-    __slots__ = ("_change", "_is_framed", "_next", "_takes_chunks")
+    __slots__ = ("_accepts_chunked", "_change", "_is_framed", "_next")
 
-    def __init__(self, *, takes_chunks: bool, then: "ChangedBody | None" = None) -> None:
-        """Pass the output on to `then`, if given. `takes_chunks`: the client accepts chunks."""
+    def __init__(self, *, accepts_chunked: bool, then: "ChangedBody | None" = None) -> None:
+        """Pass the output on to `then`, if given. `accepts_chunked`: the client accepts chunks."""
         self._change: BodyChange | None = None
         self._is_framed = False
         self._next = then
-        self._takes_chunks = takes_chunks and then is None
+        self._accepts_chunked = accepts_chunked and then is None
 
     @abstractmethod
     def _look_at(self, response: ResponseHead, found: Found) -> tuple[bytes, BodyChange | None]:
@@ -83,7 +83,7 @@ class ChangedBody(ABC):
                 response = response.with_body(added + lines, len(body))
             else:
                 self._change = change
-                self._is_framed = self._takes_chunks
+                self._is_framed = self._accepts_chunked
                 response, body = response.with_body(added + lines, -1), self._changed(body)
         return (response, body) if self._next is None else self._next.begin(response, body)
 
@@ -108,7 +108,7 @@ class ChangedBody(ABC):
     ) -> tuple[ResponseHead, bytes]:
         """Return the start of a response that is not changed, but may be framed in chunks."""
         if response.body.length < 0:
-            self._is_framed = self._takes_chunks
+            self._is_framed = self._accepts_chunked
             response = response.in_chunks if response.body.kind is CLOSE else response
         if added:
             response = response.carrying(added + response.forward)

@@ -74,9 +74,11 @@ class PlacedAnswer(ChangedBody):
 
     __slots__ = ("_hrefs",)
 
-    def __init__(self, hrefs: WebdavUrls, *, takes_chunks: bool, then: ChangedBody | None) -> None:
+    def __init__(
+        self, hrefs: WebdavUrls, *, accepts_chunked: bool, then: ChangedBody | None
+    ) -> None:
         """Map the URLs of the response with `hrefs`."""
-        super().__init__(takes_chunks=takes_chunks, then=then)
+        super().__init__(accepts_chunked=accepts_chunked, then=then)
         self._hrefs = hrefs
 
     def _look_at(self, response: ResponseHead, found: Found) -> tuple[bytes, BodyChange | None]:

@@ -59,7 +59,7 @@ class LoginTerms(NamedTuple):
     def hold_in(self, plane: DataPlane, fingerprints: "Fingerprints") -> bool:
         """Return whether `plane` has the same listener settings, and can still use the backend."""
         backend = self.backend.find(plane)
-        if backend is None or not backend.takes_pinned or not self.fingerprint:
+        if backend is None or not backend.accepts_pinned or not self.fingerprint:
             return False
         named = (each for each in plane.settings.listeners if each.name == self.listener)
         return any(fingerprints.of(settings, plane) == self.fingerprint for settings in named)

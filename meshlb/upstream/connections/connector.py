@@ -319,7 +319,7 @@ class Connector:
         may_leave = _has_no_session(decision) and decision.pin is None
         if may_leave and self._chooser.balancer.has_alternative(backend, tried):
             self._chooser.redirect(again, tried)
-        return again if again.backend is not None and again.backend.takes_pinned else None
+        return again if again.backend is not None and again.backend.accepts_pinned else None
 
     # Connections without a task
 

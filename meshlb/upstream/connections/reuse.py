@@ -88,7 +88,7 @@ def release(upstream: Upstream, outcome: BackendOutcome, *, reusable: bool) -> N
     client, backend = upstream.client, upstream.backend
     if (
         not upstream.end_exchange(outcome, reusable=reusable)
-        or not backend.takes_pinned
+        or not backend.accepts_pinned
         or len(backend.idle) >= IDLE_CONNECTIONS_MAX
     ):
         upstream.close()

@@ -46,7 +46,7 @@ def best_endpoints(backend: Backend, failed: Collection[Backend] = ()) -> list[E
     best_rank = 0
     for endpoint in backend.endpoints:
         if endpoint not in failed and not (failed and endpoint.is_cut_off):
-            rank = 0 if endpoint.takes_pinned else 2 if endpoint.reason == NOT_PROBED else 4
+            rank = 0 if endpoint.accepts_pinned else 2 if endpoint.reason == NOT_PROBED else 4
             rank += ":" in endpoint.ip
             if not best or rank < best_rank:
                 best, best_rank = [endpoint], rank
@@ -215,7 +215,7 @@ def _pinned(
         if (
             endpoint.code == pin.backend
             and endpoint not in failed
-            and (endpoint.takes_pinned or endpoint.reason == NOT_PROBED or endpoint in here)
+            and (endpoint.accepts_pinned or endpoint.reason == NOT_PROBED or endpoint in here)
         ):
             return endpoint
     return None

@@ -50,7 +50,7 @@ async def opens_again(backend: Backend, waiting: Sized, divert: Callable[[], Non
             while True:
                 await _pause(backend, waiting)
                 if not await _is_refused(backend, sock):
-                    return backend.takes_pinned
+                    return backend.accepts_pinned
                 if own_time.current_time() >= until:
                     port.stays_closed = True
                     divert()
@@ -68,7 +68,7 @@ async def _pause(backend: Backend, waiting: Sized) -> None:
     """Wait for the next try. Earlier tries would use up the refusals that other ports need."""
     port = backend.udp_port
     began_at = trio.current_time()
-    while backend.takes_pinned:
+    while backend.accepts_pinned:
         await trio.sleep(TRY_EVERY_S)
         if port.stays_closed and not waiting:
             due_at = max(began_at, port.machine_tried_at) + IDLE_TRY_EVERY_S
@@ -87,7 +87,7 @@ async def _is_refused(backend: Backend, sock: socket.socket) -> bool:
     if port.refusal_gap_s:
         needed = ONE_WAY_SILENT_TRIES if port.is_one_way else SILENT_TRIES
     silent = 0
-    while silent < needed and backend.takes_pinned:
+    while silent < needed and backend.accepts_pinned:
         sent_at = trio.current_time()
         if not port.stays_closed:
             port.note_try()

@@ -315,7 +315,7 @@ class Prober:
         for backend in self._unprobed:
             unprobed.setdefault(self._watches[backend].pool, set()).add(backend)
         for pool, new in unprobed.items():
-            if any(each.takes_new for each in pool.backends.values() if each not in new):
+            if any(each.accepts_new for each in pool.backends.values() if each not in new):
                 for backend in new.intersection(pool.backends.values()):
                     arrive(backend)
 
@@ -613,7 +613,7 @@ class Prober:
                 for other in kept:
                     if not other.healthy and has_failed(other):
                         self._keep_up(other, other.reason)
-        elif reason or backend.reason or not (healthy and backend.healthy and backend.takes_new):
+        elif reason or backend.reason or not (healthy and backend.healthy and backend.accepts_new):
             _set_health(backend, watch.pool, healthy=healthy, reason=reason)
         self._unprobed.discard(backend)
         self._probed()

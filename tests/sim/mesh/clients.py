@@ -62,11 +62,11 @@ class SimBackend:
     warmth: float = 1.0
 
     @property
-    def takes_new(self) -> bool:
+    def accepts_new(self) -> bool:
         return self.is_up and self.override is BackendState.UP
 
     @property
-    def takes_pinned(self) -> bool:
+    def accepts_pinned(self) -> bool:
         return self.is_up and self.override is not BackendState.MAINTENANCE
 
 

@@ -167,7 +167,7 @@ class SimStreams:
                 self._said_at = self._owner.now()
             self._said.setdefault(link, []).append(message)
 
-    def takes_more(self, peer: NodeName) -> bool:
+    def accepts_more(self, peer: NodeName) -> bool:
         link = self.links.to(peer) if self.links is not None else None
         return link is not None and link.is_low
 

@@ -55,7 +55,7 @@ class World(DictStore):
     def send(self, peer: NodeName, message: Message) -> None:
         self.diary.append(message)
 
-    def takes_more(self, peer: NodeName) -> bool:
+    def accepts_more(self, peer: NodeName) -> bool:
         return True
 
     def peers(self) -> list[NodeName]:

@@ -25,7 +25,7 @@ class ServedTable:
     def send(self, peer: NodeName, message: Message) -> None:
         self.sent.append(message)
 
-    def takes_more(self, peer: NodeName) -> bool:
+    def accepts_more(self, peer: NodeName) -> bool:
         return not self.is_full
 
     def serve_all(self) -> None:

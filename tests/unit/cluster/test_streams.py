@@ -79,4 +79,4 @@ def test_messages_for_unknown_peers_or_unsupported_by_the_peer_are_dropped() -> 
     said.send(NodeName("stranger"), ViewMarker(1))
     said.send(B, PullRequest(1))
     said.flush()
-    assert not said.takes_more(NodeName("stranger"))
+    assert not said.accepts_more(NodeName("stranger"))

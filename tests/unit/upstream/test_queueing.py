@@ -23,7 +23,7 @@ class Busy:
 
     name = "s1"
     connections = 0
-    takes_new = takes_pinned = True
+    accepts_new = accepts_pinned = True
     precedence = (0, False)
     processes = 1
     elsewhere = 0
@@ -167,11 +167,11 @@ async def test_a_waiting_unpinned_request_takes_a_free_slot_at_another_backend(
         for number, roams in enumerate((False, True, True, True)):
             nursery.start_soon(partial(ask, number, roams=roams))
             await trio.testing.wait_all_tasks_blocked()
-        there.takes_new = False
+        there.accepts_new = False
         queues[1].limit(3, wait_s=60, roaming=roaming)
         await trio.testing.wait_all_tasks_blocked()
         assert not outcomes
-        there.takes_new = True
+        there.accepts_new = True
         queues[1].wake_next()
         await trio.testing.wait_all_tasks_blocked()
         assert outcomes == [(1, False), (2, False)]

@@ -172,7 +172,7 @@ take_turn(FastPath *self, Exchange *exchange)
     assert(!is_sent(exchange) && exchange->upstream == NULL);
     PyObject *connection = exchange->connection;
     exchange->queue_s = self->now_s - exchange->asked_at - exchange->pin_s;
-    if (GET(backend, takes_pinned, PyTuple_GET_ITEM(exchange->session, BACKEND)) != Py_True)
+    if (GET(backend, accepts_pinned, PyTuple_GET_ITEM(exchange->session, BACKEND)) != Py_True)
         return 0; /* The backend's name no longer has this address. */
     Client client = {.fd = exchange->client_fd,
                      .connection = connection,
@@ -208,7 +208,7 @@ send_to_backend(FastPath *self, const Client *client, PyObject *session, Outgoin
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     outgoing->exchange = NULL;
-    if (GET(backend, takes_pinned, backend) != Py_True)
+    if (GET(backend, accepts_pinned, backend) != Py_True)
         return 0;
     if (has_room(self, GET(backend, whole, backend)))
         return send_request(self, client, session, outgoing);

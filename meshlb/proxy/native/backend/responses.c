@@ -25,7 +25,7 @@ counts_to_end(const Exchange *exchange)
     }
     int may_end = counts != NULL && PyList_GET_SIZE(AS(Latest, counts)->ended) < ENDED_MAX &&
                   !clients_of(context)->draining && !clients_of(context)->parking &&
-                  GET(backend, takes_pinned, backend) == Py_True &&
+                  GET(backend, accepts_pinned, backend) == Py_True &&
                   (!exchange->backend.stream.id ||
                    PyList_GET_SIZE(GET(backend, idle, backend)) < IDLE_CONNECTIONS_MAX);
     return may_end ? counts : NULL;

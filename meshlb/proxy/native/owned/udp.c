@@ -60,7 +60,7 @@ static int
 takes_datagrams(const FlowPlan *plan)
 {
     PyObject *closed_ports = listener_of(plan)->closed_ports;
-    return GET(backend, takes_pinned, plan->backend) == Py_True &&
+    return GET(backend, accepts_pinned, plan->backend) == Py_True &&
            !(PyDict_GET_SIZE(closed_ports) && PyDict_GetItem(closed_ports, plan->backend));
 }
 

@@ -116,7 +116,7 @@ session_holds(FastPath *self, const Facts *facts, PyObject *session)
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     return self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)) && of_all &&
            of_all + of_key == (uint64_t)integer_at(session, MOVES) &&
-           GET(backend, takes_pinned, backend) == Py_True &&
+           GET(backend, accepts_pinned, backend) == Py_True &&
            GET(backend, has_many_endpoints, GET(backend, whole, backend)) ==
                PyTuple_GET_ITEM(session, HAS_MANY_ENDPOINTS);
 }

@@ -63,7 +63,7 @@ async def test_a_backend_tells_of_each_change_of_its_state(tmp_path: Path) -> No
     changes: list[bool] = []
 
     def make_backend(pool: PoolName, settings: BackendSettings) -> Backend:
-        backend = Backend(settings, on_change=lambda: changes.append(backend.takes_pinned))
+        backend = Backend(settings, on_change=lambda: changes.append(backend.accepts_pinned))
         return backend
 
     with trio.fail_after(PATIENCE_S):

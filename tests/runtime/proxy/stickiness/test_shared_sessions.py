@@ -30,7 +30,7 @@ async def test_sessions_begin_and_move_where_all_pools_can_serve_them(rig):
     await served(rig, "s1", b"X-Key: 0")
     for name in ("s1", "s2"):
         rig.backend(name, "ws").set_healthy(False)
-        assert rig.plane.pools["app"].chooser.balancer.takes_sessions
+        assert rig.plane.pools["app"].chooser.balancer.accepts_sessions
     await served(rig, "s1", b"X-Key: 0")
     for key in (1, 2, 3):
         await served(rig, "s3", b"X-Key: %d" % key)

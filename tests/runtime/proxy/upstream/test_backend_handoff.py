@@ -71,7 +71,7 @@ async def test_a_new_backend_that_hangs_delays_no_client_and_gets_no_session(tmp
         await answer_probe(rig, ok())
         await rig.accept_request()
         async with successor(rig, added) as next_rig:
-            assert (next_rig.backend("s1").takes_new, next_rig.backend("s2").takes_new) == (
+            assert (next_rig.backend("s1").accepts_new, next_rig.backend("s2").accepts_new) == (
                 True,
                 False,
             )

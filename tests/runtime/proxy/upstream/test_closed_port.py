@@ -20,7 +20,7 @@ def backend():
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
         sock.bind(("127.0.0.1", 0))
         address = Address(*sock.getsockname())
-        yield SimpleNamespace(address=address, udp_port=UdpPort(), takes_pinned=True, sock=sock)
+        yield SimpleNamespace(address=address, udp_port=UdpPort(), accepts_pinned=True, sock=sock)
 
 
 async def time_to_open(backend, meanwhile=lambda: None, every_s=0.5) -> float:

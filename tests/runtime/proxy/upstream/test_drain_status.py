@@ -39,13 +39,13 @@ async def test_a_backend_drains_for_as_long_as_it_asks_for_it(host: str) -> None
         Prober([upgraded]).continue_from(prober.states())
         await prober.probe_new([added])
         assert [each.backends["s0"].state for each in pools] == [BackendState.DRAINING] * 3
-        assert (backend.takes_pinned, backend.takes_new) == (True, False)
+        assert (backend.accepts_pinned, backend.accepts_new) == (True, False)
         assert await prober.probe_now(backend, pool) == "its health check asks for a drain"
         assert not prober.has_failed_lately(backend)
         for answer, state in ((200, "up"), (404, "draining"), (500, "down"), (200, "up")):
             status = answer
             await eventually(lambda state=state: backend.state == state)
-            assert backend.takes_new == (state == "up")
+            assert backend.accepts_new == (state == "up")
 
 
 async def test_a_backend_that_drains_itself_starts_no_panic() -> None:
@@ -68,6 +68,6 @@ async def test_the_other_addresses_of_a_host_name_take_the_new_clients() -> None
     backend = pool.backends["s0"]
     states = tuple(EndpointState(f"127.0.0.{at}", 0, True, False, at == 1) for at in (1, 2))
     use_endpoints(backend, states)
-    assert (backend.takes_new, endpoint_states(backend)) == (True, states)
+    assert (backend.accepts_new, endpoint_states(backend)) == (True, states)
     chosen = {pool.connector.endpoints.find_now(Decision(backend)).ip for _ in range(2)}
     assert chosen == {"127.0.0.2"}

@@ -112,7 +112,7 @@ async def test_a_panic_keeps_backends_up_until_enough_pass(tmp_path: Path) -> No
     prober = Prober([pool])
     async with running_tasks(prober.run):
         await prober.wait_first_round()
-        await eventually(lambda: first.takes_new and second.takes_new)
+        await eventually(lambda: first.accepts_new and second.accepts_new)
         assert panic_reason(pool)
         with trio.socket.socket(trio.socket.AF_UNIX) as server:
             await server.bind(str(tmp_path / "a"))
@@ -137,11 +137,11 @@ async def test_a_standby_is_told_from_a_server_that_has_stopped(option: dict[str
         pool = pool_of([address], interval="50ms", path="/primary", **option)
         (backend,) = pool.backends.values()
         nursery.start_soon(Prober([pool]).run)
-        await eventually(lambda: backend.is_standby and not backend.takes_new)
+        await eventually(lambda: backend.is_standby and not backend.accepts_new)
         role = b"stopped"
         await eventually(lambda: not backend.is_standby)
         role = b"primary"
-        await eventually(lambda: backend.takes_new)
+        await eventually(lambda: backend.accepts_new)
 
 
 @pytest.mark.parametrize("count", [3, 300])

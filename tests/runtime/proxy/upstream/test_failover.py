@@ -162,7 +162,7 @@ async def test_a_backup_loses_connections_and_sessions_when_the_primary_is_back(
             await connected(rig, "s1")
         assert rig.plane.pools["app"].reserve() == {"s2": "in reserve, as a backup"}
         await rig.reload(("close_backups = true", ""))
-        assert rig.backend("s2").takes_pinned
+        assert rig.backend("s2").accepts_pinned
 
 
 async def test_a_backup_takes_over_from_a_primary_that_refuses_connections(tmp_path, unhurried):
@@ -196,7 +196,7 @@ async def test_a_backend_is_reported_down_only_after_all_processes_have_left_it(
         have_left.set()
         await eventually(lambda: not rig.backend().healthy)
         rig.origins["s1"].open()
-        await eventually(lambda: rig.backend().takes_new)
+        await eventually(lambda: rig.backend().accepts_new)
 
 
 async def test_an_address_is_reported_down_only_after_all_processes_have_left_it(tmp_path):
@@ -218,7 +218,7 @@ async def test_an_address_is_reported_down_only_after_all_processes_have_left_it
             have_left.set()
             await eventually(lambda: not failing.healthy)
             rig.origins["s2"].open()
-            await eventually(lambda: failing.takes_new)
+            await eventually(lambda: failing.accepts_new)
         await rig.leave()
 
 

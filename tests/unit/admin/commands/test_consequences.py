@@ -9,7 +9,7 @@ from meshlb.model import BackendState
 
 class Version:
     def __init__(self, name: str, state: BackendState) -> None:
-        balancer = SimpleNamespace(takes_sessions=state is BackendState.UP)
+        balancer = SimpleNamespace(accepts_sessions=state is BackendState.UP)
         self.name, self.chooser = name, SimpleNamespace(balancer=balancer)
         usual = {"is_sticky": True, "healthy": True, "weight": 1, "weight_override": None}
         self.backends = {"s1": SimpleNamespace(name="s1", admin_state=state, **usual)}

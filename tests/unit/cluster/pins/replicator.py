@@ -42,7 +42,7 @@ class Replicator:
     def send(self, peer: NodeName, message: Message) -> None:
         self.sent.append((peer, message))
 
-    def takes_more(self, peer: NodeName) -> bool:
+    def accepts_more(self, peer: NodeName) -> bool:
         return peer not in self.full
 
     def said(self, peer: NodeName) -> list[Message]:

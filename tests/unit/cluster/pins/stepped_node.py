@@ -27,7 +27,7 @@ class SteppedNode:
     def send(self, peer: NodeName, message: Message) -> None:
         self.sent.append(message)
 
-    def takes_more(self, peer: NodeName) -> bool:
+    def accepts_more(self, peer: NodeName) -> bool:
         return True
 
     def peers(self) -> list[NodeName]:

@@ -29,8 +29,8 @@ SET_SID = b"Date: now\r\nSet-Cookie: sid=7; Path=/\r\n"
 @dataclass
 class Backend:
     name: BackendName
-    takes_new: bool = True
-    takes_pinned: bool = True
+    accepts_new: bool = True
+    accepts_pinned: bool = True
     is_full: bool = False
     precedence: tuple[int, bool] = (0, False)
     is_sticky: bool = True

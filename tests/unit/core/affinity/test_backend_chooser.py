@@ -58,9 +58,9 @@ def test_a_preferred_backend_is_used_unless_a_pin_overrides_it():
     ]
     assert ask(b"X-Key: k").proposal.backend == "s3"
     assert backend_name(pool.ask()) == "s2"
-    near.takes_new = False
+    near.accepts_new = False
     assert backend_name(ask()) != "s3"
-    near.takes_new, pool.backends["s3"] = True, Backend(BackendName("s3"))
+    near.accepts_new, pool.backends["s3"] = True, Backend(BackendName("s3"))
     assert ask().backend is not near
 
 
@@ -151,7 +151,7 @@ def test_a_new_key_is_proposed_and_followed_once_it_is_settled():
 def test_a_pin_to_an_unavailable_backend_gets_a_proposal_to_move():
     pool = FakePool(HEADER)
     pool.settled(pool.ask(b"X-Key: k"), pin_of("s2", epoch=7))
-    pool.backends["s2"].takes_new = pool.backends["s2"].takes_pinned = False
+    pool.backends["s2"].accepts_new = pool.backends["s2"].accepts_pinned = False
     decision = pool.ask(b"X-Key: k")
     assert decision.backend is None
     assert decision.proposal.backend != "s2"
@@ -161,7 +161,7 @@ def test_a_pin_to_an_unavailable_backend_gets_a_proposal_to_move():
 def test_a_draining_backend_keeps_its_pins_and_is_never_proposed():
     pool = FakePool(HEADER)
     pool.settled(pool.ask(b"X-Key: k"), pin_of("s1"))
-    pool.backends["s1"].takes_new = False
+    pool.backends["s1"].accepts_new = False
     assert backend_name(pool.ask(b"X-Key: k")) == "s1"
     assert "s1" not in {pool.ask(b"X-Key: %d" % n).proposal.backend for n in range(6)}
 
@@ -170,7 +170,7 @@ def test_a_draining_backend_keeps_its_pins_and_is_never_proposed():
 def test_without_an_available_backend_there_is_no_decision_or_proposal(rules):
     pool = FakePool(*rules)
     for backend in pool.backends.values():
-        backend.takes_new = backend.takes_pinned = False
+        backend.accepts_new = backend.accepts_pinned = False
     decision = pool.ask(b"X-Key: k")
     assert (decision.backend, decision.proposal, decision.cookie) == (None, None, None)
     assert pool.table.pins == {}
@@ -222,7 +222,7 @@ def test_routing_without_the_pin_picks_another_backend_and_leaves_the_pin():
 
 def test_a_settled_pin_of_an_unusable_or_unknown_backend_is_not_followed():
     pool = FakePool(HEADER)
-    pool.backends["s2"].takes_pinned = False
+    pool.backends["s2"].accepts_pinned = False
     for backend in ("s2", "removed"):
         decision = pool.settled(pool.ask(b"X-Key: " + backend.encode()), pin_of(backend))
         assert decision.backend is None
@@ -350,7 +350,7 @@ def test_the_cookie_decides_while_the_backend_of_an_issued_id_is_down():
     pool = FakePool(COOKIE)
     cookie = cookie_field(pool.ask())
     issue(pool, "s3", sid=b"7")
-    pool.backends["s3"].takes_pinned = False
+    pool.backends["s3"].accepts_pinned = False
     assert backend_name(pool.ask(cookie, target=b"/?sid=7")) == "s1"
 
 
@@ -531,7 +531,7 @@ def test_the_move_of_a_pin_changes_only_the_count_of_its_own_key():
 def test_a_move_that_only_the_cookie_knows_of_is_proposed_again_with_the_same_backend():
     pool = FakePool(COOKIE)
     first = pool.ask()
-    pool.backends["s1"].takes_pinned = pool.backends["s1"].takes_new = False
+    pool.backends["s1"].accepts_pinned = pool.backends["s1"].accepts_new = False
     moved = pool.settled(pool.ask(cookie_field(first)), pin_of("s3", epoch=1))
     pool.table.pins[first.key] = pin_of("s1")  # The move was a local pin, which has ended.
     assert {pool.ask(cookie_field(moved)).proposal.backend for _ in range(3)} == {"s3"}
@@ -541,7 +541,7 @@ def test_a_session_that_has_to_move_keeps_the_date_at_which_it_began():
     pool = FakePool(COOKIE)
     first = pool.ask()
     pool.table.pins.clear()
-    pool.backends["s1"].takes_pinned = pool.backends["s1"].takes_new = False
+    pool.backends["s1"].accepts_pinned = pool.backends["s1"].accepts_new = False
     moved = pool.settled(
         pool.ask(cookie_field(first), now=NOW + 60), pin_of("s2", epoch=1), NOW + 60
     )
@@ -595,7 +595,7 @@ def test_only_another_backend_of_the_same_precedence_is_an_alternative():
     s3.precedence = (1, False)
     assert pool.chooser.balancer.has_alternative(s1)
     assert not pool.chooser.balancer.has_alternative(s1, failed=[s2.name])
-    s2.takes_new = False
+    s2.accepts_new = False
     assert not pool.chooser.balancer.has_alternative(s1)
     assert pool.chooser.balancer.has_alternative(s3)
 

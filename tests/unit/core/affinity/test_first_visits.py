@@ -137,7 +137,7 @@ def test_a_first_request_that_ends_at_a_backend_without_sessions_gets_no_cookie(
 def test_a_cookie_that_comes_back_to_a_draining_backend_stays_there():
     pool = FakePool(COOKIE)
     first = pool.ask()
-    pool.backends["s1"].takes_new = False
+    pool.backends["s1"].accepts_new = False
     assert backend_name(pool.ask(cookie_field(first))) == "s1"
 
 
@@ -145,7 +145,7 @@ def test_a_cookie_that_comes_back_to_a_draining_backend_stays_there():
 def test_a_cookie_of_an_unusable_backend_gets_its_pin_before_it_moves(is_removed):
     pool = FakePool(COOKIE)
     first = pool.ask()
-    pool.backends["s1"].takes_new = pool.backends["s1"].takes_pinned = False
+    pool.backends["s1"].accepts_new = pool.backends["s1"].accepts_pinned = False
     if is_removed:
         del pool.backends["s1"]
     proposal = pool.ask(cookie_field(first)).proposal

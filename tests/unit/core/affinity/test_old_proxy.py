@@ -23,12 +23,12 @@ def cookie(part: str) -> OldCookie:
 )
 def test_a_backup_with_the_same_cookie_is_named_only_while_the_server_is_down(part, value):
     backends = {
-        name: SimpleNamespace(name=name, drained_at=0, takes_pinned=True, is_sticky=True)
+        name: SimpleNamespace(name=name, drained_at=0, accepts_pinned=True, is_sticky=True)
         for name, *_ in SERVERS
     }
     for name in ("s1", "spare"):
         assert cookie(part).find(value, backends, now=0, ttl_s=1).name == name
-        backends[name].takes_pinned = False
+        backends[name].accepts_pinned = False
     assert cookie(part).find(value, backends, now=0, ttl_s=1) is None
 
 

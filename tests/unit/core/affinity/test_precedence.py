@@ -36,7 +36,7 @@ def where(pool: FakePool, count: int = 6) -> set[str | None]:
 
 def take_out(pool: FakePool, *names: str) -> None:
     for each in pool.backends.values():
-        each.takes_new = each.takes_pinned = each.name not in names
+        each.accepts_new = each.accepts_pinned = each.name not in names
     pool.chooser.balancer.backends_changed()
 
 

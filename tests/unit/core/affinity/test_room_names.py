@@ -34,7 +34,7 @@ class Pool:
 
     def __init__(self, table, *rules, merges=True, balance="round-robin", name="app", before=None):
         self.name, self.table, self.names = name, table, RoomNames(rules, before)
-        usable = {"takes_new": True, "takes_pinned": True, "is_sticky": True}
+        usable = {"accepts_new": True, "accepts_pinned": True, "is_sticky": True}
         self.backends = {
             each: SimpleNamespace(name=each, precedence=(0, False), weight=1, warmth=1, **usable)
             for each in ("s1", "s2", "s3")

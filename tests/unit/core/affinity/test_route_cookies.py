@@ -28,7 +28,7 @@ def test_a_cookie_whose_pin_was_lost_and_whose_backend_is_down_moves_with_its_ag
     pool = FakePool(COOKIE)
     first = pool.ask()
     pool.table.pins.clear()
-    pool.backends["s1"].takes_new = pool.backends["s1"].takes_pinned = False
+    pool.backends["s1"].accepts_new = pool.backends["s1"].accepts_pinned = False
     again = pool.ask(cookie_field(first), now=NOW + 60)
     assert (again.proposal.key, again.proposal.moved_from) == (first.key, "s1")
     pool.settled(again, pin_of("s2", epoch=1), now=NOW + 61)
@@ -65,7 +65,7 @@ def test_a_session_that_is_over_begins_elsewhere_where_its_backend_takes_no_new_
     if fate == "gone":
         del pool.backends[old]
     else:
-        pool.backends[old].takes_new = False
+        pool.backends[old].accepts_new = False
     again = pool.ask(cookie_field(first), now=NOW + 3_600)
     assert again.proposal.backend not in (old, "")
 

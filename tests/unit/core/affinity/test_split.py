@@ -96,7 +96,7 @@ class Node:
 
     def set_up(self, pool: str, is_up: bool) -> None:
         backend = self.pools[pool].backend
-        backend.takes_new = backend.takes_pinned = is_up
+        backend.accepts_new = backend.accepts_pinned = is_up
 
     def visit(self, client: Client, *, forced: str = "") -> str:
         """Return the pool that serves `client`; `forced` is that of a route without a split."""
@@ -279,7 +279,7 @@ def test_weight_0_takes_no_sessions_even_from_a_pool_that_is_down(
 
 def test_a_draining_pool_keeps_its_sessions_and_gets_no_new_ones() -> None:
     node, client = on_canary((HEADER,))
-    node.weigh(stable=1, canary=1_000).pools["canary"].backend.takes_new = False
+    node.weigh(stable=1, canary=1_000).pools["canary"].backend.accepts_new = False
     assert [node.visit(client), node.visit(Client("bob"))] == ["canary", "stable"]
     assert node.split.shares == {"stable": 1.0, "canary": 0.0}
 

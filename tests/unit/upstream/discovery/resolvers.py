@@ -126,7 +126,7 @@ class DiscoveredPool:
     @property
     def open(self) -> list[str]:
         """Those that take new sessions."""
-        return [b.name for b in self.pool.backends.values() if b.takes_new]
+        return [b.name for b in self.pool.backends.values() if b.accepts_new]
 
     @property
     def first(self) -> list[str]:
@@ -136,7 +136,7 @@ class DiscoveredPool:
     @property
     def held(self) -> list[str]:
         """Those that keep the sessions that they have."""
-        return [b.name for b in self.pool.backends.values() if b.takes_pinned]
+        return [b.name for b in self.pool.backends.values() if b.accepts_pinned]
 
 
 def pool_of(addresses: list[str], **health: str) -> Pool:

@@ -159,7 +159,7 @@ async def test_a_backend_is_up_while_one_endpoint_is_and_reports_the_failed_ones
     first, second = node.backend.endpoints
     first.reason = "connection refused"
     first.set_healthy(False)
-    assert node.backend.takes_new
+    assert node.backend.accepts_new
     assert node.backend.reason == f"{A}: connection refused"
     second.reason = "answered 500"
     second.set_healthy(False)
@@ -197,9 +197,9 @@ async def test_endpoints_share_the_backends_admin_state_and_connection_count() -
     endpoint.leave()
     assert node.backend.connections == 0
     node.backend.set_admin_state(BackendState.MAINTENANCE)
-    assert not endpoint.takes_pinned
+    assert not endpoint.accepts_pinned
     node.backend.set_admin_state(BackendState.UP)
-    assert endpoint.takes_pinned
+    assert endpoint.accepts_pinned
 
 
 async def test_a_session_that_an_endpoint_issues_is_pinned_to_that_endpoint() -> None:

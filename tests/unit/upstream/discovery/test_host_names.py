@@ -72,7 +72,7 @@ async def test_a_backend_follows_dns_changes_and_ignores_the_order_of_records(
     names.places = [B]
     await some_looks()
     assert scene.backend.endpoints == [before[1]], "what stays is the same, with its connections"
-    assert not before[0].takes_pinned, "nothing begins where the name leads no longer"
+    assert not before[0].accepts_pinned, "nothing begins where the name leads no longer"
     assert scene.backend.healthy
 
 

@@ -177,7 +177,7 @@ async def test_a_reload_with_a_name_that_leads_nowhere_keeps_the_backends(
     scene.error = "there is no such name"
     await scene.discoverer.look_up_new([prepared])
     prepared.replace(scene.pool)
-    assert [b.name for b in prepared.backends.values() if b.takes_new] == ["app-0", "app-1"]
+    assert [b.name for b in prepared.backends.values() if b.accepts_new] == ["app-0", "app-1"]
 
 
 # Pins to backends that this node does not know
@@ -202,7 +202,7 @@ async def test_a_pin_to_a_pod_that_only_other_nodes_know_finds_it(
     found = await met(scene, "app-7")
     assert found is scene.backend("app-7")
     assert str(found.address) == "app-7.app.test:80"
-    assert (found.takes_pinned, found.takes_new) == (True, False)
+    assert (found.accepts_pinned, found.accepts_new) == (True, False)
 
     scene.services.append(pod(7))
     await trio.sleep(scene.ttl_s)
