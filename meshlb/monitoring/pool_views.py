@@ -82,7 +82,7 @@ class PoolViews:
         def view(pool: Pool) -> PoolView:
             why, reserve = failing.get(pool.name, {}), pool.reserve()
             tier = pool.chooser.balancer.first[0]
-            kept = {each.whole for each in kept_by_panic(pool) if each.healthy}
+            kept = {each.configured_backend for each in kept_by_panic(pool) if each.healthy}
             backends = tuple(
                 BackendView(
                     name=backend.name,

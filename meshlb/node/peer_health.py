@@ -150,7 +150,11 @@ class PeerHealthChecks:
             is_ordered_out = found.admin_state is BackendState.MAINTENANCE or found.is_retired
             is_idle_backup = found.is_cut_off and found.healthy and not found.is_falling
             return None if is_ordered_out or is_idle_backup else found
-        if found is None or found.admin_state is not BackendState.UP or not is_shared(found.whole):
+        if (
+            found is None
+            or found.admin_state is not BackendState.UP
+            or not is_shared(found.configured_backend)
+        ):
             return None
         return found
 
@@ -242,7 +246,7 @@ class PeerHealthChecks:
 
     def _rest_counts(self, backend: Backend) -> bool:
         """Return whether requests that failed only at this node may move the rooms of `backend`."""
-        pool = self._pools().get(backend.whole.pool)
+        pool = self._pools().get(backend.configured_backend.pool)
         # With `close_backups` the other nodes would move them back at once.
         return self._watch.prober.rests(backend) and not (pool and pool.settings.close_backups)
 
@@ -260,7 +264,9 @@ class PeerHealthChecks:
         health.stalled_at = min(health.stalled_at, now)
         # A member that does not answer may still have clients of these rooms at the backend.
         is_blind = not await answer_of(self.call_roll)
-        is_empty = not is_blind and (backend.is_cut_off or not self._is_in_use(backend.whole))
+        is_empty = not is_blind and (
+            backend.is_cut_off or not self._is_in_use(backend.configured_backend)
+        )
         if is_empty or await refuses(backend.address):
             health.kept_until = None
         elif is_blind and not mesh.is_quorate and mesh.count > 2:

@@ -64,7 +64,11 @@ class RoomWaits:
         if is_endpoint(old.backend):
             by_code = {each.code: each for b in pool.backends.values() for each in b.endpoints}
             server, target = by_code.get(old.backend), by_code.get(new.backend)
-            if server is not None and target is not None and server.whole is not target.whole:
+            if (
+                server is not None
+                and target is not None
+                and server.configured_backend is not target.configured_backend
+            ):
                 return  # The room has waited when it changed its backend.
         address = None if server is None else server.address
         self._left.setdefault(key, {})[old.backend] = Departure(now + wait_s, address)

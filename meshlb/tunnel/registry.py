@@ -246,7 +246,9 @@ class Tunnels:
         backend.record(BackendVerdict.GOOD)
         rule = decision.rule
         ttl_s, label = (None, "") if rule is None else (rule.ttl_s, rule.label)
-        terms = self.terms_of(backend.whole, ttl_s, idle_s, is_websocket, host, place, label)
+        terms = self.terms_of(
+            backend.configured_backend, ttl_s, idle_s, is_websocket, host, place, label
+        )
         key = decision.key if rule is not None else None
         kept = self.shared(admission)
         fast_path = self._reactor.fast_path

@@ -47,8 +47,19 @@ class RoomPlace(NamedTuple):
     @classmethod
     def at(cls, backend: Backend, key: SessionKey, rule: str, ttl_s: float) -> "RoomPlace":
         """Return the place of a connection to `backend`, which may be an endpoint."""
-        whole, ip = backend.whole, backend.ip if isinstance(backend, Endpoint) else ""
-        return cls(key, whole.pool, rule, float(ttl_s), whole.name, str(whole.address), ip)
+        configured_backend, ip = (
+            backend.configured_backend,
+            backend.ip if isinstance(backend, Endpoint) else "",
+        )
+        return cls(
+            key,
+            configured_backend.pool,
+            rule,
+            float(ttl_s),
+            configured_backend.name,
+            str(configured_backend.address),
+            ip,
+        )
 
 
 class RoomReport(NamedTuple):

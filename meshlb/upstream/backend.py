@@ -135,7 +135,8 @@ class Backend:
         is_named: whether the address is a host name, so that connections belong to `endpoints`.
         place: the address to connect to; None if `is_named`.
         endpoints: the addresses of the host name; empty before it has been looked up.
-        whole: for an endpoint, the backend that it belongs to; else the backend itself.
+        configured_backend: for an endpoint, the backend that it belongs to; else the backend
+            itself.
         has_many_endpoints: whether the name has ever had several addresses (IPv6 ones count only
             without IPv4), so that each session is pinned to one of them.
         turn: counts requests without a session, which use the endpoints in turn; None before the
@@ -171,7 +172,7 @@ class Backend:
 
     # The C code reads these slots; see `proxy/native/slots.h`.
     name: BackendName
-    whole: "Backend"
+    configured_backend: "Backend"
     accepts_pinned: bool
     has_many_endpoints: bool
     announces: ProxyVersion | None
@@ -194,6 +195,7 @@ class Backend:
         "announces",
         "asks_for_drain",
         "capacity",
+        "configured_backend",
         "configured_weight",
         "connections",
         "cut_off_at",
@@ -231,7 +233,6 @@ class Backend:
         "warmth",
         "weight",
         "weight_override",
-        "whole",
     )
 
     def __init__(
@@ -271,7 +272,7 @@ class Backend:
         self.place: SocketAddress | UnixSocketAddress | None = known_place(settings.address)
         self.is_named = self.place is None
         self.endpoints: list[Endpoint] = []
-        self.whole = self
+        self.configured_backend = self
         self.has_many_endpoints = False
         self.turn: int | None = None
         # Load
@@ -398,7 +399,8 @@ class Backend:
         """Mark a failed backend whose connections are being closed before it is reported down."""
         self.is_falling = is_falling
         self._derive()
-        self.whole.on_state(self.whole)  # A pool does not follow endpoints.
+        # A pool does not follow endpoints.
+        self.configured_backend.on_state(self.configured_backend)
 
     def set_cut_off(self, ips: tuple[str, ...]) -> None:
         """Set the addresses at which no connection may stay open; the caller closes them."""
@@ -410,7 +412,7 @@ class Backend:
     @property
     def is_cut_off(self) -> bool:
         """Whether no connection may stay open here."""
-        return ALL_ADDRESSES in (self.cut_off_at, self.whole.cut_off_at)
+        return ALL_ADDRESSES in (self.cut_off_at, self.configured_backend.cut_off_at)
 
     @property
     def is_ready(self) -> bool:
@@ -492,7 +494,7 @@ class Backend:
     @property
     def is_full(self) -> bool:
         """Whether new requests have to wait."""
-        capacity = self.whole.capacity
+        capacity = self.configured_backend.capacity
         return capacity is not None and capacity.is_full
 
     @property
@@ -521,19 +523,19 @@ class Backend:
 
     def enter(self) -> None:
         """Count an exchange, a tunnel or a flow that begins, or an attempt to connect for one."""
-        whole = self.whole
-        whole.connections += 1
-        if whole.shared_count is not None:
-            whole.shared_count[0] += 1
+        configured_backend = self.configured_backend
+        configured_backend.connections += 1
+        if configured_backend.shared_count is not None:
+            configured_backend.shared_count[0] += 1
 
     def leave(self, outcome: BackendOutcome = UNUSED) -> None:
         """End a use that began with `enter`, and judge the backend by its `outcome`."""
-        whole = self.whole
-        whole.connections -= 1
-        if whole.shared_count is not None:
-            whole.shared_count[0] -= 1
-        if whole.capacity is not None:
-            whole.capacity.wake_next()
+        configured_backend = self.configured_backend
+        configured_backend.connections -= 1
+        if configured_backend.shared_count is not None:
+            configured_backend.shared_count[0] -= 1
+        if configured_backend.capacity is not None:
+            configured_backend.capacity.wake_next()
         status = outcome.status
         if status >= FAILURE_STATUS_MIN and status not in UNSUPPORTED:
             self.record(BackendVerdict.FAILED)
@@ -551,12 +553,12 @@ class Backend:
             return  # The node has ended this use itself, so the backend is not to blame.
         self.failures += 1
         if verdict is BackendVerdict.UNREACHED or self.is_exhausting:
-            self.whole.on_failure(self)
+            self.configured_backend.on_failure(self)
 
     @property
     def is_exhausting(self) -> bool:
         """Whether the consecutive failures have just reached a multiple of `patience`."""
-        patience = self.whole.patience
+        patience = self.configured_backend.patience
         return patience > 0 and self.failures > 0 and self.failures % patience == 0
 
     def close_idle(self, *, since: float = math.inf) -> None:
@@ -574,7 +576,7 @@ class Backend:
 
 
 class Endpoint(Backend):
-    """One address of the host name of the backend `whole`, which counts its connections.
+    """One address of the host name of `configured_backend`, which counts its connections.
 
     Attributes:
         since_ms: wall-clock time at which the name got this address; 0 if it had it at the first
@@ -584,25 +586,27 @@ class Endpoint(Backend):
 
     __slots__ = ("code", "ip", "since_ms")
 
-    def __init__(self, whole: Backend, ip: str, since_ms: int) -> None:
+    def __init__(self, configured_backend: Backend, ip: str, since_ms: int) -> None:
         """Create an endpoint that has not been probed yet."""
-        settings = {"name": whole.name, "address": str(whole.address)}
+        settings = {"name": configured_backend.name, "address": str(configured_backend.address)}
         super().__init__(BackendSettings.model_validate(settings))
-        self.address = ResolvedAddress(whole.address.host, whole.address.port, ip)
+        self.address = ResolvedAddress(
+            configured_backend.address.host, configured_backend.address.port, ip
+        )
         self.place = known_place(self.address)
         self.is_named = False
-        self.whole = whole
+        self.configured_backend = configured_backend
         self.ip = ip
         self.since_ms = since_ms
         self.code = code_of(ip)
         self.reason = NOT_PROBED
         super().set_healthy(False)
-        self.set_admin_state(whole.admin_state)
+        self.set_admin_state(configured_backend.admin_state)
 
     def set_healthy(self, healthy: bool) -> None:
         """Record whether the endpoint can serve, and derive the health of its backend."""
         super().set_healthy(healthy)
-        self.whole.derive_health()
+        self.configured_backend.derive_health()
 
 
 def is_endpoint(name: BackendName) -> bool:

@@ -166,7 +166,7 @@ class ReportedHealth:
 
     def report_failure(self, backend: Backend) -> None:
         """Report a failure to the member, which checks the backend at once, or pauses it."""
-        now, pool = trio.current_time(), self._pools.get(backend.whole)
+        now, pool = trio.current_time(), self._pools.get(backend.configured_backend)
         is_known = now < self._reported_at.get(backend, -math.inf) + REPORT_EVERY_S
         if pool is None or (is_known and not backend.is_exhausting):
             return
@@ -186,7 +186,9 @@ class ReportedHealth:
         for backend in [b for b, name in self._pools.items() if among is None or name in among]:
             del self._pools[backend]
         self._pools |= {b: pool.name for pool in pools for b in pool.backends.values()}
-        self._reported_at = {b: at for b, at in self._reported_at.items() if b.whole in self._pools}
+        self._reported_at = {
+            b: at for b, at in self._reported_at.items() if b.configured_backend in self._pools
+        }
 
 
 GRACE_S: Final = 2.0

@@ -52,7 +52,9 @@ def _of_backends(pool: Pool) -> Iterator[Expiry]:
     ageing = {} if tls is None else tls.ageing
     for each in probe_targets(pool.backends.values()) if ageing else ():
         if period := ageing.get(each.address):
-            what = f"certificate chain of backend {each.whole.name} of pool {pool.name}"
+            what = (
+                f"certificate chain of backend {each.configured_backend.name} of pool {pool.name}"
+            )
             yield _expiry(str(each.address), what, *period, "renew it at the backend")
 
 

@@ -57,7 +57,11 @@ class BackendNetwork:
         targets = probe_targets(backend for _, backend in self._serving.backends())
         for _, each in zip(range(CANDIDATES_MAX), targets, strict=False):
             # Skip host names, Unix sockets and other zones; `place[1]` is a path or (IP, port).
-            if each.place is None or isinstance(each.place[1], str) or each.whole.precedence[1]:
+            if (
+                each.place is None
+                or isinstance(each.place[1], str)
+                or each.configured_backend.precedence[1]
+            ):
                 continue
             ip = each.place[1][0]
             if not is_loopback(ip) and (each.healthy or self._pings.state(ip) in _CHECKS):

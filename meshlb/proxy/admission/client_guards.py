@@ -216,7 +216,9 @@ class Guards:
             pools = self.pools_for(admission)
             # The tunnel is in a room: its key is shared with clients that must use one backend.
             # `target` is its pool only if there is a `head`.
-            own = (admission.head and admission.target) or tunnel.terms.backend.whole.pool
+            own = (
+                admission.head and admission.target
+            ) or tunnel.terms.backend.configured_backend.pool
             if pools and own not in pools:
                 tunnel.reroute()
 

@@ -43,8 +43,10 @@ class CutOffServer:
         """Return whether `backend`, which may be an endpoint, leads to this server."""
         if not isinstance(backend, Backend):
             return False
-        whole = backend.whole
-        if whole.pool != self.pool or not (whole.is_retired or self.name in (None, whole.name)):
+        configured_backend = backend.configured_backend
+        if configured_backend.pool != self.pool or not (
+            configured_backend.is_retired or self.name in (None, configured_backend.name)
+        ):
             return False
         if (
             isinstance(backend, Endpoint)
@@ -52,7 +54,7 @@ class CutOffServer:
             and backend.ip not in self.ips
         ):
             return False
-        return str(whole.address) == self.address
+        return str(configured_backend.address) == self.address
 
 
 class CutOffs:

@@ -90,11 +90,15 @@ class BackendTurns:
         for pool in pools:
             chooser, connector, meter = pool.chooser, pool.connector, pool.connector.meter
             decision = chooser.begin_unrecorded(table_now, url)
-            if decision is None or (whole := decision.backend) is None:
+            if decision is None or (configured_backend := decision.backend) is None:
                 break
-            backend = connector.endpoints.find_now(decision) if whole.endpoints else whole
+            backend = (
+                connector.endpoints.find_now(decision)
+                if configured_backend.endpoints
+                else configured_backend
+            )
             if backend is None:
-                chooser.balancer.put_back(whole)
+                chooser.balancer.put_back(configured_backend)
                 break
             if decision.cookie is None:
                 fields = (backend, connector, meter, decision, b"", _UNPINNED, b"", math.inf)
@@ -121,10 +125,10 @@ class BackendTurns:
         """
         self.prepared += unused
         for session in self.prepared:
-            whole = session.backend.whole
-            self._balancers[session.connector].put_back(whole)
+            configured_backend = session.backend.configured_backend
+            self._balancers[session.connector].put_back(configured_backend)
             if not session.key:
-                session.connector.endpoints.put_back(whole)
+                session.connector.endpoints.put_back(configured_backend)
         if self.prepared:
             if isinstance(self._target, Split):
                 self._target.put_back(len(self.prepared))

@@ -314,7 +314,8 @@ class Decisions:
             # This is `moves_of`, inlined; `moves[0]` counts changes that affect all pins.
             or session.moves != (moves[0] and moves[0] + moves[session.place])
             or not session.backend.accepts_pinned
-            or session.backend.whole.has_many_endpoints is not session.has_many_endpoints
+            or session.backend.configured_backend.has_many_endpoints
+            is not session.has_many_endpoints
         ):
             return None
         return session
@@ -342,7 +343,7 @@ class Decisions:
             self.sessions.pop(key, None)
             return None
         until, check_logins_from, moves = terms
-        if has_many_endpoints := backend.whole.has_many_endpoints:
+        if has_many_endpoints := backend.configured_backend.has_many_endpoints:
             until = min(until, pool.connector.endpoints.stays_until(decision, backend))
         rule, other_place = decision.rule, 0
         for other_rule, other_key in decision.other_keys:

@@ -133,7 +133,9 @@ class BackendSearch:
     def _route(self, pool: Pool, now: float) -> Decision[Backend]:
         kept = self._exchange.kept
         if kept is not None and (endpoint := kept.login_endpoint) is not None:
-            return pool.chooser.route_favouring(endpoint.whole, self._request, self._client, now)
+            return pool.chooser.route_favouring(
+                endpoint.configured_backend, self._request, self._client, now
+            )
         return pool.chooser.route(self._request, self._client, now)
 
     async def _route_in_upgrade(self, pool: Pool) -> None:

@@ -61,7 +61,7 @@ def find_connection(
     backend = decision.backend
     if (
         backend is None
-        or (backend.whole.capacity is not None and backend.is_full)
+        or (backend.configured_backend.capacity is not None and backend.is_full)
         or backend.endpoints
         or request.upgrade
         or exchange.kept is not None

@@ -28,7 +28,7 @@ def _end(exchange: Exchange, backend: Backend, is_leaving: IsLeaving) -> None:
     upstream, decision = exchange.upstream, exchange.state.decision
     if upstream is None or exchange.method != b"GET":
         return
-    own = upstream.backend.whole
+    own = upstream.backend.configured_backend
     is_replaced = own.is_retired and (own.name, own.address) == (backend.name, backend.address)
     key = None if decision is None else decision.key
     if decision is not None and backend.admin_state is BackendState.UP:

@@ -44,8 +44,8 @@ it midway. A *split* divides a route's sessions among pools. A *room* is all cli
 session key. To *learn* is to pin a session id that a backend issues in a response. A client *logs
 in* on a backend connection by NTLM or Negotiate, which reserves that connection for it.
 
-A backend with several IP addresses has an endpoint for each; `backend.whole` is always the
-configured backend, which pins refer to.
+A backend with several IP addresses has an endpoint for each; `backend.configured_backend` is always
+the backend that pins refer to.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -230,7 +230,7 @@ class Exchange(ResponseReceiver):
             if route.split is not None:
                 state.route = route.versions[known.connector]
             state.connector, state.decision = known.connector, known.decision
-            state.pinned_to = known.backend.whole.name
+            state.pinned_to = known.backend.configured_backend.name
             find_connection(self, known.decision, request)
         # A request that is not `IDLE` has waited, and a reload may have changed its route.
         elif state.phase is not IDLE and not (dispatch := state.ensure_dispatch()).recheck():
@@ -504,7 +504,7 @@ class Exchange(ResponseReceiver):
         tried = () if state.retries is None else state.retries.discarded
         if not any(f.wants_retry(response, len(tried)) for f in state.route.filters.wants_retry):
             return False
-        backend = upstream.backend.whole
+        backend = upstream.backend.configured_backend
         tried += (backend.name,)
         if (decision := state.connector.decide_retry(state.decision, tried)) is None:
             return False

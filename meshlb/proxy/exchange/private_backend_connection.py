@@ -28,12 +28,12 @@ class PrivateBackendConnection(NamedTuple):
 
     def pool_among(self, pools: Iterable[Pool]) -> Pool | None:
         """Return the pool that has the backend of this connection."""
-        backend = self.upstream.backend.whole
+        backend = self.upstream.backend.configured_backend
         return next((pool for pool in pools if pool.backends.get(backend.name) is backend), None)
 
     def decide_as_before(self, pool: Pool) -> Decision[Backend] | None:
         """Decide on the same backend without a stick table; None if `pool` lacks that backend."""
-        backend = self.upstream.backend.whole
+        backend = self.upstream.backend.configured_backend
         if pool.backends.get(backend.name) is not backend:
             return None
         before = self.decision or Decision(None)

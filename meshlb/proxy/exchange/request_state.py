@@ -251,7 +251,7 @@ class RequestState:
         if session is not None:
             self.decision = session.decision
             had_pin = session.counted is Count.PINS_HIT
-            self.pinned_to = session.backend.whole.name if had_pin else ""
+            self.pinned_to = session.backend.configured_backend.name if had_pin else ""
 
     def reset_unread(self) -> None:
         """Begin with a request whose head could not be parsed."""

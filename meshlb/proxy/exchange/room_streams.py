@@ -74,7 +74,7 @@ def _join(exchange: RoomExchange) -> None:
     if upstream is None or request is None or decision is None or request.upgrade:
         return
     rooms, key, rule = exchange.context.clients.tunnels.rooms, decision.key, decision.rule
-    pool = upstream.backend.whole.pool
+    pool = upstream.backend.configured_backend.pool
     if not (key and rule and (rule.is_shared or rooms.is_shared(pool, rule.label))):
         return
     is_stream = is_conversation(request) or (upstream.sends_events and request.method == b"GET")

@@ -944,9 +944,9 @@ class Http1Connection(ReactorStream, ClientConnection):
         upstream = self.exchange.upstream
         kept = self.exchange.kept
         if upstream is not None and upstream.logs_in:
-            return upstream.backend.whole
+            return upstream.backend.configured_backend
         endpoint = None if kept is None else kept.login_endpoint
-        return None if endpoint is None else endpoint.whole
+        return None if endpoint is None else endpoint.configured_backend
 
     @property
     def partial_request(self) -> bytes:

@@ -81,7 +81,9 @@ class WebSocketPlan(TunnelPlan):
         pool, tunnels = route.pool, context.clients.tunnels
         assert pool is not None
         idle_s, place = context.tunnel_idle_s(pool), place_of(pool, backend, route.name)
-        terms = tunnels.terms_of(backend.whole, ttl_s, idle_s, True, context.clients, place, rule)
+        terms = tunnels.terms_of(
+            backend.configured_backend, ttl_s, idle_s, True, context.clients, place, rule
+        )
         super().__init__(tunnels.owned, terms, backend, context.recorder.access_log is not None)
         self._context, self._pool_name = context, pool.name
         self.shared = tunnels.shared

@@ -83,10 +83,12 @@ class TcpTunnelPlan(TunnelPlan):
         self._is_announced = context.settings.proxy_protocol
         tunnels = context.clients.tunnels
         idle_s, place = context.settings.timeouts.tunnel_idle_s, place_of(pool, backend)
-        terms = tunnels.terms_of(backend.whole, ttl_s, idle_s, False, context.clients, place, rule)
+        terms = tunnels.terms_of(
+            backend.configured_backend, ttl_s, idle_s, False, context.clients, place, rule
+        )
         super().__init__(tunnels.owned, terms, backend, context.recorder.connections.is_on)
         self.connect_s = pool.settings.connect_timeout_s / 2  # Python's attempt has the rest.
-        if backend is not backend.whole:
+        if backend is not backend.configured_backend:
             self.connect_s = min(self.connect_s, ENDPOINT_S_MAX / 2)
         if backend.place and pool.settings.tls is None and self.connect_s >= ATTEMPT_S_MIN:
             self.address = packed_place(backend.place)
@@ -125,9 +127,9 @@ class TcpTunnelPlan(TunnelPlan):
     ) -> None:
         client = socket_of(sock)
         try:
-            if self.backend is not self.backend.whole and not self.terms.ttl_s:
+            if self.backend is not self.backend.configured_backend and not self.terms.ttl_s:
                 # The task takes a turn.
-                self._pool.connector.endpoints.put_back(self.backend.whole)
+                self._pool.connector.endpoints.put_back(self.backend.configured_backend)
             if isinstance(attempt, ConnectAttempt):
                 attempt.take_back(client, waited_s)
             else:

@@ -403,7 +403,7 @@ class UdpListener:
                     selected[flow] = key
             elif fast_path is not None and (route := fast_path.route_of(flow)) is not None:
                 target, decision = route
-                if target.whole is backend and is_leaving(decision.key, key):
+                if target.configured_backend is backend and is_leaving(decision.key, key):
                     selected[flow] = key
 
         def leave(found: UdpFlow | OwnedClient) -> None:

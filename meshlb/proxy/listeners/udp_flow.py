@@ -154,7 +154,7 @@ def is_rolled_back(pools: ListenerPools, pool: Pool) -> bool:
 
 def is_diverted(decision: Decision[Backend], backend: Backend) -> bool:
     """Return whether a flow went to `backend` although its pin named another one."""
-    return decision.pin is not None and decision.pin.backend != backend.whole.name
+    return decision.pin is not None and decision.pin.backend != backend.configured_backend.name
 
 
 def _pinned_backend(listener: "FlowHost", pool: Pool, client: bytes) -> Backend | None:
@@ -173,15 +173,17 @@ def may_leave_stand_in(listener: "FlowHost", pool: Pool, stand_in: Backend, clie
 
     A backend is a stand-in if it is not sticky, or if the flow `is_diverted`.
     """
-    whole = stand_in.whole
+    configured_backend = stand_in.configured_backend
     if (own := _pinned_backend(listener, pool, client)) is not None:
         usable = [each for each in _endpoints_of(own) if each not in listener.closed_ports]
-        if whole.is_sticky:  # It serves the client fully, so the flow need not take a risk.
+        if (
+            configured_backend.is_sticky
+        ):  # It serves the client fully, so the flow need not take a risk.
             usable = [each for each in usable if not each.udp_port.may_still_refuse]
-        return own is not whole and bool(usable)
-    if whole.is_sticky:
+        return own is not configured_backend and bool(usable)
+    if configured_backend.is_sticky:
         return False
-    rank = whole.precedence[0]
+    rank = configured_backend.precedence[0]
     return any(each.accepts_new and each.precedence[0] < rank for each in pool.backends.values())
 
 
@@ -329,7 +331,9 @@ class UdpFlow:
         if self._backend is not None:
             up, down = self._counted_bytes
             self._counted_bytes = received, sent = self._received_bytes, self._sent_bytes
-            self._listener.clients.count_bytes(self._backend.whole, received - up, sent - down)
+            self._listener.clients.count_bytes(
+                self._backend.configured_backend, received - up, sent - down
+            )
 
     def _forward(self, datagram: bytearray) -> None:
         """Send a datagram, or buffer it until it can be sent."""
@@ -633,8 +637,10 @@ class UdpFlow:
         is_closed_now = stays_closed and backend.udp_port.has_just_refused
         takes_stand_in = is_closed_now and self._received == 1 and self._spares_tcp_clients
         if (self._decision.rule is None or takes_stand_in) and (
-            len(self._failed_endpoints) + 1 < len(backend.whole.endpoints)
-            or self._current_pool.chooser.balancer.has_alternative(backend.whole, self._failed)
+            len(self._failed_endpoints) + 1 < len(backend.configured_backend.endpoints)
+            or self._current_pool.chooser.balancer.has_alternative(
+                backend.configured_backend, self._failed
+            )
         ):
             self._redispatch(outcome)
         else:
@@ -666,7 +672,7 @@ class UdpFlow:
             self._count(Reason.PORT_UNREACHABLE)
             if self._spares_tcp_clients:
                 outcome = UNUSED  # `health.failures` must not take the backend from TCP clients.
-                backend.whole.on_failure(backend)
+                backend.configured_backend.on_failure(backend)
         self._leave_backend(outcome)
         if outcome is UNUSED and backend.udp_port.stays_closed and not self._spares_tcp_clients:
             backend.record(BackendVerdict.FAILED)  # This counts, but hurries no probe.
@@ -675,9 +681,9 @@ class UdpFlow:
         if self._current_pool.name not in listener.pools.every:  # A reload has replaced the pool.
             self._decide()
             return
-        if backend.whole is not backend:
+        if backend.configured_backend is not backend:
             self._failed_endpoints.append(backend)
-            if best_endpoints(backend.whole, self._failed_endpoints):
+            if best_endpoints(backend.configured_backend, self._failed_endpoints):
                 self._connect()
                 return
         dispatch = self._dispatch_in(self._current_pool)
@@ -760,7 +766,7 @@ class UdpFlow:
         elif self._backend is not None:
             self._forget_failures()  # A backend that never replies gives no other occasion.
             pool = self._current_pool
-            is_at_stand_in = self._is_diverted or not self._backend.whole.is_sticky
+            is_at_stand_in = self._is_diverted or not self._backend.configured_backend.is_sticky
             if is_rolled_back(listener.pools, pool) or (
                 is_at_stand_in and may_leave_stand_in(listener, pool, self._backend, self._client)
             ):
@@ -914,15 +920,21 @@ class UdpFlow:
     def _reopen(self, state: dict[str, Any], sock: socket.socket) -> None:
         place = ProbeTarget(*state["backend"])
         pool = self._listener.pools.every.get(PoolName(place.pool))
-        if pool is not None and (whole := pool.backends.get(BackendName(place.backend))):
-            for backend in (whole, *whole.endpoints):
+        if pool is not None and (
+            configured_backend := pool.backends.get(BackendName(place.backend))
+        ):
+            for backend in (configured_backend, *configured_backend.endpoints):
                 if backend.accepts_pinned and ProbeTarget.of(backend, pool) == place:
-                    self._pool, self._decision = pool, Decision(whole)
+                    self._pool, self._decision = pool, Decision(configured_backend)
                     now = self._listener.context.table_now
                     if session := pool.chooser.sessions.find(None, self._client, now):
-                        self._decision = Decision(whole, session.rule, session.key, session.pin)
+                        self._decision = Decision(
+                            configured_backend, session.rule, session.key, session.pin
+                        )
                     self._unread = dropped_by_kernel(sock)
-                    if is_diverted(self._decision, whole) and not state.get("is_diverted"):
+                    if is_diverted(self._decision, configured_backend) and not state.get(
+                        "is_diverted"
+                    ):
                         self._decision.pin = None  # The pin has moved, which ends no flow.
                     # Its latest reply came after the flow began, but perhaps from another backend.
                     if self._sent and state.get("has_answered", True):
@@ -960,7 +972,7 @@ class UdpFlow:
 
     def has_to_leave(self, backend: Backend, is_leaving: IsLeaving) -> bool:
         """Return whether the flow goes to `backend`, and `BackendClosing.close` has selected it."""
-        is_there = self._backend is not None and self._backend.whole is backend
+        is_there = self._backend is not None and self._backend.configured_backend is backend
         return is_there and not self._is_held and is_leaving(self._decision.key, self.key)
 
     @property

@@ -111,7 +111,7 @@ class FlowPlan:
         self.listener = listener
         self.pool = pool
         self.backend = backend
-        self.is_sticky = backend.whole.is_sticky
+        self.is_sticky = backend.configured_backend.is_sticky
         self.is_transparent = pool.settings.transparent
         place = known_place(backend.address)
         self.address = b"" if place is None else packed_place(place)
@@ -121,7 +121,9 @@ class FlowPlan:
         """Move what the C code has counted to the counters."""
         context = self.listener.context
         if self.received_bytes or self.sent_bytes:
-            context.clients.count_bytes(self.backend.whole, self.received_bytes, self.sent_bytes)
+            context.clients.count_bytes(
+                self.backend.configured_backend, self.received_bytes, self.sent_bytes
+            )
         if self.served:
             self.backend.udp_port.answered_at = context.reactor.now
         for reason, times in (Reason.SERVED, self.served), (Reason.UNANSWERED, self.unanswered):
@@ -267,7 +269,7 @@ class UdpPlan:
         self.turns = context.cache.turns_of(target) if takes_turns else None
         for plan in self.plans.values():
             plan.pool = listener.pools.every.get(plan.pool.name, plan.pool)
-            plan.is_sticky = plan.backend.whole.is_sticky
+            plan.is_sticky = plan.backend.configured_backend.is_sticky
             plan.is_transparent = plan.pool.settings.transparent
 
     def plan_for(self, pool: Pool, backend: Backend) -> FlowPlan:

@@ -96,7 +96,7 @@ class RequestCounts:
         `served_on` names its route if it was served; the caller counts any other outcome.
         """
         status, asked_at, answered_at, over_at, up_bytes, down_bytes, _ = outcome
-        latest = None if backend is None else self.latest.get(backend.whole)
+        latest = None if backend is None else self.latest.get(backend.configured_backend)
         if latest is None:
             latest = self.begin(pool, backend)
         if served_on is not None:
@@ -121,7 +121,7 @@ class RequestCounts:
         """Return the item of `latest` for `backend`, and add it if there is none."""
         name = name_of(pool, backend)
         # All destinations of a forward proxy share one name, and so one item.
-        key = name if backend is None or name == _NAMELESS else backend.whole
+        key = name if backend is None or name == _NAMELESS else backend.configured_backend
         return self.latest.get(key) or self.latest.setdefault(key, Latest(name))
 
     def add_retry(self, pool: Pool | None, backend: Backend) -> None:
@@ -248,7 +248,7 @@ def name_of(pool: Pool | None, backend: Backend | None) -> str:
     """
     if pool is not None and pool.name in (FORWARD, FILES):
         pool = backend = None
-    return f"{pool.name if pool else ''}/{backend.whole.name if backend else ''}"
+    return f"{pool.name if pool else ''}/{backend.configured_backend.name if backend else ''}"
 
 
 _NAMELESS: Final = name_of(None, None)

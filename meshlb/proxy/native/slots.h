@@ -53,7 +53,7 @@
     SLOT(upstream, idle_s_max, float) \
     SLOT(upstream, connect_s, float) \
     SLOT(backend, name, str) \
-    SLOT(backend, whole, Backend) \
+    SLOT(backend, configured_backend, Backend) \
     SLOT(backend, accepts_pinned, bool) \
     SLOT(backend, has_many_endpoints, bool) \
     SLOT(backend, announces, object) \

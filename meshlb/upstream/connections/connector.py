@@ -28,7 +28,8 @@ In a task, the calls nest as follows: `obtain` loops over backends with `_attemp
 during a restart. `_reach` queues and connects once.
 
 If a backend has a host name, each of its addresses is an *endpoint*. An endpoint is a `Backend`
-too, and its `whole` is the configured backend. To *announce* a client is to send a PROXY header.
+too, and its `configured_backend` is the backend that it belongs to. To *announce* a client is to
+send a PROXY header.
 """
 
 import math
@@ -235,7 +236,7 @@ class Connector:
 
     def header_for(self, backend: Backend, fd: int, received: AddressPair | None) -> bytes:
         """Return the PROXY header that `backend` gets for a client, if any; see `ends_of`."""
-        version = backend.whole.announces
+        version = backend.configured_backend.announces
         return b"" if version is None else _proxy_header(version, self.ends_of(fd, received))
 
     # Claims, queues and retries
@@ -302,7 +303,7 @@ class Connector:
         owner: Abortable,
     ) -> QueuedRequest | None:
         """Queue the request of `decision` at `backend`, which is full; see `Capacity.join`."""
-        capacity = backend.whole.capacity
+        capacity = backend.configured_backend.capacity
         assert capacity is not None
         return capacity.join(on_end, owner, _has_no_session(decision))
 
@@ -344,7 +345,7 @@ class Connector:
             is_in_pieces: whether the request may have to be sent in several pieces.
         """
         now = self._reactor.now
-        version = backend.whole.announces
+        version = backend.configured_backend.announces
         if version is None:
             return take_idle(
                 backend, now, client=key, is_repeatable=is_repeatable, has_waited=has_waited
@@ -378,7 +379,7 @@ class Connector:
         upstream = self._open(backend, is_in_pieces=False)
         if upstream is not None:
             upstream.prepare()
-            if (version := backend.whole.announces) is not None:
+            if (version := backend.configured_backend.announces) is not None:
                 self._announce(upstream, version, client)
         return upstream
 
@@ -593,14 +594,16 @@ class Connector:
             endpoint = await self.endpoints.find(decision, failed)
             if endpoint is None:
                 break
-            is_last = len(failed) + 1 >= len(endpoint.whole.endpoints)
+            is_last = len(failed) + 1 >= len(endpoint.configured_backend.endpoints)
             try:
                 return await self._reach_through_restart(
                     endpoint,
                     needs,
                     timeout_s if is_last else min(timeout_s, ENDPOINT_S_MAX),
                     has_other=not is_last
-                    or self._chooser.balancer.has_alternative(endpoint.whole, failed_backends),
+                    or self._chooser.balancer.has_alternative(
+                        endpoint.configured_backend, failed_backends
+                    ),
                 )
             except UpstreamError as latest:
                 if latest.status == 503:  # This node is to blame, so no other address helps.
@@ -647,7 +650,7 @@ class Connector:
             until = RESTART_S_MAX + (
                 min(outage.since, first_tried_at) if has_other else first_tried_at
             )
-            backend.whole.on_failure(backend)
+            backend.configured_backend.on_failure(backend)
         backend.record(BackendVerdict.UNREACHED)
         if fields := self._log_fields("failure", backend, str(last_error)):
             log.info("cannot connect to a backend", **fields)
@@ -667,7 +670,7 @@ class Connector:
 
     async def _reach(self, backend: Backend, needs: "_Requirements", timeout_s: float) -> Upstream:
         """Queue for a slot at `backend` if necessary; return an idle or a new connection."""
-        capacity = backend.whole.capacity
+        capacity = backend.configured_backend.capacity
         entry = needs.queue_entry
         # Release any reserved slot. If it was at this backend, the request need not queue again.
         had_slot = entry is not None and entry.leave() and entry.capacity is capacity
@@ -678,7 +681,7 @@ class Connector:
         if backend.is_cut_off:
             raise _ElsewhereError
         needs.waits.change_to(Wait.CONNECTION, trio.current_time())
-        proxy_version = backend.whole.announces
+        proxy_version = backend.configured_backend.announces
         if not (needs.fresh or needs.upgrades or proxy_version):
             idle = (
                 take_named(backend, needs.host, trio.current_time(), is_repeatable=False)

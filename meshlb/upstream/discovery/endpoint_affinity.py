@@ -120,7 +120,11 @@ class EndpointChooser:
         """Return the table time until which a session needs no look-up of its pin to `endpoint`."""
         rule, key = decision.rule, decision.key
         pin = None if key is None else self._table.look_up(endpoint_key(key), self._table_now())
-        if rule is None or pin is None or _pinned(endpoint.whole, pin, ()) is not endpoint:
+        if (
+            rule is None
+            or pin is None
+            or _pinned(endpoint.configured_backend, pin, ()) is not endpoint
+        ):
             return -math.inf
         return pin.expires_at - rule.quiet_s
 
@@ -244,7 +248,7 @@ def _choose(
 
 def endpoint_proposals(proposals: Iterable[Proposal], backend: Backend) -> list[Proposal]:
     """Return the pins to the endpoint, for sessions that the endpoint itself has begun."""
-    if not isinstance(backend, Endpoint) or not backend.whole.has_many_endpoints:
+    if not isinstance(backend, Endpoint) or not backend.configured_backend.has_many_endpoints:
         return []
     return [
         Proposal(endpoint_key(p.key), p.pool, backend.code, p.by, p.ttl_s, p.max_age_s)

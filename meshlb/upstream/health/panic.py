@@ -29,13 +29,17 @@ def kept_by_panic(pool: Pool) -> list[Backend]:
     if not threshold:
         return []
     present = (b for b in pool.backends.values() if b.presence is not DnsPresence.LEAVING)
-    targets = [each for each in probe_targets(present) if each.whole.is_sticky]
+    targets = [each for each in probe_targets(present) if each.configured_backend.is_sticky]
     # One good address is enough: many a name has an IPv6 address on which nothing listens.
-    passing = {each.whole for each in targets if not has_failed(each)}
-    counted = {each.whole for each in targets if each.whole.admin_state is BackendState.UP}
+    passing = {each.configured_backend for each in targets if not has_failed(each)}
+    counted = {
+        each.configured_backend
+        for each in targets
+        if each.configured_backend.admin_state is BackendState.UP
+    }
     if len(passing & counted) >= threshold * len(counted):
         return []
-    return [each for each in targets if each.whole not in passing]
+    return [each for each in targets if each.configured_backend not in passing]
 
 
 def panic_reason(pool: Pool) -> str:

@@ -274,7 +274,7 @@ class Prober:
                 stands_by=backend.stands_by,
                 asks_for_drain=backend.asks_for_drain,
                 lapses=[(at - now, fault) for at, fault in watch.lapses],
-                starts_for_s=backend.whole.starts_until - time.monotonic(),
+                starts_for_s=backend.configured_backend.starts_until - time.monotonic(),
             )
             for backend, watch in self._watches.items()
             if backend not in self._unprobed
@@ -295,7 +295,7 @@ class Prober:
         backend.reason, backend.asks_for_drain = state.reason, state.asks_for_drain
         backend.set_healthy(state.healthy)
         backend.failures, backend.stands_by = state.failures, state.stands_by
-        backend.whole.starts_until = time.monotonic() + state.starts_for_s
+        backend.configured_backend.starts_until = time.monotonic() + state.starts_for_s
         watch.health = Health(rise=settings.rise, fall=settings.fall, up=state.healthy)
         watch.health.against = state.against
         is_left = state.healthy and _is_left_to_kubernetes(watch.pool)
@@ -526,7 +526,7 @@ class Prober:
             elif reason:  # This comes last, so that it does not delay a failover.
                 await self._probe_standby(backend, watch.pool)
             if backend.stands_by or (backend.healthy and not reason):
-                backend.whole.starts_until = -math.inf
+                backend.configured_backend.starts_until = -math.inf
 
     async def _probe_standby(self, backend: Backend, pool: Pool) -> None:
         if (fault := await self._probe(backend, pool, as_standby=True)) is not None:
@@ -594,9 +594,13 @@ class Prober:
 
     async def _record_after_cut_off(self, target: Backend, watch: _Watch, reason: str) -> None:
         """Mark `target` down only when no process of the node sends to it any more."""
-        serving = [each for each in target.whole.endpoints if each.healthy and not each.is_falling]
+        serving = [
+            each
+            for each in target.configured_backend.endpoints
+            if each.healthy and not each.is_falling
+        ]
         # If its last serving address fails, the whole backend is cut off.
-        falling = target.whole if serving == [target] else target
+        falling = target.configured_backend if serving == [target] else target
         falling.set_falling(True)
         try:
             await self.await_processes()
@@ -653,7 +657,7 @@ async def _probe_backend(
     return await probe(
         backend.address if health.port is None else _at_port(health.port, backend.address),
         health,
-        announces=backend.whole.announces if health.port is None else None,
+        announces=backend.configured_backend.announces if health.port is None else None,
         tls=pool.probe_tls(health.scheme),
         speaks_http2=pool.settings.protocol == "h2" and health.scheme is None,
         detector=detector,
@@ -664,7 +668,7 @@ async def _probe_backend(
 
 def _health_of(backend: Backend, pool: Pool) -> HealthSettings:
     """Return the pool's health check settings, with the overrides of `backend`."""
-    own, common = backend.whole.health, pool.settings.health
+    own, common = backend.configured_backend.health, pool.settings.health
     return common if own is None else common.model_copy(update=own.model_dump(exclude_none=True))
 
 
@@ -686,7 +690,7 @@ async def _sit_out_rest(watch: _Watch) -> None:
 
 
 def _is_in_service(target: Backend) -> bool:
-    return target.healthy and target.whole.state is BackendState.UP
+    return target.healthy and target.configured_backend.state is BackendState.UP
 
 
 def _can_do_without(backend: Backend, pool: Pool) -> bool:
@@ -694,7 +698,9 @@ def _can_do_without(backend: Backend, pool: Pool) -> bool:
 
     Backends that only serve an error page are not counted.
     """
-    there = [each for each in probe_targets(pool.backends.values()) if each.whole.is_sticky]
+    there = [
+        each for each in probe_targets(pool.backends.values()) if each.configured_backend.is_sticky
+    ]
     return 2 * sum(other.is_ready for other in there if other is not backend) >= len(there)
 
 
@@ -718,15 +724,15 @@ def _note_drain(target: Backend, pool: Pool, result: str) -> str:
 
 def _set_health(backend: Backend, pool: Pool, *, healthy: bool, reason: str) -> None:
     """Set the state of `backend`, and log what has changed."""
-    whole = backend.whole
+    configured_backend = backend.configured_backend
     is_new = backend.reason == NOT_PROBED
-    was_healthy, changes = whole.healthy, healthy != backend.healthy
+    was_healthy, changes = configured_backend.healthy, healthy != backend.healthy
     backend.reason = reason
     backend.set_healthy(healthy)
     if is_new and healthy:
         return  # This is not worth a log message.
     tell = log.info if healthy else log.warning
-    if whole.healthy != was_healthy:
+    if configured_backend.healthy != was_healthy:
         tell(
             "backend is up" if healthy else "backend is down",
             pool=pool.name,

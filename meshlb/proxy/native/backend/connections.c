@@ -7,33 +7,34 @@
 int
 count_use(PyObject *backend, int by)
 {
-    PyObject *whole = GET(backend, whole, backend);
-    PyObject *shared_count = GET(backend, shared_count, whole);
+    PyObject *configured_backend = GET(backend, configured_backend, backend);
+    PyObject *shared_count = GET(backend, shared_count, configured_backend);
     if (shared_count != Py_None)
         *(int *)PyMemoryView_GET_BUFFER(shared_count)->buf += by;
-    return ADD_INTEGER(backend, connections, whole, by);
+    return ADD_INTEGER(backend, connections, configured_backend, by);
 }
 
-/* Returns whether Python has yet to be told of a free place at `whole`, for requests that wait. */
+/* Returns whether Python has yet to be told of a free place at `configured_backend`, for requests
+ * that wait. */
 static int
-is_awaited(PyObject *whole)
+is_awaited(PyObject *configured_backend)
 {
-    PyObject *capacity = GET(backend, capacity, whole);
+    PyObject *capacity = GET(backend, capacity, configured_backend);
     return capacity != Py_None && !AS(Capacity, capacity)->will_admit &&
            (PyDict_GET_SIZE(AS(Capacity, capacity)->waiting) ||
             PyDict_GET_SIZE(AS(Capacity, capacity)->roaming));
 }
 
 int
-has_room(FastPath *self, PyObject *whole)
+has_room(FastPath *self, PyObject *configured_backend)
 {
-    PyObject *capacity = GET(backend, capacity, whole);
+    PyObject *capacity = GET(backend, capacity, configured_backend);
     if (capacity == Py_None)
         return 1;
     if (PyDict_GET_SIZE(AS(Capacity, capacity)->waiting))
         return 0;
     if (self->now_s < AS(Capacity, capacity)->part_until &&
-        INTEGER(backend, connections, whole) < AS(Capacity, capacity)->part)
+        INTEGER(backend, connections, configured_backend) < AS(Capacity, capacity)->part)
         return 1;
     PyObject *is_full = PyObject_GetAttr(capacity, IS_FULL_OBJECT);
     Py_XDECREF(is_full);
@@ -44,8 +45,9 @@ int
 leave_backend(FastPath *self, PyObject *backend, int status)
 {
     if (status < FAILURE_STATUS_MIN && !INTEGER(backend, failures, backend))
-        return is_awaited(GET(backend, whole, backend)) ? call(self, backend, "leave", NULL)
-                                                        : count_use(backend, -1);
+        return is_awaited(GET(backend, configured_backend, backend))
+                   ? call(self, backend, "leave", NULL)
+                   : count_use(backend, -1);
     PyObject *arguments =
         Py_BuildValue("(N)", PyObject_CallFunction(BackendOutcome_OBJECT, "i", status));
     int result = arguments == NULL ? -1 : call(self, backend, "leave", arguments);
@@ -93,7 +95,7 @@ take_connection(FastPath *self, const Client *client, PyObject *session, const R
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     PyObject *idle = GET(backend, idle, backend);
-    if (GET(backend, announces, GET(backend, whole, backend)) != Py_None) {
+    if (GET(backend, announces, GET(backend, configured_backend, backend)) != Py_None) {
         PyObject *connection = as_python(self, client->connection);
         if (connection == NULL)
             return NULL;

@@ -12,8 +12,8 @@
 /* Changes how many exchanges use a backend; -1 with an exception. */
 int count_use(PyObject *backend, int by);
 
-/* Returns whether `whole` has room for a request now; 0 also with an exception. */
-int has_room(FastPath *self, PyObject *whole);
+/* Returns whether `configured_backend` has room for a request now; 0 also with an exception. */
+int has_room(FastPath *self, PyObject *configured_backend);
 
 /* Leaves a backend whose response had `status`; -1 with an exception. Python judges the backend's
  * health and wakes the requests that wait, so it is called if there is such work. */

@@ -210,7 +210,7 @@ send_to_backend(FastPath *self, const Client *client, PyObject *session, Outgoin
     outgoing->exchange = NULL;
     if (GET(backend, accepts_pinned, backend) != Py_True)
         return 0;
-    if (has_room(self, GET(backend, whole, backend)))
+    if (has_room(self, GET(backend, configured_backend, backend)))
         return send_request(self, client, session, outgoing);
     if (PyErr_Occurred())
         return -1;

@@ -16,8 +16,9 @@ PyObject *
 counts_to_end(const Exchange *exchange)
 {
     PyObject *context = exchange->context, *backend = PyTuple_GET_ITEM(exchange->session, BACKEND);
-    PyObject *counts = PyDict_GetItemWithError(
-        AS(RequestCounts, recorder_of(context)->requests)->latest, GET(backend, whole, backend));
+    PyObject *counts =
+        PyDict_GetItemWithError(AS(RequestCounts, recorder_of(context)->requests)->latest,
+                                GET(backend, configured_backend, backend));
     if (counts == NULL && !PyErr_Occurred()) {
         counts = PyObject_CallFunctionObjArgs(begin_counts_OBJECT, context, exchange->facts.route,
                                               backend, NULL);

@@ -115,7 +115,7 @@ try_backend(FastPath *self, Relay *relay)
 {
     TunnelPlan *plan = relay->plan;
     Owned *client = &relay->owned;
-    int may_enter = has_room(self, GET(backend, whole, plan->backend));
+    int may_enter = has_room(self, GET(backend, configured_backend, plan->backend));
     if (count_use(plan->backend, 1) < 0 || PyErr_Occurred())
         return -1;
     int fd = relay->ends[BACKEND_END].fd = may_enter ? connect_by_plan(self, plan) : -1;

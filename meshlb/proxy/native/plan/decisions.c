@@ -117,7 +117,7 @@ session_holds(FastPath *self, const Facts *facts, PyObject *session)
     return self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)) && of_all &&
            of_all + of_key == (uint64_t)integer_at(session, MOVES) &&
            GET(backend, accepts_pinned, backend) == Py_True &&
-           GET(backend, has_many_endpoints, GET(backend, whole, backend)) ==
+           GET(backend, has_many_endpoints, GET(backend, configured_backend, backend)) ==
                PyTuple_GET_ITEM(session, HAS_MANY_ENDPOINTS);
 }
 

@@ -35,7 +35,7 @@ def review(options: dict[str, Any], presented: dict[str, Any], rule: str) -> str
     tunnel: Any = SimpleNamespace(
         admission=Admission(b"10.0.0.1", False, False, None)._replace(**presented),
         terms=SimpleNamespace(
-            rule=rule, backend=SimpleNamespace(whole=SimpleNamespace(pool="app"))
+            rule=rule, backend=SimpleNamespace(configured_backend=SimpleNamespace(pool="app"))
         ),
         cut=lambda: done.append("cut"),
         reroute=lambda: done.append("reroute"),
