@@ -22,7 +22,7 @@ from meshlb.model import POSITIONS, SessionKey, position_of
 from meshlb.net.containment import end_failed
 from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.reactor import Reactor
-from meshlb.net.sockets.tcp import ends_of
+from meshlb.net.sockets.tcp import address_pair_of
 from meshlb.tunnel.registry import Tunnels, tunnel_of
 from meshlb.tunnel.surplus_closing import LOOKS_MAX
 from meshlb.tunnel.tunnel import Tunnel
@@ -169,6 +169,6 @@ def leads_to(tunnel: Tunnel, ips: tuple[str, ...]) -> bool:
     if tunnel.closed or not ips:
         return False
     try:
-        return ips == ALL_ADDRESSES or ends_of(tunnel.upstream.fd)[0].host in ips
+        return ips == ALL_ADDRESSES or address_pair_of(tunnel.upstream.fd)[0].host in ips
     except OSError:
         return True

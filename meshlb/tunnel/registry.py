@@ -26,7 +26,7 @@ from meshlb.counters import ProxyCounters
 from meshlb.model import SessionKey
 from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.reactor import Reactor
-from meshlb.net.sockets.tcp import ends_of, local_host
+from meshlb.net.sockets.tcp import address_pair_of, local_host
 from meshlb.net.stream import ReactorStream
 from meshlb.tunnel.inherited_sockmaps import Sockmap, SockmapEnd
 from meshlb.tunnel.opening import (
@@ -345,7 +345,7 @@ class Tunnels:
         place = RoomPlace.at(terms.backend, tunnel.key, terms.rule, terms.ttl_s)
         if terms.backend.endpoints:
             with suppress(OSError):  # A broken tunnel is about to end.
-                place = place._replace(ip=ends_of(tunnel.upstream.fd)[0].host)
+                place = place._replace(ip=address_pair_of(tunnel.upstream.fd)[0].host)
         self.rooms.join(tunnel, place)
 
     def reroute(self, tunnel: Tunnel) -> None:

@@ -79,12 +79,12 @@ class ProxyHeader:
 
     Attributes:
         size_bytes: the size of the header in the stream.
-        ends: the addresses in the header; None if it has none (`UNKNOWN`, `LOCAL`, a Unix socket),
-            so that the addresses of the connection itself are used.
+        address_pair: the addresses in the header; None if it has none (`UNKNOWN`, `LOCAL`, a Unix
+            socket), so that the addresses of the connection itself are used.
     """
 
     size_bytes: int
-    ends: AddressPair | None
+    address_pair: AddressPair | None
 
 
 def read_header(begun: bytes) -> ProxyHeader | None:
@@ -114,14 +114,14 @@ def missing_bytes(begun: bytes | bytearray) -> int:
     return max(0, _FIXED.size + length - len(begun))
 
 
-def write_header(version: ProxyVersion, ends: AddressPair) -> bytes:
-    """Return the header that names `ends` to a backend."""
+def write_header(version: ProxyVersion, address_pair: AddressPair) -> bytes:
+    """Return the header that names `address_pair` to a backend."""
     source, destination = (
         # A link-local address may have a zone, which has no meaning on other machines.
         ipaddress.ip_address(end.host.partition("%")[0])
-        for end in (ends.source, ends.destination)
+        for end in (address_pair.source, address_pair.destination)
     )
-    ports = ends.source.port, ends.destination.port
+    ports = address_pair.source.port, address_pair.destination.port
     if source.version != destination.version:
         source, destination = _as_ipv6(source), _as_ipv6(destination)
     if version is ProxyVersion.V1:
@@ -136,16 +136,16 @@ def write_header(version: ProxyVersion, ends: AddressPair) -> bytes:
     return _binary(_PROXY, family << 4 | _STREAM, addresses)
 
 
-def write_own_header(version: ProxyVersion, ends: AddressPair | None = None) -> bytes:
+def write_own_header(version: ProxyVersion, address_pair: AddressPair | None = None) -> bytes:
     """Return the header of a connection that serves no client, such as a health probe.
 
     Args:
         version: the version of the header; only version 2 can express this.
-        ends: the ends of that connection itself, which version 1 names because some servers refuse
-            `UNKNOWN`. None if they are not known.
+        address_pair: the ends of that connection itself, which version 1 names because some servers
+            refuse `UNKNOWN`. None if they are not known.
     """
     if version is ProxyVersion.V1:
-        return b"PROXY UNKNOWN\r\n" if ends is None else write_header(version, ends)
+        return b"PROXY UNKNOWN\r\n" if address_pair is None else write_header(version, address_pair)
     return _binary(_LOCAL, 0, b"")
 
 
@@ -190,7 +190,7 @@ def _read_line(begun: bytes) -> ProxyHeader | None:
         raise ProxyHeaderError("an address of the PROXY line is malformed") from None
     if max(ports) > _PORT_MAX:
         raise ProxyHeaderError("a port of the PROXY line is malformed")
-    return ProxyHeader(len(line), _ends(source, destination, ports[0], ports[1]))
+    return ProxyHeader(len(line), _address_pair(source, destination, ports[0], ports[1]))
 
 
 def _read_binary(begun: bytes) -> ProxyHeader | None:
@@ -215,17 +215,17 @@ def _read_binary(begun: bytes) -> ProxyHeader | None:
     if length < width:
         raise ProxyHeaderError("the PROXY header is too short for its addresses")
     secure = _read_tlvs(header, _FIXED.size + width)
-    return ProxyHeader(size, _binary_ends(family, header[_FIXED.size :], secure=secure))
+    return ProxyHeader(size, _binary_address_pair(family, header[_FIXED.size :], secure=secure))
 
 
-def _binary_ends(family: int, block: bytes, *, secure: bool) -> AddressPair | None:
+def _binary_address_pair(family: int, block: bytes, *, secure: bool) -> AddressPair | None:
     if family == _UNIX:
         return None
     width = _IP_BYTES[family]
     source_port, destination_port = _PORTS.unpack_from(block, 2 * width)
     source = ipaddress.ip_address(block[:width])
     destination = ipaddress.ip_address(block[width : 2 * width])
-    return _ends(source, destination, source_port, destination_port, secure=secure)
+    return _address_pair(source, destination, source_port, destination_port, secure=secure)
 
 
 def _read_tlvs(header: bytes, position: int) -> bool:
@@ -270,7 +270,7 @@ def _binary(command: int, protocol: int, addresses: bytes) -> bytes:
     return _FIXED.pack(SIGNATURE, command, protocol, len(addresses)) + addresses
 
 
-def _ends(
+def _address_pair(
     source: Ip, destination: Ip, source_port: int, destination_port: int, *, secure: bool = False
 ) -> AddressPair:
     return AddressPair(

@@ -138,10 +138,10 @@ async def _connect(address: Address, first: First) -> socket.socket:
     connected = await (_reach_name(address) if place is None else _reach(place))
     try:
         if not isinstance(first, bytes):
-            ends = connected.getsockname(), connected.getpeername()
+            address_pair = connected.getsockname(), connected.getpeername()
             if isinstance(address, UnixAddress):
-                ends = _HERE, _HERE
-            first = first(*(Address(host, port) for host, port, *_ in ends))
+                address_pair = _HERE, _HERE
+            first = first(*(Address(host, port) for host, port, *_ in address_pair))
         if first:
             await send_all(connected, first)
         no_delay(connected)

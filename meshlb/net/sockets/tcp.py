@@ -198,7 +198,7 @@ def describe(error: OSError) -> str:
     return str(error)
 
 
-def ends_of(fd: int) -> tuple[Address, Address]:
+def address_pair_of(fd: int) -> tuple[Address, Address]:
     """Return the peer's address and the local one of a TCP connection.
 
     Raises:

@@ -123,7 +123,7 @@ def answering_host(answering: Ancillary) -> str:
     return socket.inet_ntop(socket.AF_INET6, value[:16])
 
 
-def pack_ends(source: Source, answering: Ancillary) -> bytes:
+def pack_address_pair(source: Source, answering: Ancillary) -> bytes:
     """Return the addresses from `receive` in the kernel's form: a sockaddr, then a pktinfo."""
     family = socket.AF_INET if len(source) == 2 else socket.AF_INET6
     form = _SOCKADDR_IN if len(source) == 2 else _SOCKADDR_IN6
@@ -132,16 +132,16 @@ def pack_ends(source: Source, answering: Ancillary) -> bytes:
     return packed + answering[0][2] if answering else packed
 
 
-def unpack_ends(ends: bytes) -> tuple[Source, Ancillary]:
-    """Undo `pack_ends`."""
-    family, port, host = _SOCKADDR_IN.unpack_from(ends)
+def unpack_address_pair(address_pair: bytes) -> tuple[Source, Ancillary]:
+    """Undo `pack_address_pair`."""
+    family, port, host = _SOCKADDR_IN.unpack_from(address_pair)
     if family == socket.AF_INET:
         source: Source = socket.inet_ntoa(host), socket.ntohs(port)
-        answering = socket.IPPROTO_IP, _IP_PKTINFO, ends[_SOCKADDR_IN.size :]
+        answering = socket.IPPROTO_IP, _IP_PKTINFO, address_pair[_SOCKADDR_IN.size :]
     else:
-        _, _, host, scope = _SOCKADDR_IN6.unpack_from(ends)
+        _, _, host, scope = _SOCKADDR_IN6.unpack_from(address_pair)
         source = socket.inet_ntop(family, host), socket.ntohs(port), 0, scope
-        answering = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, ends[_SOCKADDR_IN6.size :]
+        answering = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, address_pair[_SOCKADDR_IN6.size :]
     return source, [answering] if answering[2] else []
 
 

@@ -25,7 +25,7 @@ class ClientConnection(Protocol):
 
     Attributes:
         client: the client's address as text.
-        ends: the addresses from a PROXY header; None: those of this connection.
+        address_pair: the addresses from a PROXY header; None: those of this connection.
         announced: idle backend connections whose PROXY header has named this client.
         secure: the client speaks TLS, with this node or with the proxy in front of it.
         backlog: bytes that the client has not taken yet.
@@ -36,7 +36,7 @@ class ClientConnection(Protocol):
     __slots__ = ()
 
     client: bytes
-    ends: AddressPair | None
+    address_pair: AddressPair | None
     announced: list[Upstream]
     secure: bool
     fd: int

@@ -273,7 +273,7 @@ class ConnectionSearch:
             fresh=fresh,
             client=_client_key(self._exchange, request),
             upgrades=bool(request.upgrade),
-            ends=state.connector.ends_of(connection.fd, connection.ends),
+            address_pair=state.connector.address_pair_of(connection.fd, connection.address_pair),
             waited_s=waited_s,
             turn=turn,
             on_failed=partial(reporting.count_unreachable, state),

@@ -90,13 +90,13 @@ class RequestAdmission:
         self.admit(iter(route.filters.admit), request, earlier)
 
     async def _await_filter(self, decide: Deferred, go_on: Callable[[], None]) -> None:
-        reactor, fd, ends = (
+        reactor, fd, address_pair = (
             self._context.reactor,
             self._exchange.connection.fd,
-            self._exchange.connection.ends,
+            self._exchange.connection.address_pair,
         )
         decided = await decide(
-            WaitingClient(reactor, fd, ends, self._receiver, self._exchange.adopt_upstream)
+            WaitingClient(reactor, fd, address_pair, self._receiver, self._exchange.adopt_upstream)
         )
         if isinstance(decided, OwnAnswer):
             self.answer(decided)

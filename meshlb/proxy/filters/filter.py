@@ -73,14 +73,14 @@ class WaitingClient(NamedTuple):
     """A client whose request waits for a filter's task.
 
     Attributes:
-        fd, ends: describe its connection; see `ClientConnection`.
+        fd, address_pair: describe its connection; see `ClientConnection`.
         receiver: receives a response on the client's behalf, such as a login service's.
         hand_over: gives `receiver` a backend connection and its pool, to forward the response.
     """
 
     reactor: Reactor
     fd: int
-    ends: AddressPair | None
+    address_pair: AddressPair | None
     receiver: ResponseReceiver
     hand_over: Callable[[Upstream, Pool], None]
 

@@ -65,7 +65,7 @@ class Login(Filter):
                 secure=client.secure,
                 variables=state.variables(),
                 fd=waiting.fd,
-                ends=waiting.ends,
+                address_pair=waiting.address_pair,
                 table_now=lambda: state.table_now,
                 scheduler=waiting.reactor.scheduler,
                 asker=waiting.receiver,

@@ -147,9 +147,9 @@ class Http1Connection(ReactorStream, ClientConnection):
         "_left_bytes",
         "_phase_since",
         "_waiting_head",
+        "address_pair",
         "announced",
         "client",
-        "ends",
         "exchange",
         "phase",
         "secure",
@@ -165,15 +165,19 @@ class Http1Connection(ReactorStream, ClientConnection):
     _context: ListenerContext
 
     def __init__(
-        self, context: ListenerContext, sock: SocketChannel, client: str, ends: AddressPair | None
+        self,
+        context: ListenerContext,
+        sock: SocketChannel,
+        client: str,
+        address_pair: AddressPair | None,
     ) -> None:
         """Own `sock`, a new connection from `client`, which joins the reactor immediately."""
         super().__init__(context.reactor, sock)
         self.client = client_at(sock, client) if context.has_tls else client.encode()
-        self.ends = ends
+        self.address_pair = address_pair
         self.announced = []
         self.phase = HEAD
-        self.secure = context.has_tls or (ends is not None and ends.secure)
+        self.secure = context.has_tls or (address_pair is not None and address_pair.secure)
         self.uploading = False
         self._context = context
         self._ended = False
@@ -460,7 +464,9 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._reactor.unregister(self.fd)
         self.spend()
         self._end_exchange()
-        successor = Http2Connection(context, self._sock, self.client.decode(), self.ends, received)
+        successor = Http2Connection(
+            context, self._sock, self.client.decode(), self.address_pair, received
+        )
         if not successor.closed:  # What has arrived may have closed it already.
             context.clients.enter(successor)
             if context.clients.draining:

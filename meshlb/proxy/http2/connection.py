@@ -103,7 +103,7 @@ class Http2Connection(ReactorStream):
     Attributes:
         announced: idle backend connections whose PROXY header names this client, for all streams.
         asking: requests that have arrived and have not been begun, with their streams.
-        ends: the addresses that a PROXY header gave; None: those of this connection.
+        address_pair: the addresses that a PROXY header gave; None: those of this connection.
         secure: the client speaks TLS, with this node or with the proxy in front of it.
         takes_requests: False once this process, replaced by an upgrade, refuses new requests.
     """
@@ -119,11 +119,11 @@ class Http2Connection(ReactorStream):
         "_will_begin",
         "_will_write",
         "_writers",
+        "address_pair",
         "announced",
         "asking",
         "client",
         "context",
-        "ends",
         "secure",
         "session",
         "takes_requests",
@@ -141,7 +141,7 @@ class Http2Connection(ReactorStream):
         context: ListenerContext,
         sock: SocketChannel,
         client: str,
-        ends: AddressPair | None,
+        address_pair: AddressPair | None,
         begun: bytes = b"",
         session: Http2Session | None = None,
     ) -> None:
@@ -149,10 +149,10 @@ class Http2Connection(ReactorStream):
         super().__init__(context.reactor, sock)
         self.context = context
         self.client = client_at(sock, client) if context.has_tls else client.encode()
-        self.ends = ends
+        self.address_pair = address_pair
         self.announced = []
         self.takes_requests = True
-        self.secure = context.has_tls or (ends is not None and ends.secure)
+        self.secure = context.has_tls or (address_pair is not None and address_pair.secure)
         self.session = session or new_session(context)
         self.session.accept = self._new_stream
         self.asking: list[tuple[Http2Stream, RequestHead]] = []

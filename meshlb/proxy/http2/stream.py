@@ -57,7 +57,7 @@ class StreamOwner(Protocol):
     client: bytes
     closed: bool
     context: ListenerContext
-    ends: AddressPair | None
+    address_pair: AddressPair | None
     fd: int
     progress_at: float
     secure: bool
@@ -114,11 +114,11 @@ class Http2Stream(RequestStream, ClientConnection):
         "_pipe",
         "_trailers",
         "_websocket_id",
+        "address_pair",
         "announced",
         "backlog",
         "client",
         "closed",
-        "ends",
         "exchange",
         "fd",
         "is_writing",
@@ -136,7 +136,7 @@ class Http2Stream(RequestStream, ClientConnection):
         super().__init__()
         self._connection = connection
         self.client = connection.client
-        self.ends = connection.ends
+        self.address_pair = connection.address_pair
         self.announced = connection.announced
         self.secure = connection.secure
         self.fd = connection.fd

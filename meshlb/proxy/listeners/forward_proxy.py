@@ -563,10 +563,14 @@ class ForwardConnection(Http1Connection):
     __slots__ = ()
 
     def __init__(
-        self, context: ListenerContext, sock: SocketChannel, client: str, ends: AddressPair | None
+        self,
+        context: ListenerContext,
+        sock: SocketChannel,
+        client: str,
+        address_pair: AddressPair | None,
     ) -> None:
         """See `Http1Connection`."""
-        super().__init__(context, sock, client, ends)
+        super().__init__(context, sock, client, address_pair)
         self.exchange, self._has_exchange = ForwardExchange(context, self), True
 
     def _collect_head(self, chunk: bytes) -> None:

@@ -316,7 +316,7 @@ class ProxyHandshake(Handshake[AddressPair | None]):
         if is_peeked:
             self._plain.recv(len(piece) if header is None else header.size_bytes - known_bytes)
         if header is not None:
-            self._finish(header.ends)
+            self._finish(header.address_pair)
 
     def _refuse(self, reason: str) -> None:
         self._context.listener_counters.proxy_headers_refused += 1

@@ -54,13 +54,13 @@ class FirstSteps(Protocol):
         self,
         sock: socket.socket,
         client: str,
-        ends: AddressPair | None,
+        address_pair: AddressPair | None,
         tls: ServerTls,
         begun: BegunHandshake | None = None,
     ) -> TlsHandshake:
         """Return the handshake of a client, after which it is served."""
 
-    def serve(self, sock: SocketChannel, client: str, ends: AddressPair | None) -> None:
+    def serve(self, sock: SocketChannel, client: str, address_pair: AddressPair | None) -> None:
         """Serve a client after its handshakes."""
 
 
@@ -145,13 +145,13 @@ class HttpOpening:
         is_http2 = channel.tls.selected_alpn_protocol() == "h2"
         return address, new_session(self.context) if is_http2 else None
 
-    def serve(self, channel: TlsChannel, address: bytes, ends: AddressPair | None) -> None:
+    def serve(self, channel: TlsChannel, address: bytes, address_pair: AddressPair | None) -> None:
         """Own `channel`, whose client does not speak HTTP after its handshake."""
         assert self._tls is not None
         if self._tls.is_for_authorities(channel):
             self._close(channel)
         else:
-            self._steps.serve(channel, address.decode(), ends)
+            self._steps.serve(channel, address.decode(), address_pair)
 
     # WebSockets
 
@@ -184,7 +184,7 @@ class HttpOpening:
         fd: int,
         channel: TlsChannel | None,
         address: bytes,
-        ends: AddressPair | None,
+        address_pair: AddressPair | None,
         progress_at: float,
         check_at: float,
         waiting: Newcomer | None,
@@ -198,7 +198,7 @@ class HttpOpening:
         due_at = max(check_at, until) - self.brief_s + self.idle_s
         begun = BegunHandshake(channel, progress_at, due_at, waiting, has_waited)
         return self._enter(
-            sock, lambda: self._steps.handshake(sock, address.decode(), ends, tls, begun)
+            sock, lambda: self._steps.handshake(sock, address.decode(), address_pair, tls, begun)
         )
 
     def make_connection(
@@ -206,7 +206,7 @@ class HttpOpening:
         fd: int,
         channel: TlsChannel | None,
         address: bytes,
-        ends: AddressPair | None,
+        address_pair: AddressPair | None,
         progress_at: float,
         check_at: float,
         is_reused: bool,
@@ -214,7 +214,7 @@ class HttpOpening:
         """Return an `Http1Connection` that takes over a client from C."""
         sock = socket_of(channel or fd)
         made = self._enter(
-            sock, lambda: Http1Connection(self.context, sock, address.decode(), ends)
+            sock, lambda: Http1Connection(self.context, sock, address.decode(), address_pair)
         )
         made.continue_from(progress_at, check_at, is_reused)
         return made
@@ -223,7 +223,7 @@ class HttpOpening:
         self,
         channel: TlsChannel,
         address: bytes,
-        ends: AddressPair | None,
+        address_pair: AddressPair | None,
         session: Http2Session,
         began_at: float,
         progress_at: float,
@@ -232,7 +232,9 @@ class HttpOpening:
         """Return an `Http2Connection` that takes over a client and its `session` from C."""
         made = self._enter(
             channel,
-            lambda: Http2Connection(self.context, channel, address.decode(), ends, session=session),
+            lambda: Http2Connection(
+                self.context, channel, address.decode(), address_pair, session=session
+            ),
         )
         made.continue_from(began_at, progress_at, check_at)
         return made

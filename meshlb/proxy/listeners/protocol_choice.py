@@ -113,20 +113,22 @@ class ProtocolChoice:
             self._admit(sock, peer, None)
             return
 
-        def done(ends: AddressPair | None) -> None:
+        def done(address_pair: AddressPair | None) -> None:
             if self._context.settings.proxy_protocol:
-                self._admit(sock, peer if ends is None else ends.source.host, ends)
+                self._admit(
+                    sock, peer if address_pair is None else address_pair.source.host, address_pair
+                )
             else:  # Since a reload, PROXY headers are not trusted any more.
                 self._turn_away(sock, peer)
 
         self._start_stream(sock, lambda: ProxyHandshake(self._context, sock, done))
 
-    def _admit(self, sock: socket.socket, client: str, ends: AddressPair | None) -> None:
+    def _admit(self, sock: socket.socket, client: str, address_pair: AddressPair | None) -> None:
         """Continue with a client whose address is known.
 
         Args:
             client: the address for which the connection is served.
-            ends: the addresses that a PROXY header gave; None: those of `sock`.
+            address_pair: the addresses that a PROXY header gave; None: those of `sock`.
         """
         if not self._context.gate.admit(client):
             self._close(sock)
@@ -134,14 +136,18 @@ class ProtocolChoice:
         tls, fast_path = self._tls, self._reactor.fast_path
         joins = self._joins_tcp_plan and self._context.may_leave_to_c(self._reactor.now)
         plan = self._tcp_plan if joins else self._opening
-        if plan and fast_path and fast_path.begin(plan, sock.fileno(), client.encode(), ends):
+        if (
+            plan
+            and fast_path
+            and fast_path.begin(plan, sock.fileno(), client.encode(), address_pair)
+        ):
             sock.detach()
         elif tls is not None:
-            self._start_stream(sock, lambda: self.handshake(sock, client, ends, tls))
+            self._start_stream(sock, lambda: self.handshake(sock, client, address_pair, tls))
         elif self._context.settings.sni:
-            self._read_server_name(sock, client, ends)
+            self._read_server_name(sock, client, address_pair)
         else:
-            self.serve(sock, client, ends)
+            self.serve(sock, client, address_pair)
 
     def _turn_away(self, sock: SocketChannel, client: str) -> None:
         """Close a connection that is no longer admitted after its handshake."""
@@ -170,7 +176,7 @@ class ProtocolChoice:
         self,
         sock: socket.socket,
         client: str,
-        ends: AddressPair | None,
+        address_pair: AddressPair | None,
         tls: ServerTls,
         begun: BegunHandshake | None = None,
     ) -> TlsHandshake:
@@ -179,59 +185,65 @@ class ProtocolChoice:
 
         def done(result: TlsResult) -> None:
             if isinstance(result, DownstreamError):
-                self._refuse(sock, client, ends, result)
+                self._refuse(sock, client, address_pair, result)
             elif isinstance(result, ServerNameResult):
-                self._pass_through(sock, client, ends, result, began_at)
+                self._pass_through(sock, client, address_pair, result, began_at)
             elif self._may_go_on(result, client, began_at):
-                self.serve(result, client, ends)
+                self.serve(result, client, address_pair)
 
         return TlsHandshake(
             self._context, sock, done, client=client, tls=tls, others=self._handshakes, begun=begun
         )
 
-    def _read_server_name(self, sock: socket.socket, client: str, ends: AddressPair | None) -> None:
-        done = partial(self._pass_through, sock, client, ends, began_at=self._reactor.now)
+    def _read_server_name(
+        self, sock: socket.socket, client: str, address_pair: AddressPair | None
+    ) -> None:
+        done = partial(self._pass_through, sock, client, address_pair, began_at=self._reactor.now)
         self._start_stream(sock, lambda: SniHandshake(self._context, sock, done, client=client))
 
     def _pass_through(
         self,
         sock: socket.socket,
         client: str,
-        ends: AddressPair | None,
+        address_pair: AddressPair | None,
         hello: ServerNameResult,
         began_at: float,
     ) -> None:
         name = hello.name or ""
         if self._may_go_on(sock, client, began_at, name):
             pool = self._pools.passed_through(name) or self._pools.target
-            self._start_tunnel(sock, client, ends, pool, hello)
+            self._start_tunnel(sock, client, address_pair, pool, hello)
 
-    def serve(self, sock: SocketChannel, client: str, ends: AddressPair | None) -> None:
+    def serve(self, sock: SocketChannel, client: str, address_pair: AddressPair | None) -> None:
         """Serve a client after its handshakes; see `_admit`."""
         if isinstance(sock, TlsChannel) and sock.tls.selected_alpn_protocol() == "h2":
-            self._start_stream(sock, lambda: Http2Connection(self._context, sock, client, ends))
+            self._start_stream(
+                sock, lambda: Http2Connection(self._context, sock, client, address_pair)
+            )
         elif self._context.settings.speaks_http:
-            self._start_stream(sock, partial(self._http, sock, client, ends))
+            self._start_stream(sock, partial(self._http, sock, client, address_pair))
         else:
-            self._start_tunnel(sock, client, ends, self._pools.target, NO_HELLO)
+            self._start_tunnel(sock, client, address_pair, self._pools.target, NO_HELLO)
 
-    def _http(self, sock: SocketChannel, client: str, ends: AddressPair | None) -> Http1Connection:
+    def _http(
+        self, sock: SocketChannel, client: str, address_pair: AddressPair | None
+    ) -> Http1Connection:
         if self._context.settings.protocol == "forward":
-            return ForwardConnection(self._context, sock, client, ends)
-        return Http1Connection(self._context, sock, client, ends)
+            return ForwardConnection(self._context, sock, client, address_pair)
+        return Http1Connection(self._context, sock, client, address_pair)
 
     def _start_tunnel(
         self,
         sock: SocketChannel,
         client: str,
-        ends: AddressPair | None,
+        address_pair: AddressPair | None,
         pool: Pool | Split[Pool],
         hello: ServerNameResult,
         failed: FailedAttempt | None = None,
     ) -> None:
         """Start a tunnel to `pool` for a client that has already sent `hello`. See `_admit`."""
         self._start_stream(
-            sock, lambda: TcpClient(self._tcp_plan, sock, client, ends, pool, hello, failed)
+            sock, lambda: TcpClient(self._tcp_plan, sock, client, address_pair, pool, hello, failed)
         )
 
     def _retry(self, sock: SocketChannel, client: str, failed: FailedAttempt) -> None:
@@ -244,19 +256,23 @@ class ProtocolChoice:
         return None if self._context.settings.speaks_http else self._pools.target
 
     def _refuse(
-        self, sock: socket.socket, client: str, ends: AddressPair | None, error: DownstreamError
+        self,
+        sock: socket.socket,
+        client: str,
+        address_pair: AddressPair | None,
+        error: DownstreamError,
     ) -> None:
         """Tell a client in plain HTTP why it is not served; see `_admit`."""
 
         def make() -> Http1Connection:
-            refused = self._http(sock, client, ends)
+            refused = self._http(sock, client, address_pair)
             refused.reject(error)
             return refused
 
         self._start_stream(sock, make)
 
     def adopt(
-        self, sock: socket.socket, client: str, ends: AddressPair | None, begun: bytes
+        self, sock: socket.socket, client: str, address_pair: AddressPair | None, begun: bytes
     ) -> None:
         """Take over an idle client from another process, which has read `begun` of a request.
 
@@ -269,7 +285,7 @@ class ProtocolChoice:
             return
 
         def make() -> Http1Connection:
-            adopted = self._http(sock, client, ends)
+            adopted = self._http(sock, client, address_pair)
             adopted.resume_after_handover(begun)
             return adopted
 

@@ -43,6 +43,7 @@ class TcpClient(ReactorStream):
     """One client of a TCP listener, until its tunnel starts."""
 
     __slots__ = (
+        "_address_pair",
         "_admission",
         "_asked_at",
         "_client",
@@ -51,7 +52,6 @@ class TcpClient(ReactorStream):
         "_decisions",
         "_early",
         "_ended_by",
-        "_ends",
         "_failed",
         "_failure",
         "_plan",
@@ -67,7 +67,7 @@ class TcpClient(ReactorStream):
         plan: TcpPlan,
         sock: SocketChannel,
         client: str,
-        ends: AddressPair | None,
+        address_pair: AddressPair | None,
         target: Pool | Split[Pool],
         hello: ServerNameResult,
         failed: FailedAttempt | None = None,
@@ -75,13 +75,13 @@ class TcpClient(ReactorStream):
         """Own `sock`, and start choosing a backend immediately.
 
         Args:
-            ends: the addresses that a PROXY header gave; None: those of `sock`.
+            address_pair: the addresses that a PROXY header gave; None: those of `sock`.
             hello: what the client has already sent.
             failed: the attempt that the C code has made for this client.
         """
         context = plan.context
         super().__init__(context.reactor, sock)
-        self._ends = ends
+        self._address_pair = address_pair
         self._ended_by = EndedBy.CLIENT
         self._failure: Reason | None = None
         self._failed: list[Backend] = []
@@ -146,7 +146,10 @@ class TcpClient(ReactorStream):
             return False
         if self._decisions is self._context.cache.decisions:  # Nothing has changed during a claim.
             self._plan.remember(self._client, pool, decision, plan)
-        header, early = pool.connector.header_for(plan.backend, self.fd, self._ends), self._early
+        header, early = (
+            pool.connector.header_for(plan.backend, self.fd, self._address_pair),
+            self._early,
+        )
         attempt = ConnectAttempt(header + early, bool(early), self._take_back)
         self._context.clients.forget(self)
         origin = self._admission, len(early)
@@ -261,9 +264,13 @@ class TcpClient(ReactorStream):
 
     async def _obtain(self, dispatch: Dispatch[Pool, Backend]) -> Upstream | None:
         connector = dispatch.pool.connector
-        ends = connector.ends_of(self.fd, self._ends)
+        address_pair = connector.address_pair_of(self.fd, self._address_pair)
         return await connector.obtain(
-            dispatch, fresh=True, ends=ends, waited_s=self._waited_s, on_failed=self._failed.append
+            dispatch,
+            fresh=True,
+            address_pair=address_pair,
+            waited_s=self._waited_s,
+            on_failed=self._failed.append,
         )
 
     def review(self, guards: Guards) -> None:

@@ -40,10 +40,10 @@ from meshlb.net.sockets.udp import (
     enlarge_queue,
     has_large_queue,
     is_mapped,
-    pack_ends,
+    pack_address_pair,
     receive,
     receive_destinations,
-    unpack_ends,
+    unpack_address_pair,
 )
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.client_guards import Guards
@@ -300,7 +300,7 @@ class UdpListener:
     def _key_of(self, source: Source, answering: Ancillary) -> object:
         """Return a flow's key: the client's address, plus the local one on a wildcard socket."""
         if self._is_compiled:
-            return pack_ends(source, answering)
+            return pack_address_pair(source, answering)
         return (source, answering[0][2]) if answering else source
 
     def _pass_on(self, size: int, source: Source, answering: Ancillary) -> None:
@@ -432,7 +432,7 @@ class UdpListener:
     def _local_host(self, key: object) -> str:
         host = ""
         if isinstance(key, bytes):
-            host = answering_host(unpack_ends(key)[1])
+            host = answering_host(unpack_address_pair(key)[1])
         elif isinstance(flow := self._flows.get(key), UdpFlow):
             host = flow.local_host
         return host or self.settings.bind.host

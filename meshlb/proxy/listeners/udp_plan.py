@@ -4,8 +4,9 @@ C (`native/owned/udp.h`) reads the listening socket. For a new flow it uses a ca
 backend chosen in advance, or calls `UdpPlan.begin`. A flow is a Python `UdpFlow` only while it
 needs more, such as a pin or another backend. Both kinds share one table, in LRU order.
 
-A *plan* is an object whose fields the C code reads and updates directly. A flow's `ends` are its
-key in the table: the client's address and, if known, the local one, as packed by `pack_ends`.
+A *plan* is an object whose fields the C code reads and updates directly. A flow's `address_pair` is
+its key in the table: the client's address and, if known, the local one, as packed by
+`pack_address_pair`.
 """
 
 import os
@@ -22,7 +23,7 @@ from meshlb.net.connection_rate import key_of_address
 from meshlb.net.containment import end_failed
 from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.sockets.connecting import known_place, packed_place
-from meshlb.net.sockets.udp import pack_ends, unpack_ends
+from meshlb.net.sockets.udp import pack_address_pair, unpack_address_pair
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.backend_turns import BackendTurns
@@ -139,7 +140,8 @@ class UdpPlan:
     Attributes:
         fd: the listening socket; -1 if there is none.
         raw_fd: the socket of its `TransparentSender`; -1 until a flow needs it.
-        flows: the listener's table, whose keys come from `pack_ends`; `move_to_end` is its method.
+        flows: the listener's table, whose keys come from `pack_address_pair`; `move_to_end` is its
+            method.
         owners: the plans of all listeners that have a socket; shared with `ports`.
         resting: recently closed local ports, with the time when each may be reused; also shared.
         all_flows_max: the limit on the flows of all listeners in this process.
@@ -332,7 +334,7 @@ class UdpPlan:
     # Calls from the C code
 
     def begin(
-        self, ends: bytes, client: bytes, size: int
+        self, address_pair: bytes, client: bytes, size: int
     ) -> tuple[FlowPlan, Decision[Backend], bool] | None:
         """Admit a new flow, whose first datagram is in the buffer.
 
@@ -342,7 +344,7 @@ class UdpPlan:
         """
         listener = self._listener
         context = self.context
-        if not listener.admit(ends, client.decode()):
+        if not listener.admit(address_pair, client.decode()):
             return None
         if self.checks_address and client not in self.admitted:
             self.admitted.keep(client, key_of_address(client), DECISIONS_MAX)
@@ -357,7 +359,7 @@ class UdpPlan:
         # Python serves this flow with a new socket, so close a spare one; see `SPARE_SOCKET_S`.
         if self.spares:
             self.spares[0].abort()
-        flow = self._make_flow(ends)
+        flow = self._make_flow(address_pair)
         try:
             flow.forward(self.buffer[:size], choice)
         except Exception:
@@ -387,16 +389,18 @@ class UdpPlan:
             return decision, pool.connector.endpoints.find_now(decision)
         return decision, backend
 
-    def _make_flow(self, ends: bytes, due_at: float | None = None) -> UdpFlow:
-        flow = self.flows[ends] = UdpFlow(self._listener, ends, *unpack_ends(ends), due_at)
+    def _make_flow(self, address_pair: bytes, due_at: float | None = None) -> UdpFlow:
+        flow = self.flows[address_pair] = UdpFlow(
+            self._listener, address_pair, *unpack_address_pair(address_pair), due_at
+        )
         self.context.clients.enter(flow)
         return flow
 
-    def pass_on(self, ends: bytes, size: int) -> None:
+    def pass_on(self, address_pair: bytes, size: int) -> None:
         """Give the datagram in the buffer to its `UdpFlow`."""
-        flow = self.flows[ends]
+        flow = self.flows[address_pair]
         assert isinstance(flow, UdpFlow)
-        self.move_to_end(ends)
+        self.move_to_end(address_pair)
         try:
             flow.forward(self.buffer[:size])
             flow.leave_to_c()
@@ -405,7 +409,12 @@ class UdpPlan:
             self._listener.count_dropped("unsent")
 
     def adopt(
-        self, plan: FlowPlan, ends: bytes, fields: tuple[Any, ...], error: int, unsent: bytes | None
+        self,
+        plan: FlowPlan,
+        address_pair: bytes,
+        fields: tuple[Any, ...],
+        error: int,
+        unsent: bytes | None,
     ) -> None:
         """Create the `UdpFlow` for a flow that the C code hands to Python.
 
@@ -415,7 +424,7 @@ class UdpPlan:
             unsent: a datagram of the client that has yet to be forwarded.
         """
         state = FlowState(*fields)
-        flow = self._make_flow(ends, state.due_at)
+        flow = self._make_flow(address_pair, state.due_at)
         try:
             flow.take_from_c(plan.pool, plan.backend, state)
             if error:
@@ -425,23 +434,27 @@ class UdpPlan:
         except Exception:
             end_failed(flow)
 
-    def envelope_for(self, ends: bytes, backend: bytes) -> tuple[bytes, int, int, int] | None:
-        """Do as `TransparentSender.envelope_for`, with addresses in the form of `pack_ends`."""
+    def envelope_for(
+        self, address_pair: bytes, backend: bytes
+    ) -> tuple[bytes, int, int, int] | None:
+        """Do as `TransparentSender.envelope_for`, with addresses packed by `pack_address_pair`."""
         sender = self._listener.transparent
-        envelope = sender.envelope_for(unpack_ends(ends)[0], unpack_ends(backend)[0])
+        envelope = sender.envelope_for(
+            unpack_address_pair(address_pair)[0], unpack_address_pair(backend)[0]
+        )
         if envelope is None or sender.sock is None:
             return None
         self.raw_fd = sender.sock.fileno()
-        packed = pack_ends(envelope.backend, envelope.client)
+        packed = pack_address_pair(envelope.backend, envelope.client)
         return packed, envelope.client_port, envelope.backend_port, envelope.partial_sum
 
-    def renew(self, plan: FlowPlan, decision: Decision[Backend], ends: bytes) -> bool:
+    def renew(self, plan: FlowPlan, decision: Decision[Backend], address_pair: bytes) -> bool:
         """Keep the pins of a flow alive; return False if it has to end instead."""
         if is_rolled_back(self._listener.pools, plan.pool):
             return False
         if not plan.is_sticky or is_diverted(decision, plan.backend):
             # End the flow if its client can return to its pinned backend, or to a preferred one.
-            source, _ = unpack_ends(ends)
+            source, _ = unpack_address_pair(address_pair)
             client = source[0].encode()
             if may_leave_stand_in(self._listener, plan.pool, plan.backend, client):
                 return False
@@ -449,10 +462,10 @@ class UdpPlan:
         return True
 
     def log_end(
-        self, plan: FlowPlan, ends: bytes, fields: tuple[Any, ...], has_timed_out: bool
+        self, plan: FlowPlan, address_pair: bytes, fields: tuple[Any, ...], has_timed_out: bool
     ) -> None:
         """Log a flow that the C code has ended."""
-        source, _ = unpack_ends(ends)
+        source, _ = unpack_address_pair(address_pair)
         ended_by = EndedBy.TIMEOUT if has_timed_out else EndedBy.NODE
         log_flow(self.context, source, FlowState(*fields), plan.pool, plan.backend, ended_by)
 

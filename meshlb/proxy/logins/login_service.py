@@ -288,8 +288,10 @@ async def _connect(
     """Connect to the service, or raise `UpstreamError`."""
     dispatch: Dispatch[Pool, Backend] = Dispatch(LOGIN_CHECK)
     dispatch.follow(pool, decision)
-    ends = pool.connector.ends_of(login.fd, login.ends)
-    if (upstream := await pool.connector.obtain(dispatch, fresh=fresh, ends=ends)) is None:
+    address_pair = pool.connector.address_pair_of(login.fd, login.address_pair)
+    if (
+        upstream := await pool.connector.obtain(dispatch, fresh=fresh, address_pair=address_pair)
+    ) is None:
         raise dispatch.error
     return upstream
 

@@ -54,7 +54,7 @@ class LoginRequest:
         host: the host that the client has requested, perhaps at a proxy in front.
         lines: describe the client to a backend, each with its CRLF.
         variables: the values that header fields may refer to.
-        fd, ends: describe the client's connection; see `ClientConnection`.
+        fd, address_pair: describe the client's connection; see `ClientConnection`.
         table_now: returns the table time, which passes while a service is asked.
         scheduler: gives expensive work its turns.
         asker: gets the response of a login service that does not admit the request.
@@ -69,7 +69,7 @@ class LoginRequest:
     secure: bool
     variables: RequestVariables
     fd: int
-    ends: AddressPair | None
+    address_pair: AddressPair | None
     table_now: Callable[[], float]
     scheduler: Scheduler
     asker: ResponseReceiver

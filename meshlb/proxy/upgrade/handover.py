@@ -147,7 +147,7 @@ class HandoverLoad:
             {
                 "listener": listener,
                 "client": client.client.decode(),
-                "ends": _packed(client.ends),
+                "ends": _packed(client.address_pair),
                 "secure": client.secure,
                 "begun": client.partial_request,
                 "is_announced": is_announced,
@@ -246,13 +246,13 @@ def unpack(plane: DataPlane, all_facts: Sequence[Facts], sockets: Sequence[socke
 def _adopt_client(plane: DataPlane, facts: Facts, sock: socket) -> None:
     for listener in plane.stream_listeners:
         if listener.name == facts["listener"] and listener.settings.speaks_http:
-            ends = _unpacked(facts["ends"], secure=facts["secure"])
+            address_pair = _unpacked(facts["ends"], secure=facts["secure"])
             expected = listener.settings.proxy_protocol
             # Drop the client if `proxy_protocol` has changed since it connected.
             # Releases up to 0.2.0.dev0 do not send `is_announced`.
             if facts.get("is_announced", expected) != expected:
                 break
-            listener.protocol_choice.adopt(sock, facts["client"], ends, facts["begun"])
+            listener.protocol_choice.adopt(sock, facts["client"], address_pair, facts["begun"])
             return
     sock.close()  # Its listener has been removed from the configuration, or has other guards.
 
@@ -323,10 +323,10 @@ def _packed_address(address: Address) -> list[str | int]:
     return [address.host, address.port, *path]
 
 
-def _packed(ends: AddressPair | None) -> list[list[Any]] | None:
-    if ends is None:
+def _packed(address_pair: AddressPair | None) -> list[list[Any]] | None:
+    if address_pair is None:
         return None
-    return [[place.host, place.port] for place in (ends.source, ends.destination)]
+    return [[place.host, place.port] for place in (address_pair.source, address_pair.destination)]
 
 
 def _unpacked(packed: Sequence[Sequence[Any]] | None, *, secure: bool) -> AddressPair | None:

@@ -68,7 +68,7 @@ from meshlb.net.containment import Abortable, end_failed
 from meshlb.net.descriptors import left_to_requests
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.connecting import begin_connecting
-from meshlb.net.sockets.tcp import ends_of, no_delay
+from meshlb.net.sockets.tcp import address_pair_of, no_delay
 from meshlb.net.tls.channel import TlsChannel
 from meshlb.net.tls.to_backends import ClientTls, ServerNameError, connect
 from meshlb.outcomes import Reason
@@ -122,7 +122,7 @@ class AnnouncedClient(Protocol):
     """A client's connection, as far as a PROXY header concerns it; see `ClientConnection`."""
 
     fd: int
-    ends: AddressPair | None
+    address_pair: AddressPair | None
     announced: list[Upstream]
 
 
@@ -218,7 +218,7 @@ class Connector:
             if tls is not None:
                 self._tls = tls.for_http1()  # It serves upgrades.
 
-    def ends_of(self, fd: int, received: AddressPair | None) -> AddressPair | None:
+    def address_pair_of(self, fd: int, received: AddressPair | None) -> AddressPair | None:
         """Return a client's addresses for the PROXY header of a connection that serves only it.
 
         Args:
@@ -231,13 +231,15 @@ class Connector:
         if not self.announces:
             return None
         with suppress(OSError):
-            return received or AddressPair(*ends_of(fd))
+            return received or AddressPair(*address_pair_of(fd))
         return None
 
     def header_for(self, backend: Backend, fd: int, received: AddressPair | None) -> bytes:
-        """Return the PROXY header that `backend` gets for a client, if any; see `ends_of`."""
+        """Return a client's PROXY header for `backend`, if any; see `address_pair_of`."""
         version = backend.configured_backend.announces
-        return b"" if version is None else _proxy_header(version, self.ends_of(fd, received))
+        return (
+            b"" if version is None else _proxy_header(version, self.address_pair_of(fd, received))
+        )
 
     # Claims, queues and retries
 
@@ -408,7 +410,7 @@ class Connector:
     def _announce(self, upstream: Upstream, version: ProxyVersion, client: AnnouncedClient) -> None:
         """Send the PROXY header of `client`, after which no other client may use `upstream`."""
         upstream.is_private = True
-        upstream.send(_proxy_header(version, self.ends_of(client.fd, client.ends)))
+        upstream.send(_proxy_header(version, self.address_pair_of(client.fd, client.address_pair)))
 
     def _open(self, backend: Backend, *, is_in_pieces: bool) -> Upstream | None:
         """Begin to open a connection, unless that takes a look-up or a handshake."""
@@ -442,7 +444,7 @@ class Connector:
         fresh: bool,
         client: ClientKey = None,
         upgrades: bool = False,
-        ends: AddressPair | None = None,
+        address_pair: AddressPair | None = None,
         waited_s: float = 0.0,
         turn: QueuedRequest | None = None,
         on_failed: Callable[[Backend], None] = lambda _: None,
@@ -455,7 +457,7 @@ class Connector:
             fresh: whether to open a new connection even if there is an idle one.
             client: whose HTTP/2 connections the request may share.
             upgrades: whether the request asks for another protocol, so that it has to use HTTP/1.1.
-            ends: the addresses of the client's connection; see `ends_of`.
+            address_pair: the addresses of the client's connection; see `address_pair_of`.
             waited_s: how long the request has already waited for the backend, see `take`.
             turn: holds the slot under `max_connections` for which the request has already queued.
             on_failed: called with each backend that could not be reached.
@@ -466,7 +468,7 @@ class Connector:
             None if the client has left the pool; `dispatch.step` then says what follows.
         """
         waits = waits or Waits()
-        needs = _Requirements(fresh, client, upgrades, ends, turn, waits, host)
+        needs = _Requirements(fresh, client, upgrades, address_pair, turn, waits, host)
         # The first attempt got half of the time-out. Any longer wait was this node's own delay.
         timeout_s = max(self._connect_timeout_s - waited_s, self._connect_timeout_s / 2)
         try:
@@ -701,7 +703,9 @@ class Connector:
         try:
             if self._http2 is None or needs.upgrades:
                 proxy_header = (
-                    b"" if proxy_version is None else _proxy_header(proxy_version, needs.ends)
+                    b""
+                    if proxy_version is None
+                    else _proxy_header(proxy_version, needs.address_pair)
                 )
                 upstream = await self._connect(backend, proxy_header, timeout_s, needs.host)
             else:
@@ -765,7 +769,7 @@ class _Requirements:
     fresh: bool
     client: ClientKey
     upgrades: bool
-    ends: AddressPair | None
+    address_pair: AddressPair | None
     queue_entry: QueuedRequest | None
     waits: Waits
     host: str
@@ -781,9 +785,11 @@ def _has_no_session(decision: Decision[Backend]) -> bool:
     return decision.minted or decision.rule is None
 
 
-def _proxy_header(version: ProxyVersion, ends: AddressPair | None) -> bytes:
-    """Return the PROXY header for a client; `ends`: see `Connector.ends_of`."""
-    return write_own_header(version) if ends is None else write_header(version, ends)
+def _proxy_header(version: ProxyVersion, address_pair: AddressPair | None) -> bytes:
+    """Return the PROXY header for a client; `address_pair`: see `Connector.address_pair_of`."""
+    return (
+        write_own_header(version) if address_pair is None else write_header(version, address_pair)
+    )
 
 
 class _ElsewhereError(Exception):

@@ -11,24 +11,25 @@
  * Returns 1; or 0 to leave it to Python. A protocol that fails closes `fd`, and returns -1. That
  * must not end the listener, so the error is logged here, and the plan's `abort` counts it. */
 static int
-begin_connection(FastPath *self, PyObject *plan, int fd, PyObject *peer, PyObject *ends)
+begin_connection(FastPath *self, PyObject *plan, int fd, PyObject *peer, PyObject *address_pair)
 {
     int done = 0;
     if ((PyObject *)Py_TYPE(plan) == TcpPlan_class)
         done = begin_tcp(self, plan, fd, peer);
     else if ((PyObject *)Py_TYPE(plan) == HttpOpening_class)
-        done = begin_http_client(self, AS(HttpOpening, plan), fd, peer, ends);
+        done = begin_http_client(self, AS(HttpOpening, plan), fd, peer, address_pair);
     return done < 0 && report_failure(plan) == 0 ? 1 : done;
 }
 
 PyObject *
 FastPath_begin(FastPath *self, PyObject *args)
 {
-    PyObject *plan, *peer, *ends = Py_None;
+    PyObject *plan, *peer, *address_pair = Py_None;
     int fd;
-    if (!PyArg_ParseTuple(args, "OiS|O", &plan, &fd, &peer, &ends) || follow_reactor(self) < 0)
+    if (!PyArg_ParseTuple(args, "OiS|O", &plan, &fd, &peer, &address_pair) ||
+        follow_reactor(self) < 0)
         return NULL;
-    int done = begin_connection(self, plan, fd, peer, ends);
+    int done = begin_connection(self, plan, fd, peer, address_pair);
     return done < 0 ? NULL : PyBool_FromLong(done);
 }
 

@@ -21,15 +21,15 @@ make_successor(HttpClient *client)
     PyObject *opening = (PyObject *)client->opening, *channel = or_none(client->channel);
     spend_http_client(client);
     if (client->session != NULL)
-        return call_method(opening, "make_http2", "OOOOddd", channel, client->address, client->ends,
-                           client->session, client->owned.began_at, client->progress_at,
-                           client->check_at);
+        return call_method(opening, "make_http2", "OOOOddd", channel, client->address,
+                           client->address_pair, client->session, client->owned.began_at,
+                           client->progress_at, client->check_at);
     if (!is_in_handshake(client))
         return call_method(opening, "make_connection", "iOOOddO", client->fd, channel,
-                           client->address, client->ends, client->progress_at, client->check_at,
-                           boolean(client->is_reused));
+                           client->address, client->address_pair, client->progress_at,
+                           client->check_at, boolean(client->is_reused));
     return call_method(opening, "make_handshake", "iOOOddOO", client->fd, channel, client->address,
-                       client->ends, client->progress_at, client->check_at,
+                       client->address_pair, client->progress_at, client->check_at,
                        client->stage == AWAITS_TURN ? (PyObject *)client : Py_None,
                        boolean(client->has_waited));
 }
@@ -129,7 +129,7 @@ clear_http_client(Owned *owned)
     HttpClient *client = (HttpClient *)owned;
     Py_CLEAR(client->opening);
     Py_CLEAR(client->address);
-    Py_CLEAR(client->ends);
+    Py_CLEAR(client->address_pair);
     Py_CLEAR(client->kept_head);
     Py_CLEAR(client->channel);
     Py_CLEAR(client->session);

@@ -22,12 +22,12 @@ typedef enum {
 typedef struct {
     Owned owned;
     HttpOpening *opening;
-    PyObject *address;     /* See `ClientConnection.client`. */
-    PyObject *ends;        /* The addresses in its PROXY header, or None. */
-    PyObject *channel;     /* The `TlsChannel`, which owns `fd`; or NULL. */
-    TlsRecords *records;   /* Those of `channel`. */
-    PyObject *kept_head;   /* That of a request that `awaits_body`; or NULL. */
-    Http2Session *session; /* NULL unless it has chosen HTTP/2 in its handshake. */
+    PyObject *address;      /* See `ClientConnection.client`. */
+    PyObject *address_pair; /* The addresses in its PROXY header, or None. */
+    PyObject *channel;      /* The `TlsChannel`, which owns `fd`; or NULL. */
+    TlsRecords *records;    /* Those of `channel`. */
+    PyObject *kept_head;    /* That of a request that `awaits_body`; or NULL. */
+    Http2Session *session;  /* NULL unless it has chosen HTTP/2 in its handshake. */
     double progress_at;
     double check_at; /* When the latest request is checked, or Python gets the handshake. */
     int fd;

@@ -25,8 +25,8 @@ finish_handshake(FastPath *self, HttpClient *client)
     if (agreed == Py_None) {
         Py_DECREF(agreed);
         spend_http_client(client);
-        return succeeded(
-            call_method(opening, "serve", "OOO", client->channel, client->address, client->ends));
+        return succeeded(call_method(opening, "serve", "OOO", client->channel, client->address,
+                                     client->address_pair));
     }
     PyObject *address, *session;
     int result = -1;
@@ -165,7 +165,9 @@ static int
 enter_http_client(FastPath *self, HttpClient *client)
 {
     int has_tls = client->opening->has_tls;
-    int is_secure = has_tls || client->ends == Py_None ? has_tls : is_set(client->ends, "secure");
+    int is_secure = has_tls || client->address_pair == Py_None
+                        ? has_tls
+                        : is_set(client->address_pair, "secure");
     int is_calm = has_tls ? is_set(client->opening->scheduler, "is_idle") : 1;
     if (is_secure < 0 || is_calm < 0)
         return -1;
@@ -176,7 +178,8 @@ enter_http_client(FastPath *self, HttpClient *client)
 }
 
 int
-begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer, PyObject *ends)
+begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer,
+                  PyObject *address_pair)
 {
     const ListenerClients *clients = clients_of(opening->context);
     if (clients->draining || clients->parking)
@@ -190,7 +193,7 @@ begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer, 
     Py_SET_TYPE(client, &HttpClient_Type);
     client->opening = (HttpOpening *)Py_NewRef(opening);
     client->address = Py_NewRef(peer);
-    client->ends = Py_NewRef(ends);
+    client->address_pair = Py_NewRef(address_pair);
     client->progress_at = self->now_s;
     client->check_at = check_at;
     client->fd = fd;

@@ -9,6 +9,7 @@
 
 extern PyTypeObject HttpClient_Type;
 
-/* Takes the new connection `fd` from the IP address `peer`. `ends`: see `HttpClient`. Returns 1; 0
- * to leave it to Python; or -1 with an exception, once it has closed `fd`. */
-int begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer, PyObject *ends);
+/* Takes the new connection `fd` from the IP address `peer`. `address_pair`: see `HttpClient`.
+ * Returns 1; 0 to leave it to Python; or -1 with an exception, once it has closed `fd`. */
+int begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer,
+                      PyObject *address_pair);

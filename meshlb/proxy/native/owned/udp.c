@@ -14,15 +14,16 @@ enum { DATAGRAMS_PER_READ = 16 };
 
 /* The result of `UdpPlan.envelope_for`. */
 typedef struct {
-    PyObject *ends; /* NULL until Python has been asked; None if the flow has no envelope. */
+    PyObject
+        *address_pair; /* NULL until Python has been asked; None if the flow has no envelope. */
     uint16_t client_port, backend_port, partial_sum;
 } Envelope;
 
 typedef struct {
     Owned owned;
     FlowPlan *plan;
-    PyObject *ends;   /* Its key in `UdpPlan.flows`; see `pack_ends`. */
-    PyObject *client; /* The client's IP address if the flow has a session key; else None. */
+    PyObject *address_pair; /* Its key in `UdpPlan.flows`; see `pack_address_pair`. */
+    PyObject *client;       /* The client's IP address if the flow has a session key; else None. */
     PyObject *decision;
     Envelope envelope;
     /* The others are as in `FlowState`. */
@@ -51,9 +52,9 @@ listener_of(const FlowPlan *plan)
 }
 
 static inline const PeerAddress *
-source_in(PyObject *ends)
+source_in(PyObject *address_pair)
 {
-    return (const void *)PyBytes_AS_STRING(ends);
+    return (const void *)PyBytes_AS_STRING(address_pair);
 }
 
 static int
@@ -76,7 +77,7 @@ end_flow_by(FastPath *self, Flow *flow, int has_timed_out)
     /* A spare socket must not bring drops into the count of its next flow. */
     int result = has_timed_out && !flow->unread ? keep_socket(self, udp->spares, flow->fd)
                                                 : drop_socket(self, flow->fd);
-    if (result < 0 || PyObject_DelItem(udp->flows, flow->ends) < 0)
+    if (result < 0 || PyObject_DelItem(udp->flows, flow->address_pair) < 0)
         return leave_backend_after_error(self, flow->plan->backend);
     if (leave_backend(self, flow->plan->backend, 0) < 0 ||
         (port && succeeded(call_method(udp->ports, "rest", "i", port)) < 0))
@@ -86,7 +87,7 @@ end_flow_by(FastPath *self, Flow *flow, int has_timed_out)
     if (sync_reactor(self) < 0)
         return -1;
     return succeeded(call_method((PyObject *)udp, "log_end", "OO" FLOW_STATE "i", flow->plan,
-                                 flow->ends, FLOW_STATE_OF(flow->), has_timed_out));
+                                 flow->address_pair, FLOW_STATE_OF(flow->), has_timed_out));
 }
 
 static int
@@ -104,7 +105,7 @@ give_up_flow(FastPath *self, Flow *flow, int error, Span unsent)
     disown(&flow->owned);
     flow->plan->flows--;
     int result = succeeded(call_method(flow->plan->listener, "adopt", "OO" FLOW_STATE "iy#",
-                                       flow->plan, flow->ends, FLOW_STATE_OF(flow->), error,
+                                       flow->plan, flow->address_pair, FLOW_STATE_OF(flow->), error,
                                        unsent.at, (Py_ssize_t)unsent.size));
     if (result == 0)
         return 0;
@@ -123,11 +124,11 @@ clear_flow(Owned *client)
 {
     Flow *flow = (Flow *)client;
     Py_CLEAR(flow->plan);
-    Py_CLEAR(flow->ends);
+    Py_CLEAR(flow->address_pair);
     Py_CLEAR(flow->client);
     Py_CLEAR(flow->decision);
     Py_CLEAR(flow->latest);
-    Py_CLEAR(flow->envelope.ends);
+    Py_CLEAR(flow->envelope.address_pair);
 }
 
 /* Time-outs ------------------------------------------------------------------------------------ */
@@ -157,15 +158,16 @@ flow_is_due(FastPath *self, Owned *client, double now)
     if (now >= flow->progress_at + udp->idle_s)
         return end_flow_by(self, flow, 1);
     if (udp->is_split || !flow->plan->is_sticky || may_need_renewal(self, flow)) {
-        PyObject *stays =
-            call_method((PyObject *)udp, "renew", "OOO", flow->plan, flow->decision, flow->ends);
+        PyObject *stays = call_method((PyObject *)udp, "renew", "OOO", flow->plan, flow->decision,
+                                      flow->address_pair);
         if (succeeded(stays) < 0)
             return -1;
         if (stays != Py_True)
             return end_flow_by(self, flow, 0);
     }
-    if (flow->envelope.ends == Py_None) /* The cause may have passed, so ask Python again. */
-        Py_CLEAR(flow->envelope.ends);
+    if (flow->envelope.address_pair ==
+        Py_None) /* The cause may have passed, so ask Python again. */
+        Py_CLEAR(flow->envelope.address_pair);
     /* Flows that last are checked together at whole seconds, which saves wake-ups. */
     double due_at = Py_MIN(flow->progress_at + udp->idle_s, now + flow->recheck_s);
     return check_owned_at(client, floor(due_at) > now + 1 ? floor(due_at) : due_at);
@@ -173,14 +175,15 @@ flow_is_due(FastPath *self, Owned *client, double now)
 
 /* Datagrams of a flow -------------------------------------------------------------------------- */
 
-/* Sends the `parts` of a datagram between the addresses in `ends`; see `pack_ends`. */
+/* Sends the `parts` of a datagram between the addresses in `address_pair`; see `pack_address_pair`.
+ */
 static ssize_t
-send_between(int fd, PyObject *ends, struct iovec *parts, size_t count)
+send_between(int fd, PyObject *address_pair, struct iovec *parts, size_t count)
 {
-    const struct sockaddr *to = &source_in(ends)->any;
+    const struct sockaddr *to = &source_in(address_pair)->any;
     int is_six = to->sa_family == AF_INET6;
     socklen_t to_bytes = is_six ? sizeof(struct sockaddr_in6) : sizeof(struct sockaddr_in);
-    Span from = without_first(span_of(ends), to_bytes);
+    Span from = without_first(span_of(address_pair), to_bytes);
     assert(from.size || count == 1);
     if (!from.size)
         return sendto(fd, parts->iov_base, parts->iov_len, 0, to, to_bytes);
@@ -242,7 +245,7 @@ receive_replies(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
         if (INTEGER(backend, failures, plan->backend) &&
             SET_INTEGER(backend, failures, plan->backend, 0) < 0)
             return -1;
-        if (send_between((int)udp->fd, flow->ends, &(struct iovec){buffer, size}, 1) < 0)
+        if (send_between((int)udp->fd, flow->address_pair, &(struct iovec){buffer, size}, 1) < 0)
             udp->unsent++;
         else
             udp->down_bytes += size;
@@ -257,26 +260,26 @@ static int
 has_envelope(UdpPlan *udp, Flow *flow)
 {
     Envelope *envelope = &flow->envelope;
-    if (!flow->plan->is_transparent || envelope->ends == Py_None)
+    if (!flow->plan->is_transparent || envelope->address_pair == Py_None)
         return 0;
-    if (envelope->ends != NULL && udp->raw_fd >= 0)
+    if (envelope->address_pair != NULL && udp->raw_fd >= 0)
         return 1;
     PeerAddress backend;
     socklen_t size = sizeof(backend);
     if (getpeername(flow->fd, &backend.any, &size) < 0)
         return 0;
-    PyObject *found =
-        call_method((PyObject *)udp, "envelope_for", "Oy#", flow->ends, &backend, (Py_ssize_t)size);
+    PyObject *found = call_method((PyObject *)udp, "envelope_for", "Oy#", flow->address_pair,
+                                  &backend, (Py_ssize_t)size);
     if (found == NULL)
         return -1;
-    PyObject *ends = Py_None;
+    PyObject *address_pair = Py_None;
     int is_valid =
-        found == Py_None || PyArg_ParseTuple(found, "SHHH", &ends, &envelope->client_port,
+        found == Py_None || PyArg_ParseTuple(found, "SHHH", &address_pair, &envelope->client_port,
                                              &envelope->backend_port, &envelope->partial_sum);
     if (is_valid)
-        Py_XSETREF(envelope->ends, Py_NewRef(ends));
+        Py_XSETREF(envelope->address_pair, Py_NewRef(address_pair));
     Py_DECREF(found);
-    return is_valid ? ends != Py_None : -1;
+    return is_valid ? address_pair != Py_None : -1;
 }
 
 /* Does as `send_in_envelope` in `net/sockets/transparent.py`. */
@@ -296,7 +299,7 @@ send_in_envelope(int fd, const Envelope *envelope, Span datagram)
                             .len = htons(length),
                             .check = htons(0xFFFF - sum % 0xFFFF)};
     struct iovec parts[] = {{&header, sizeof(header)}, {(void *)bytes, size}};
-    return send_between(fd, envelope->ends, parts, 2);
+    return send_between(fd, envelope->address_pair, parts, 2);
 }
 
 /* Does as `UdpFlow.forward`. */
@@ -359,7 +362,7 @@ enter_flow(Flow model)
     Flow *flow = (Flow *)own(among, &FLOW, model.owned.due_at);
     if (flow == NULL)
         return NULL;
-    if (PyObject_SetItem(udp->flows, model.ends, (PyObject *)flow) < 0) {
+    if (PyObject_SetItem(udp->flows, model.address_pair, (PyObject *)flow) < 0) {
         disown(&flow->owned);
         return NULL;
     }
@@ -367,7 +370,7 @@ enter_flow(Flow model)
     model.owned = flow->owned;
     *flow = model;
     Py_INCREF(flow->plan);
-    Py_INCREF(flow->ends);
+    Py_INCREF(flow->address_pair);
     Py_INCREF(flow->client);
     Py_INCREF(flow->decision);
     Py_INCREF(flow->latest);
@@ -388,7 +391,7 @@ PyObject *
 FastPath_own_flow(FastPath *self, PyObject *args)
 {
     Flow model = {0}, *flow;
-    if (!PyArg_ParseTuple(args, "O!SO" FLOW_STATE, FlowPlan_class, &model.plan, &model.ends,
+    if (!PyArg_ParseTuple(args, "O!SO" FLOW_STATE, FlowPlan_class, &model.plan, &model.address_pair,
                           &model.client, FLOW_STATE_OF(&model.)) ||
         follow_reactor(self) < 0 || (flow = enter_flow(model)) == NULL ||
         take_events(self, &flow->owned, flow->fd) < 0)
@@ -401,10 +404,10 @@ static int
 evict_flow(FastPath *self, UdpPlan *udp)
 {
     PyObject *keys = PyObject_GetIter(udp->flows);
-    PyObject *ends = keys == NULL ? NULL : PyIter_Next(keys);
-    PyObject *flow = ends == NULL ? NULL : PyObject_GetItem(udp->flows, ends);
+    PyObject *address_pair = keys == NULL ? NULL : PyIter_Next(keys);
+    PyObject *flow = address_pair == NULL ? NULL : PyObject_GetItem(udp->flows, address_pair);
     Py_XDECREF(keys);
-    Py_XDECREF(ends);
+    Py_XDECREF(address_pair);
     if (flow == NULL)
         return PyErr_Occurred() ? -1 : 0;
     udp->evicted++;
@@ -451,10 +454,10 @@ known_decision(FastPath *self, const UdpPlan *udp, PyObject *client)
 
 /* Admits a new flow, and returns as `UdpPlan.begin`, which it calls unless all is known. */
 static PyObject *
-admit_flow(FastPath *self, UdpPlan *udp, PyObject *ends, PyObject *client, size_t size)
+admit_flow(FastPath *self, UdpPlan *udp, PyObject *address_pair, PyObject *client, size_t size)
 {
     ListenerClients *clients = clients_of(udp->context);
-    const PeerAddress *source = source_in(ends);
+    const PeerAddress *source = source_in(address_pair);
     int is_mapped =
         source->any.sa_family == AF_INET6 && IN6_IS_ADDR_V4MAPPED(&source->six.sin6_addr);
     PyObject *known = clients->draining || is_mapped ? NULL : known_decision(self, udp, client);
@@ -464,7 +467,7 @@ admit_flow(FastPath *self, UdpPlan *udp, PyObject *ends, PyObject *client, size_
     if (is_admitted <= 0)
         return is_admitted < 0 || sync_reactor(self) < 0
                    ? NULL
-                   : call_method((PyObject *)udp, "begin", "OOn", ends, client, size);
+                   : call_method((PyObject *)udp, "begin", "OOn", address_pair, client, size);
     int has_pin = udp->turns == Py_None;
     clients->accepted++;
     udp->pins_hit += has_pin;
@@ -478,10 +481,10 @@ admit_flow(FastPath *self, UdpPlan *udp, PyObject *ends, PyObject *client, size_
 
 /* Returns a new flow, borrowed; NULL if Python has taken its datagram, or with an exception. */
 static Flow *
-begin_flow(FastPath *self, UdpPlan *udp, PyObject *ends, size_t size)
+begin_flow(FastPath *self, UdpPlan *udp, PyObject *address_pair, size_t size)
 {
-    PyObject *client = name_peer(source_in(ends));
-    PyObject *choice = client == NULL ? NULL : admit_flow(self, udp, ends, client, size);
+    PyObject *client = name_peer(source_in(address_pair));
+    PyObject *choice = client == NULL ? NULL : admit_flow(self, udp, address_pair, client, size);
     Flow *flow = NULL;
     if (choice != NULL && choice != Py_None)
         flow = enter_flow((Flow){
@@ -490,7 +493,7 @@ begin_flow(FastPath *self, UdpPlan *udp, PyObject *ends, size_t size)
             .plan = AS(FlowPlan, PyTuple_GET_ITEM(choice, 0)),
             .decision = PyTuple_GET_ITEM(choice, 1),
             .client = PyTuple_GET_ITEM(choice, 2) == Py_True ? client : Py_None,
-            .ends = ends,
+            .address_pair = address_pair,
             .latest = Py_None,
             .fd = -1,
             .progress_at = self->now_s,
@@ -538,26 +541,27 @@ connect_flow(FastPath *self, UdpPlan *udp, Flow *flow)
 
 /* Does as `UdpListener._pass_on`. */
 static int
-take_datagram(FastPath *self, UdpPlan *udp, PyObject *ends, Span datagram)
+take_datagram(FastPath *self, UdpPlan *udp, PyObject *address_pair, Span datagram)
 {
-    PyObject *found = PyDict_GetItem(udp->flows, ends);
+    PyObject *found = PyDict_GetItem(udp->flows, address_pair);
     if (found == NULL || !Py_IS_TYPE(found, &Owned_Type)) { /* Python expects it in `buffer`. */
         Writer buffer = writer_of(
             (Buffer){PyByteArray_AS_STRING(udp->buffer), PyByteArray_GET_SIZE(udp->buffer)});
         append(&buffer, datagram);
     }
     if (found != NULL && !Py_IS_TYPE(found, &Owned_Type))
-        return sync_reactor(self) < 0
-                   ? -1
-                   : succeeded(call_method((PyObject *)udp, "pass_on", "On", ends, datagram.size));
-    Flow *flow = found != NULL ? (Flow *)found : begin_flow(self, udp, ends, datagram.size);
+        return sync_reactor(self) < 0 ? -1
+                                      : succeeded(call_method((PyObject *)udp, "pass_on", "On",
+                                                              address_pair, datagram.size));
+    Flow *flow = found != NULL ? (Flow *)found : begin_flow(self, udp, address_pair, datagram.size);
     if (flow == NULL)
         return PyErr_Occurred() ? -1 : 0;
     __builtin_prefetch(&flow->received);
-    __builtin_prefetch(flow->envelope.ends);
+    __builtin_prefetch(flow->envelope.address_pair);
     Py_INCREF(flow);
-    int result = found != NULL ? succeeded(PyObject_CallOneArg(udp->move_to_end, flow->ends))
-                               : connect_flow(self, udp, flow);
+    int result = found != NULL
+                     ? succeeded(PyObject_CallOneArg(udp->move_to_end, flow->address_pair))
+                     : connect_flow(self, udp, flow);
     if (result < 0 || forward_datagram(self, flow, datagram) < 0) {
         udp->unsent++;
         result = report_failure((PyObject *)flow);
@@ -566,27 +570,27 @@ take_datagram(FastPath *self, UdpPlan *udp, PyObject *ends, Span datagram)
     return result;
 }
 
-/* Does as `pack_ends`, for a datagram that has been received. */
+/* Does as `pack_address_pair`, for a datagram that has been received. */
 static PyObject *
-ends_of_datagram(const struct msghdr *message)
+address_pair_of_datagram(const struct msghdr *message)
 {
     char room[sizeof(PeerAddress) + sizeof(struct in6_pktinfo)];
-    Writer ends = ARRAY_WRITER(room);
-    append(&ends, (Span){message->msg_name, message->msg_namelen});
+    Writer address_pair = ARRAY_WRITER(room);
+    append(&address_pair, (Span){message->msg_name, message->msg_namelen});
     const struct cmsghdr *info = CMSG_FIRSTHDR(message);
     if (info != NULL && info->cmsg_level == IPPROTO_IPV6 && info->cmsg_type == IPV6_PKTINFO)
-        append(&ends, (Span){(const char *)CMSG_DATA(info), sizeof(struct in6_pktinfo)});
+        append(&address_pair, (Span){(const char *)CMSG_DATA(info), sizeof(struct in6_pktinfo)});
     else if (info != NULL && info->cmsg_level == IPPROTO_IP && info->cmsg_type == IP_PKTINFO) {
         struct in_pktinfo to;
         memcpy(&to, CMSG_DATA(info), sizeof(to));
         struct in_pktinfo from = {.ipi_spec_dst = to.ipi_spec_dst};
-        append(&ends, (Span){(const char *)&from, sizeof(from)});
+        append(&address_pair, (Span){(const char *)&from, sizeof(from)});
     }
-    if (ends.has_overflowed) {
+    if (address_pair.has_overflowed) {
         raise_overflow("the addresses of a datagram");
         return NULL;
     }
-    return PyBytes_FromStringAndSize(room, written(&ends).size);
+    return PyBytes_FromStringAndSize(room, written(&address_pair).size);
 }
 
 /* Tells Python if the result of `dropped_by_kernel` has changed. */
@@ -628,10 +632,10 @@ read_datagrams(FastPath *self, UdpPlan *udp)
     if (count < 0)
         return 0; /* An error belongs to an earlier reply; epoll reports any datagrams again. */
     for (int i = 0; i < count; i++) {
-        PyObject *ends = ends_of_datagram(&messages[i].msg_hdr);
+        PyObject *address_pair = address_pair_of_datagram(&messages[i].msg_hdr);
         Span datagram = {places[i].iov_base, messages[i].msg_len};
-        int failed = !ends || take_datagram(self, udp, ends, datagram) < 0;
-        Py_XDECREF(ends);
+        int failed = !address_pair || take_datagram(self, udp, address_pair, datagram) < 0;
+        Py_XDECREF(address_pair);
         if (failed && report_failure((PyObject *)udp) < 0)
             return -1;
     }

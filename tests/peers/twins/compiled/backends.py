@@ -74,7 +74,7 @@ class Backend:
             if begun.startswith((b"PROXY ", SIGNATURE)):
                 header = read_header(begun)
                 sock.recv(header.size_bytes)
-                begun, reported = await _peek(sock), header.ends
+                begun, reported = await _peek(sock), header.address_pair
             if not begun:
                 return
             has_tls = begun.startswith(TLS_HANDSHAKE)

@@ -18,7 +18,7 @@ class OneStream:
 
     told: list[Any] = field(default_factory=list)
     client: bytes = b"192.0.2.7"
-    ends: None = None
+    address_pair: None = None
     secure: bool = True
     fd: int = -1
     backlog: None = None

@@ -86,7 +86,7 @@ async def test_a_client_behind_a_proxy_header_keeps_its_address_in_c_and_in_pyth
             backend = await rig.accept()
             assert (await backend.message())["x-forwarded-for"] == b"192.0.2.1"
             await backend.answer(client, b"", CLOSE)
-            assert rig.downstreams[0].ends.destination.host == "192.0.2.2"
+            assert rig.downstreams[0].address_pair.destination.host == "192.0.2.2"
 
 
 @WITH_AND_WITHOUT_TLS

@@ -22,11 +22,14 @@ async def announced(rig: Rig, name: str = "s1") -> tuple[Wire, AddressPair]:
         begun = b""
         while (header := read_header(begun)) is None:
             begun += await backend.exactly(1)
-        if header.ends not in (None, ends_of(backend)):  # A probe's has none, or its own.
-            return backend, header.ends
+        if header.address_pair not in (
+            None,
+            address_pair_of(backend),
+        ):  # A probe's has none, or its own.
+            return backend, header.address_pair
 
 
-def ends_of(backend: Wire) -> AddressPair:
+def address_pair_of(backend: Wire) -> AddressPair:
     """Those of the connection that a backend has."""
     own = backend.stream.socket
     return AddressPair(Address(*own.getpeername()), Address(*own.getsockname()))

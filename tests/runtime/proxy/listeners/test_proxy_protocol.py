@@ -20,8 +20,8 @@ from tests.runtime.proxy.listeners.proxy_headers import (
     EXPECTED,
     V1,
     V2,
+    address_pair_of,
     announced,
-    ends_of,
 )
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import eventually, scripted
@@ -344,7 +344,7 @@ async def test_a_probe_names_its_own_connection_or_says_that_it_is_local(tmp_pat
     pool = f'proxy_protocol = "{version}"'
     async with scripted(tmp_path, pool=pool, health=health, may_listen=False) as rig:
         backend = await rig.accept()
-        own = ends_of(backend)
+        own = address_pair_of(backend)
         expected = write_header(V1, own) if version is V1 else SIGNATURE + b"\x20\0\0\0"
         assert await backend.exactly(len(expected)) == expected
         if "path" in health:
@@ -408,8 +408,8 @@ async def test_the_header_goes_before_the_handshake_with_a_backend(tmp_path):
             begun = b""
             while (header := read_header(begun)) is None:
                 begun += await raw.exactly(1)
-            told.append(header.ends)
-            own.append(ends_of(raw))
+            told.append(header.address_pair)
+            own.append(address_pair_of(raw))
             # What the wire has read ahead belongs to the handshake.
             stream = trio.SSLStream(Ahead(raw), context, server_side=True)
             await stream.do_handshake()

@@ -163,7 +163,7 @@ def test_a_header_filled_with_extensions_is_read() -> None:
     many = tlv(4, b"") * ((ROOM - len(BY_TLS)) // 3)
     found = read_header(binary(0x21, 0x11, BLOCK_V4 + many + BY_TLS))
     assert found is not None
-    assert found.ends == replace(V4, secure=True)
+    assert found.address_pair == replace(V4, secure=True)
 
 
 def test_the_checksum_is_that_of_its_standard() -> None:
