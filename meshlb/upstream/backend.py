@@ -107,8 +107,8 @@ class Backend:
         is_sticky: whether sessions are pinned here.
         precedence: the `backup` number, and whether the backend is in another zone than this node;
             the backends with the lowest precedence take new sessions.
-        announces: the version of the PROXY header that names the client, for all endpoints; None if
-            none is sent.
+        proxy_protocol: the version of the PROXY header that names the client, for all endpoints;
+            None if none is sent.
         health: the health check settings that differ from those of the pool.
 
     Attributes of its state:
@@ -175,7 +175,7 @@ class Backend:
     configured_backend: "Backend"
     accepts_pinned: bool
     has_many_endpoints: bool
-    announces: ProxyVersion | None
+    proxy_protocol: ProxyVersion | None
     idle: list[ReactorStream]
     reserved: dict[Hashable, list[ReactorStream]]
     connections: int
@@ -192,7 +192,6 @@ class Backend:
         "accepts_new",
         "accepts_pinned",
         "address",
-        "announces",
         "asks_for_drain",
         "capacity",
         "configured_backend",
@@ -221,6 +220,7 @@ class Backend:
         "pool",
         "precedence",
         "presence",
+        "proxy_protocol",
         "reason",
         "reserved",
         "shared_count",
@@ -249,7 +249,7 @@ class Backend:
         self.pool = PoolName("")
         self.is_sticky: bool = settings.sticky
         self.precedence = int(settings.backup), False
-        self.announces = settings.proxy_protocol
+        self.proxy_protocol = settings.proxy_protocol
         self.health: BackendHealthSettings | None = settings.health
         # State
         self._healthy = True

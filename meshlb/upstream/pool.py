@@ -265,7 +265,7 @@ class Pool:
         """Give the backends this pool's callbacks and limits, and mark the pool as in use."""
         for settings in self._listed:
             backend = self.backends[settings.name]
-            backend.announces = settings.proxy_protocol or self.settings.proxy_protocol
+            backend.proxy_protocol = settings.proxy_protocol or self.settings.proxy_protocol
             backend.on_share = self.chooser.balancer.backends_changed
             backend.pool, backend.on_state = self.name, self._note_state
             backend.on_failure = self._on_failure

@@ -94,7 +94,7 @@ class Admission(NamedTuple):
 
     client: bytes
     """The client's address, which a PROXY header may have given."""
-    is_announced: bool
+    expects_proxy_header: bool
     """Whether the listener expected a PROXY header, which names the client."""
     secure: bool
     """Whether the client speaks TLS, with this node or with the proxy in front of it."""
@@ -118,11 +118,11 @@ class Admission(NamedTuple):
     @classmethod
     def unpack(cls, packed: Sequence[Any]) -> "Admission":
         """Return the admission that another process has packed."""
-        client, is_announced, secure, tls, head, target, login = packed
+        client, expects_proxy_header, secure, tls, head, target, login = packed
         proof = None if tls is None else TlsProof(tls[0], frozenset(tls[1]), *tls[2:4])
         if field_value(head, b"sec-websocket-version") and not field_value(head, b"upgrade"):
             head = b"%b%b\r\n" % (head[:-2], _WEBSOCKET_LINES)
-        return cls(client, is_announced, secure, proof, head, target, tuple(login))
+        return cls(client, expects_proxy_header, secure, proof, head, target, tuple(login))
 
 
 def admission_of(
@@ -143,13 +143,13 @@ def admission_of(
         state: the state of the current request; None if there is none.
     """
     proof = None if channel is None else proof_of(channel)
-    is_announced = context.settings.proxy_protocol
+    expects_proxy_header = context.settings.proxy_protocol
     if state is None or state.request is None:
-        return Admission(client, is_announced, secure, proof)
+        return Admission(client, expects_proxy_header, secure, proof)
     is_forwarded = context.settings.protocol == "forward"
     return Admission(
         client,
-        is_announced,
+        expects_proxy_header,
         secure,
         proof,
         _head_of(state.request, is_forwarded=is_forwarded),
@@ -254,7 +254,7 @@ class Guards:
     def admit_connection(self, admission: Admission) -> bool:
         """Return whether the current rules let the client connect, whatever it requests."""
         settings = self._context.settings
-        if admission.is_announced != settings.proxy_protocol:
+        if admission.expects_proxy_header != settings.proxy_protocol:
             return False  # `proxy_protocol` has changed, so the recorded address may be wrong.
         if not self.has_place_for(admission.client):
             return False

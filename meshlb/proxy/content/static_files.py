@@ -501,7 +501,7 @@ class FileConnector(Connector):
         return upstream
 
     async def _connect(
-        self, backend: Backend, announcement: bytes, timeout_s: float, host: str
+        self, backend: Backend, proxy_header: bytes, timeout_s: float, host: str
     ) -> Upstream:
         return self._open_file(backend)
 

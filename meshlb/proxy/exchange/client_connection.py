@@ -26,7 +26,7 @@ class ClientConnection(Protocol):
     Attributes:
         client: the client's address as text.
         address_pair: the addresses from a PROXY header; None: those of this connection.
-        announced: idle backend connections whose PROXY header has named this client.
+        proxy_header_upstreams: idle backend connections whose PROXY header has named this client.
         secure: the client speaks TLS, with this node or with the proxy in front of it.
         backlog: bytes that the client has not taken yet.
         progress_at: monotonic seconds of the last byte read or written.
@@ -37,7 +37,7 @@ class ClientConnection(Protocol):
 
     client: bytes
     address_pair: AddressPair | None
-    announced: list[Upstream]
+    proxy_header_upstreams: list[Upstream]
     secure: bool
     fd: int
     backlog: bytearray | None

@@ -32,7 +32,7 @@ Three attributes can hold a backend connection. This table shows who has to rele
     phases 7 and 8                         the exchange    set           set
     the response has ended or failed       the exchange    set
     idle, and its client is logged in      the exchange                              set
-    idle, after its PROXY header           the client's connection, in `announced`
+    idle, after its PROXY header           the client's `proxy_header_upstreams`
     after an upgrade                       the tunnel
 
 So `upstream` says where the request is, and `unreleased` says what `close` must release, even if a
@@ -101,7 +101,7 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
 from meshlb.upstream.connections.pending import PendingConnection
 from meshlb.upstream.connections.reuse import (
-    ANNOUNCED_MAX,
+    PROXY_HEADER_UPSTREAMS_MAX,
     release,
 )
 from meshlb.upstream.outcome import FAILED, UNUSED, BackendOutcome
@@ -630,9 +630,9 @@ class Exchange(ResponseReceiver):
         if self.kept is not None:
             self.kept.upstream.close()
             self.kept = None
-        announced = self.connection.announced
+        proxy_header_upstreams = self.connection.proxy_header_upstreams
         request = self.state.request
-        if self.closed or len(announced) >= ANNOUNCED_MAX:
+        if self.closed or len(proxy_header_upstreams) >= PROXY_HEADER_UPSTREAMS_MAX:
             upstream.close()
         elif upstream.logs_in and request is not None and request.minor == 2:
             upstream.close()  # The next HTTP/2 stream may be another user's.
@@ -640,7 +640,7 @@ class Exchange(ResponseReceiver):
             self.kept = PrivateBackendConnection(upstream, self.state.decision)
         else:
             # Its PROXY header has named this client, so no other client may use it.
-            announced.append(upstream)
+            proxy_header_upstreams.append(upstream)
 
     # 7. Awaiting the response: it switches protocols, or fails
 

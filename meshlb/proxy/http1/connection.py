@@ -76,7 +76,7 @@ from meshlb.proxy.http1.websocket_in_c import OpenedWebSocket
 from meshlb.proxy.http2.connection import Http2Connection
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import Upstream
-from meshlb.upstream.connections.reuse import close_announced, release
+from meshlb.upstream.connections.reuse import close_proxy_header_upstreams, release
 from meshlb.upstream.outcome import UNUSED
 
 OWED_BYTES_MAX: Final = 64 << 10
@@ -148,10 +148,10 @@ class Http1Connection(ReactorStream, ClientConnection):
         "_phase_since",
         "_waiting_head",
         "address_pair",
-        "announced",
         "client",
         "exchange",
         "phase",
+        "proxy_header_upstreams",
         "secure",
         "uploading",
     )
@@ -175,7 +175,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         super().__init__(context.reactor, sock)
         self.client = client_at(sock, client) if context.has_tls else client.encode()
         self.address_pair = address_pair
-        self.announced = []
+        self.proxy_header_upstreams = []
         self.phase = HEAD
         self.secure = context.has_tls or (address_pair is not None and address_pair.secure)
         self.uploading = False
@@ -335,7 +335,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             if not upstream.closed:  # No tunnel has taken it over.
                 release(upstream, UNUSED, reusable=False)
             raise
-        if self._has_exchange or self.announced:
+        if self._has_exchange or self.proxy_header_upstreams:
             self._end_exchange()
 
     def _leave_fast_path(self) -> None:
@@ -743,7 +743,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     ) -> None:
         """Hand both connections over to a tunnel."""
         self._watch(self._interest & ~HUNG_UP)
-        close_announced(self.announced)
+        close_proxy_header_upstreams(self.proxy_header_upstreams)
         self._context.tunnel(
             self,
             upstream,
@@ -996,7 +996,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         """Release what the exchange holds, because this object no longer serves the client."""
         try:
             self._context.clients.forget(self)
-            close_announced(self.announced)
+            close_proxy_header_upstreams(self.proxy_header_upstreams)
         finally:
             if self._has_exchange:
                 self.exchange.close()

@@ -68,7 +68,7 @@ class WebSocketPlan(TunnelPlan):
     If there is a login or an access log, `describe_now` makes the admission at once.
     """
 
-    __slots__ = ("_context", "_is_announced", "_pool_name", "shared")
+    __slots__ = ("_context", "_expects_proxy_header", "_pool_name", "shared")
 
     def __init__(
         self,
@@ -87,7 +87,7 @@ class WebSocketPlan(TunnelPlan):
         super().__init__(tunnels.owned, terms, backend, context.recorder.access_log is not None)
         self._context, self._pool_name = context, pool.name
         self.shared = tunnels.shared
-        self._is_announced = context.settings.proxy_protocol
+        self._expects_proxy_header = context.settings.proxy_protocol
         if backend.place is not None and not pool.settings.tls and pool.settings.protocol != "h2":
             self.address = packed_place(backend.place)
         self.connect_s = pool.settings.connect_timeout_s / 2  # Python's attempt has the rest.
@@ -106,4 +106,6 @@ class WebSocketPlan(TunnelPlan):
             return history.origin, history.tally
         channel, client, secure, head = history.origin
         proof = proof_of(channel)
-        return Admission(client, self._is_announced, secure, proof, head, self._pool_name), None
+        return Admission(
+            client, self._expects_proxy_header, secure, proof, head, self._pool_name
+        ), None

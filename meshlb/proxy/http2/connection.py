@@ -45,7 +45,7 @@ from meshlb.proxy.http2.flood_limits import Allowance
 from meshlb.proxy.http2.graceful_close import GracefulClose
 from meshlb.proxy.http2.stream import Http2Stream
 from meshlb.upstream.connections.http1 import Upstream
-from meshlb.upstream.connections.reuse import close_announced
+from meshlb.upstream.connections.reuse import close_proxy_header_upstreams
 
 STREAMS_MAX: Final = 128
 """The most requests of one client at a time; any other is refused, and the client may retry."""
@@ -101,7 +101,8 @@ class Http2Connection(ReactorStream):
     """One client that speaks HTTP/2.
 
     Attributes:
-        announced: idle backend connections whose PROXY header names this client, for all streams.
+        proxy_header_upstreams: idle backend connections whose PROXY header names this client, for
+            all streams.
         asking: requests that have arrived and have not been begun, with their streams.
         address_pair: the addresses that a PROXY header gave; None: those of this connection.
         secure: the client speaks TLS, with this node or with the proxy in front of it.
@@ -120,10 +121,10 @@ class Http2Connection(ReactorStream):
         "_will_write",
         "_writers",
         "address_pair",
-        "announced",
         "asking",
         "client",
         "context",
+        "proxy_header_upstreams",
         "secure",
         "session",
         "takes_requests",
@@ -133,7 +134,7 @@ class Http2Connection(ReactorStream):
     context: ListenerContext
     client: bytes
     secure: bool
-    announced: list[Upstream]
+    proxy_header_upstreams: list[Upstream]
     _writers: list[Http2Stream]
 
     def __init__(
@@ -150,7 +151,7 @@ class Http2Connection(ReactorStream):
         self.context = context
         self.client = client_at(sock, client) if context.has_tls else client.encode()
         self.address_pair = address_pair
-        self.announced = []
+        self.proxy_header_upstreams = []
         self.takes_requests = True
         self.secure = context.has_tls or (address_pair is not None and address_pair.secure)
         self.session = session or new_session(context)
@@ -373,7 +374,7 @@ class Http2Connection(ReactorStream):
         spare, self._spare = self._spare, []
         for stream in spare:
             stream.close()
-        close_announced(self.announced)
+        close_proxy_header_upstreams(self.proxy_header_upstreams)
 
     # Writing to the client
 

@@ -52,7 +52,7 @@ class StreamOwner(Protocol):
     """The part of an `Http2Connection` that its streams use."""
 
     asking: "list[tuple[Http2Stream, RequestHead]]"
-    announced: list[Upstream]
+    proxy_header_upstreams: list[Upstream]
     backlog: bytearray | None
     client: bytes
     closed: bool
@@ -115,7 +115,6 @@ class Http2Stream(RequestStream, ClientConnection):
         "_trailers",
         "_websocket_id",
         "address_pair",
-        "announced",
         "backlog",
         "client",
         "closed",
@@ -123,6 +122,7 @@ class Http2Stream(RequestStream, ClientConnection):
         "fd",
         "is_writing",
         "progress_at",
+        "proxy_header_upstreams",
         "secure",
         "uploading",
     )
@@ -137,7 +137,7 @@ class Http2Stream(RequestStream, ClientConnection):
         self._connection = connection
         self.client = connection.client
         self.address_pair = connection.address_pair
-        self.announced = connection.announced
+        self.proxy_header_upstreams = connection.proxy_header_upstreams
         self.secure = connection.secure
         self.fd = connection.fd
         self.progress_at = connection.progress_at

@@ -73,14 +73,14 @@ class TcpTunnelPlan(TunnelPlan):
     began in Python, it is the pair (`Admission`, number of bytes already read).
     """
 
-    __slots__ = ("_context", "_is_announced", "_pool", "_retry")
+    __slots__ = ("_context", "_expects_proxy_header", "_pool", "_retry")
 
     def __init__(
         self, tcp: "TcpPlan", pool: Pool, backend: Backend, ttl_s: float | None, rule: str
     ) -> None:
         context = tcp.context
         self._context, self._pool, self._retry = context, pool, tcp.retry
-        self._is_announced = context.settings.proxy_protocol
+        self._expects_proxy_header = context.settings.proxy_protocol
         tunnels = context.clients.tunnels
         idle_s, place = context.settings.timeouts.tunnel_idle_s, place_of(pool, backend)
         terms = tunnels.terms_of(
@@ -98,7 +98,7 @@ class TcpTunnelPlan(TunnelPlan):
         """Build the tunnel's admission and its tally for the access log from its origin."""
         origin = history.origin
         admission, early_bytes = (
-            (Admission(origin, self._is_announced, False, None), 0)
+            (Admission(origin, self._expects_proxy_header, False, None), 0)
             if isinstance(origin, bytes)
             else origin
         )
@@ -181,7 +181,7 @@ class TcpPlan:
 
     def begins_with(self, pool: Pool) -> bool:
         """Set the pool for clients that C accepts; return False if C cannot connect to it."""
-        if pool.settings.tls is not None or pool.connector.announces:
+        if pool.settings.tls is not None or pool.connector.sends_proxy_headers:
             return False
         self._pool = pool
         self._is_sticky = any(rule.by == StickyBy.SOURCE_IP for rule in pool.settings.sticky)

@@ -261,7 +261,7 @@ async def _ask(
         # Try an idle connection first, unless the connector has to choose a backend or an address,
         # queue the request, or send a PROXY header.
         if attempt == 1 and not (
-            backend is None or backend.endpoints or backend.is_full or backend.announces
+            backend is None or backend.endpoints or backend.is_full or backend.proxy_protocol
         ):
             now = trio.current_time()
             upstream = (

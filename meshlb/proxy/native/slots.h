@@ -45,7 +45,7 @@
     SLOT(connection, exchange, Exchange) \
     SLOT(connection, client, bytes) \
     SLOT(connection, secure, bool) \
-    SLOT(connection, announced, list) \
+    SLOT(connection, proxy_header_upstreams, list) \
     SLOT(exchange, kept, object) \
     SLOT(upstream, backend, Backend) \
     SLOT(upstream, reused, bool) \
@@ -56,7 +56,7 @@
     SLOT(backend, configured_backend, Backend) \
     SLOT(backend, accepts_pinned, bool) \
     SLOT(backend, has_many_endpoints, bool) \
-    SLOT(backend, announces, object) \
+    SLOT(backend, proxy_protocol, object) \
     SLOT(backend, idle, list) \
     SLOT(backend, reserved, dict) \
     SLOT(backend, connections, int) \
@@ -75,7 +75,7 @@
     SLOT(http2, context, ListenerContext) \
     SLOT(http2, client, bytes) \
     SLOT(http2, secure, bool) \
-    SLOT(http2, announced, list) \
+    SLOT(http2, proxy_header_upstreams, list) \
     SLOT(http2, _writers, list) \
     SLOT(request_stream, _connection, StreamOwner) \
     SLOT(request_stream, _pipe, StreamPipe | None) \

@@ -140,8 +140,10 @@ class HandoverLoad:
         for moving in self._moving:
             moving.attach()
 
-    def add_client(self, client: Http1Connection, listener: str, *, is_announced: bool) -> None:
-        """Add a client that is between two requests; `is_announced`: see `Admission`."""
+    def add_client(
+        self, client: Http1Connection, listener: str, *, expects_proxy_header: bool
+    ) -> None:
+        """Add a client that is between two requests; for the flag, see `Admission`."""
         client.detach()
         self.facts.append(
             {
@@ -150,7 +152,7 @@ class HandoverLoad:
                 "ends": _packed(client.address_pair),
                 "secure": client.secure,
                 "begun": client.partial_request,
-                "is_announced": is_announced,
+                "is_announced": expects_proxy_header,
             }
         )
         self.sockets.append(client.sock)
@@ -194,8 +196,8 @@ def next_load(plane: DataPlane, size: int = MOVES_PER_PARCEL_MAX) -> HandoverLoa
             if len(load.facts) == size:
                 return load
             if isinstance(client, Http1Connection) and client.may_move:
-                is_announced = listener.settings.proxy_protocol
-                load.add_client(client, listener.name, is_announced=is_announced)
+                expects_proxy_header = listener.settings.proxy_protocol
+                load.add_client(client, listener.name, expects_proxy_header=expects_proxy_header)
     for tunnel in plane.tunnels:
         if len(load.facts) == size:
             break

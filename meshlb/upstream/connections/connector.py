@@ -28,8 +28,7 @@ In a task, the calls nest as follows: `obtain` loops over backends with `_attemp
 during a restart. `_reach` queues and connects once.
 
 If a backend has a host name, each of its addresses is an *endpoint*. An endpoint is a `Backend`
-too, and its `configured_backend` is the backend that it belongs to. To *announce* a client is to
-send a PROXY header.
+too, and its `configured_backend` is the backend that it belongs to.
 """
 
 import math
@@ -80,9 +79,9 @@ from meshlb.upstream.connections.http2_connector import Http2Connector
 from meshlb.upstream.connections.reuse import (
     ClientKey,
     release,
-    take_announced,
     take_idle,
     take_named,
+    take_proxy_header_upstream,
 )
 from meshlb.upstream.discovery.endpoint_affinity import EndpointChooser
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
@@ -118,12 +117,12 @@ class UpgradingUpstream(Upstream):
         return super().end_exchange(outcome, reusable=False)
 
 
-class AnnouncedClient(Protocol):
+class ProxyHeaderClient(Protocol):
     """A client's connection, as far as a PROXY header concerns it; see `ClientConnection`."""
 
     fd: int
     address_pair: AddressPair | None
-    announced: list[Upstream]
+    proxy_header_upstreams: list[Upstream]
 
 
 @dataclass(slots=True, kw_only=True)
@@ -157,7 +156,7 @@ class Connector:
 
     Attributes:
         endpoints: chooses among the addresses of a backend.
-        announces: whether some backends get the client's address in a PROXY header.
+        sends_proxy_headers: whether some backends get the client's address in a PROXY header.
         names_hosts: whether the server name for TLS is the host of each request.
         learner, meter: the pool's parts that pin the sessions which responses begin, and that
             measure whether sessions stick. They are here because a request, and a cached decision,
@@ -176,7 +175,7 @@ class Connector:
         meter: SessionMeter | None = None,
     ) -> None:
         """Use these parts; `meter` is that of the pool before a reload, if its counts continue."""
-        self.announces = bool(
+        self.sends_proxy_headers = bool(
             settings.proxy_protocol or any(each.proxy_protocol for each in settings.backends)
         )
         self.endpoints = EndpointChooser(
@@ -228,7 +227,7 @@ class Connector:
         Returns:
             None if no backend gets a PROXY header, or if the client has gone.
         """
-        if not self.announces:
+        if not self.sends_proxy_headers:
             return None
         with suppress(OSError):
             return received or AddressPair(*address_pair_of(fd))
@@ -236,7 +235,7 @@ class Connector:
 
     def header_for(self, backend: Backend, fd: int, received: AddressPair | None) -> bytes:
         """Return a client's PROXY header for `backend`, if any; see `address_pair_of`."""
-        version = backend.configured_backend.announces
+        version = backend.configured_backend.proxy_protocol
         return (
             b"" if version is None else _proxy_header(version, self.address_pair_of(fd, received))
         )
@@ -329,7 +328,7 @@ class Connector:
     def take(
         self,
         backend: Backend,
-        client: AnnouncedClient,
+        client: ProxyHeaderClient,
         key: ClientKey = None,
         *,
         is_repeatable: bool,
@@ -347,20 +346,22 @@ class Connector:
             is_in_pieces: whether the request may have to be sent in several pieces.
         """
         now = self._reactor.now
-        version = backend.configured_backend.announces
+        version = backend.configured_backend.proxy_protocol
         if version is None:
             return take_idle(
                 backend, now, client=key, is_repeatable=is_repeatable, has_waited=has_waited
             ) or self._open(backend, is_in_pieces=is_in_pieces)
-        upstream = take_announced(client.announced, backend, now, is_repeatable=is_repeatable)
+        upstream = take_proxy_header_upstream(
+            client.proxy_header_upstreams, backend, now, is_repeatable=is_repeatable
+        )
         if upstream is None and (upstream := self._open(backend, is_in_pieces=True)) is not None:
-            self._announce(upstream, version, client)
+            self._send_proxy_header(upstream, version, client)
         return upstream
 
     def take_http1(
         self,
         backend: Backend,
-        client: AnnouncedClient,
+        client: ProxyHeaderClient,
         is_repeatable: bool,
         is_in_pieces: bool,
         has_waited: bool,
@@ -376,13 +377,13 @@ class Connector:
             has_waited=has_waited,
         )
 
-    def open_for_upgrade(self, backend: Backend, client: AnnouncedClient) -> Upstream | None:
+    def open_for_upgrade(self, backend: Backend, client: ProxyHeaderClient) -> Upstream | None:
         """Do as `take` for a request with an upgrade, which gets a new connection."""
         upstream = self._open(backend, is_in_pieces=False)
         if upstream is not None:
             upstream.prepare()
-            if (version := backend.configured_backend.announces) is not None:
-                self._announce(upstream, version, client)
+            if (version := backend.configured_backend.proxy_protocol) is not None:
+                self._send_proxy_header(upstream, version, client)
         return upstream
 
     def adopt(self, backend: Backend, fd: int, since: float, has_request: bool) -> Upstream:
@@ -407,7 +408,9 @@ class Connector:
             upstream.check_by(since + connect_s)
         return upstream
 
-    def _announce(self, upstream: Upstream, version: ProxyVersion, client: AnnouncedClient) -> None:
+    def _send_proxy_header(
+        self, upstream: Upstream, version: ProxyVersion, client: ProxyHeaderClient
+    ) -> None:
         """Send the PROXY header of `client`, after which no other client may use `upstream`."""
         upstream.is_private = True
         upstream.send(_proxy_header(version, self.address_pair_of(client.fd, client.address_pair)))
@@ -683,7 +686,7 @@ class Connector:
         if backend.is_cut_off:
             raise _ElsewhereError
         needs.waits.change_to(Wait.CONNECTION, trio.current_time())
-        proxy_version = backend.configured_backend.announces
+        proxy_version = backend.configured_backend.proxy_protocol
         if not (needs.fresh or needs.upgrades or proxy_version):
             idle = (
                 take_named(backend, needs.host, trio.current_time(), is_repeatable=False)
@@ -729,15 +732,15 @@ class Connector:
         tls: ClientTls | None,
         backend: Backend,
         timeout_s: float,
-        announcement: bytes = b"",
+        proxy_header: bytes = b"",
         host: str = "",
     ) -> socket.socket:
-        """Connect to `backend`, send the PROXY header `announcement` if any, and set up TLS."""
+        """Connect to `backend`, send `proxy_header` if there is one, and set up TLS."""
         self._counters.connects += 1
         address = backend.address
         scheduler = self._reactor.scheduler
         sock = await connect(
-            address, tls, timeout_s=timeout_s, first=announcement, scheduler=scheduler, host=host
+            address, tls, timeout_s=timeout_s, first=proxy_header, scheduler=scheduler, host=host
         )
         if sock.fileno() >= left_to_requests():
             sock.close()
@@ -747,14 +750,14 @@ class Connector:
         return sock
 
     async def _connect(
-        self, backend: Backend, announcement: bytes, timeout_s: float, host: str
+        self, backend: Backend, proxy_header: bytes, timeout_s: float, host: str
     ) -> Upstream:
         """Open an HTTP/1.1 or TCP connection. `FileConnector` overrides this, and `_open`."""
-        sock = await self._open_socket(self._tls, backend, timeout_s, announcement, host)
+        sock = await self._open_socket(self._tls, backend, timeout_s, proxy_header, host)
         kind = Upstream if self._http2 is None else UpgradingUpstream
         try:
             upstream = kind(
-                self._reactor, sock, backend, self._parser, announced=bool(announcement)
+                self._reactor, sock, backend, self._parser, has_proxy_header=bool(proxy_header)
             )
         except Exception:
             sock.close()

@@ -241,14 +241,14 @@ class Upstream(ReactorStream):
         backend: Backend,
         parser: ResponseParser,
         *,
-        announced: bool = False,
+        has_proxy_header: bool = False,
         connect_s: float = 0.0,
     ) -> None:
         """Take ownership of `sock`, connected or about to be, and register with the reactor."""
         super().__init__(reactor, sock)
         self.backend = backend
         self.connect_s = connect_s
-        self.is_private = announced
+        self.is_private = has_proxy_header
         self.logs_in = False
         self.idle_s_max = math.inf
         self.client: ResponseReceiver | None = None

@@ -69,7 +69,7 @@ UNSTATED_IDLE_S: Final = 0.75
 if the backend does not state its idle time-out. Many servers measure theirs in whole seconds, so it
 is at least one second."""
 
-ANNOUNCED_MAX: Final = 128
+PROXY_HEADER_UPSTREAMS_MAX: Final = 128
 """The most connections with its PROXY header that a client keeps, one for each HTTP/2 stream that
 it may have; further ones are closed."""
 
@@ -201,21 +201,24 @@ def take_kept(
     return None
 
 
-def take_announced(
-    announced: list[Upstream], backend: Backend, now: float, *, is_repeatable: bool
+def take_proxy_header_upstream(
+    proxy_header_upstreams: list[Upstream], backend: Backend, now: float, *, is_repeatable: bool
 ) -> Upstream | None:
-    """Do as `take_kept`, with the latest of a client's `announced` connections to `backend`."""
-    if not announced:
+    """Do as `take_kept`, with the latest of `proxy_header_upstreams` to `backend`."""
+    if not proxy_header_upstreams:
         return None
-    latest = next((each for each in reversed(announced) if each.backend is backend), announced[0])
-    announced.remove(latest)
+    latest = next(
+        (each for each in reversed(proxy_header_upstreams) if each.backend is backend),
+        proxy_header_upstreams[0],
+    )
+    proxy_header_upstreams.remove(latest)
     return take_kept(latest, backend, now, is_repeatable=is_repeatable)
 
 
-def close_announced(announced: list[Upstream]) -> None:
+def close_proxy_header_upstreams(proxy_header_upstreams: list[Upstream]) -> None:
     """Close the connections with a client's PROXY header that wait for its next request."""
-    while announced:
-        announced.pop().close()
+    while proxy_header_upstreams:
+        proxy_header_upstreams.pop().close()
 
 
 def _is_worth_the_risk(upstream: Upstream, idle_s: float) -> bool:

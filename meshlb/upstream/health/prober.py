@@ -657,7 +657,7 @@ async def _probe_backend(
     return await probe(
         backend.address if health.port is None else _at_port(health.port, backend.address),
         health,
-        announces=backend.configured_backend.announces if health.port is None else None,
+        proxy_protocol=backend.configured_backend.proxy_protocol if health.port is None else None,
         tls=pool.probe_tls(health.scheme),
         speaks_http2=pool.settings.protocol == "h2" and health.scheme is None,
         detector=detector,
@@ -780,7 +780,7 @@ async def probe(
     address: Address,
     settings: HealthSettings,
     *,
-    announces: ProxyVersion | None = None,
+    proxy_protocol: ProxyVersion | None = None,
     tls: ClientTls | None = None,
     speaks_http2: bool = False,
     detector: mysql.Detector | None = None,
@@ -790,7 +790,8 @@ async def probe(
     """Probe once, without cookies; redirects are not followed.
 
     Args:
-        announces: the version of the PROXY header to begin the connection with; None: send none.
+        proxy_protocol: the version of the PROXY header to begin the connection with; None: send
+            none.
         tls: the TLS settings; None: connect in plain text.
         speaks_http2: whether to send the request by HTTP/2.
         detector, silent: have what earlier probes of this backend have found out.
@@ -810,7 +811,7 @@ async def probe(
                 await (silent or single).run(address, timeout_s=settings.timeout_s)
             return ""
         look = partial(
-            _probe_by_connection, address, settings, announces, tls, speaks_http2, conversation
+            _probe_by_connection, address, settings, proxy_protocol, tls, speaks_http2, conversation
         )
         if by_udp:
             look = partial(_probe_by_datagrams, address, conversation)
@@ -866,13 +867,13 @@ async def _probe_by_datagrams(address: Address, conversation: Conversation) -> N
 async def _probe_by_connection(
     address: Address,
     settings: HealthSettings,
-    announces: ProxyVersion | None,
+    proxy_protocol: ProxyVersion | None,
     tls: ClientTls | None,
     speaks_http2: bool,
     conversation: Conversation,
 ) -> None:
     """Return if the backend is healthy; else raise `UpstreamError`, as `connect_tcp` does."""
-    first = b"" if announces is None else partial(_announcement, announces)
+    first = b"" if proxy_protocol is None else partial(_proxy_header, proxy_protocol)
     with await connect(address, tls, timeout_s=math.inf, first=first) as sock:
         host, has_tls = settings.host or _host_of(address, tls), tls is not None
         try:
@@ -893,7 +894,7 @@ async def _probe_by_connection(
             raise UpstreamError(status_of(error), fault) from error
 
 
-def _announcement(version: ProxyVersion, own: Address, backend: Address) -> bytes:
+def _proxy_header(version: ProxyVersion, own: Address, backend: Address) -> bytes:
     return write_own_header(version, AddressPair(own, backend))
 
 

@@ -44,7 +44,7 @@ open_bare_connection(FastPath *self, const Client *client, PyObject *session, Ou
     PyObject *connection = client->connection, *backend = PyTuple_GET_ITEM(session, BACKEND);
     const HttpClient *owned = struct_in(&connection);
     if (owned == NULL || outgoing->exchange != NULL ||
-        GET(backend, announces, GET(backend, configured_backend, backend)) != Py_None)
+        GET(backend, proxy_protocol, GET(backend, configured_backend, backend)) != Py_None)
         return 0;
     PyObject *plan =
         call_method((PyObject *)owned->opening, "websocket_plan", "OOO", outgoing->facts->route,

@@ -67,10 +67,11 @@ leave_backend_after_error(FastPath *self, PyObject *backend)
 
 /* Returns the idle connections whose PROXY header has named the client of `connection`. */
 static inline PyObject *
-announced_of(PyObject *connection)
+proxy_header_upstreams_of(PyObject *connection)
 {
-    return (PyObject *)Py_TYPE(connection) == http2_class ? GET(http2, announced, connection)
-                                                          : GET(connection, announced, connection);
+    return (PyObject *)Py_TYPE(connection) == http2_class
+               ? GET(http2, proxy_header_upstreams, connection)
+               : GET(connection, proxy_header_upstreams, connection);
 }
 
 /* Returns whether `upstream`, which is idle, can take a request without a closer look.
@@ -95,11 +96,11 @@ take_connection(FastPath *self, const Client *client, PyObject *session, const R
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     PyObject *idle = GET(backend, idle, backend);
-    if (GET(backend, announces, GET(backend, configured_backend, backend)) != Py_None) {
+    if (GET(backend, proxy_protocol, GET(backend, configured_backend, backend)) != Py_None) {
         PyObject *connection = as_python(self, client->connection);
         if (connection == NULL)
             return NULL;
-        idle = announced_of(connection);
+        idle = proxy_header_upstreams_of(connection);
     }
     if (PyList_GET_SIZE(idle) && !request->opens_websocket) {
         PyObject *last = PyList_GET_ITEM(idle, PyList_GET_SIZE(idle) - 1);
@@ -140,6 +141,8 @@ release(FastPath *self, PyObject *connection, PyObject *upstream, const Response
     if (GET(upstream, reused, upstream) != Py_True && call(self, upstream, "prepare", NULL) < 0)
         return -1;
     SET(upstream, reused, upstream, Py_True);
-    return PyList_Append(
-        GET(upstream, is_private, upstream) == Py_True ? announced_of(connection) : idle, upstream);
+    return PyList_Append(GET(upstream, is_private, upstream) == Py_True
+                             ? proxy_header_upstreams_of(connection)
+                             : idle,
+                         upstream);
 }

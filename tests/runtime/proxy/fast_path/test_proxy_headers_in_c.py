@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.native import is_compiled
 from meshlb.proxy.http1.connection import ConnectionPhase
-from meshlb.upstream.connections.reuse import ANNOUNCED_MAX
+from meshlb.upstream.connections.reuse import PROXY_HEADER_UPSTREAMS_MAX
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.listeners.proxy_headers import announced
 from tests.runtime.proxy.messages import get, ok, post
@@ -117,7 +117,7 @@ async def test_a_client_keeps_no_more_connections_than_the_limit(rig: Rig):
     backend = await connection_of(rig, client)
     await backend.message()
     (connection,) = rig.downstreams
-    connection.announced += [connection.exchange.upstream] * ANNOUNCED_MAX
+    connection.proxy_header_upstreams += [connection.exchange.upstream] * PROXY_HEADER_UPSTREAMS_MAX
     await backend.answer(client)
     await backend.ended()
-    await eventually(lambda: len(connection.announced) == ANNOUNCED_MAX)
+    await eventually(lambda: len(connection.proxy_header_upstreams) == PROXY_HEADER_UPSTREAMS_MAX)
