@@ -24,12 +24,12 @@ from meshlb.core.affinity.key_hasher import KeyHasher
 from meshlb.core.affinity.key_kinds import KeyCarrier
 from meshlb.core.affinity.old_proxy import OldCookie
 from meshlb.core.affinity.room_names import CREATED, CREATED_AT, LOCATION, REDIRECTS, target_of
-from meshlb.core.affinity.rule_order import given_by_applications, rules_handed_out
+from meshlb.core.affinity.rule_order import rules_for_application_keys, rules_for_issued_ids
 from meshlb.core.affinity.session_key import (
     NO_IDS,
     KeyRule,
-    cookies_given,
-    extract_given,
+    extract_issued,
+    issued_cookies,
     key_in_target,
 )
 from meshlb.core.affinity.sessions import FoundSession, SessionFinder
@@ -41,7 +41,7 @@ from meshlb.core.upstream.balancing import Routable
 from meshlb.model import KeySource, PoolName, SessionKey, StickyBy
 
 _SET_BY_COOKIES: Final = (KeyCarrier.COOKIE, KeyCarrier.TARGET)
-"""The carriers of keys that a response issues by Set-Cookie; see `extract_given`."""
+"""The carriers of keys that a response issues by Set-Cookie; see `extract_issued`."""
 
 B = TypeVar("B", bound=Routable)
 
@@ -87,8 +87,8 @@ class IssuedKeys(Generic[B]):
     ) -> None:
         """Look for the keys of `rules`, of which `routing_rules` can route an HTTP request."""
         self._sessions = sessions
-        self._application_rules = tuple(given_by_applications(rules))
-        self._protocol_rules = tuple(rules_handed_out(rules))
+        self._application_rules = tuple(rules_for_application_keys(rules))
+        self._protocol_rules = tuple(rules_for_issued_ids(rules))
         self.learning_rules = sessions.learning_rules
 
         in_target = [r for r in routing_rules if r.kind.carrier is KeyCarrier.TARGET]
@@ -123,11 +123,11 @@ class IssuedKeys(Generic[B]):
         Args:
             lines: the field lines of the response, each with its CRLF.
             now: table time, which is close to wall-clock time, in seconds.
-            new_ids: the session ids in the body of the response; see `extract_given`,
+            new_ids: the session ids in the body of the response; see `extract_issued`,
                 `location_in`, `issued_session_ids` and `json_ids`.
         """
         proposals: list[Proposal] = []
-        cookies = cookies_given(lines, now) if self._application_rules else []
+        cookies = issued_cookies(lines, now) if self._application_rules else []
         block = b"\n" + lines
         found = [
             (rule, [value])
@@ -136,7 +136,9 @@ class IssuedKeys(Generic[B]):
         ]
         if not (backend.is_sticky and (cookies or new_ids or found)):
             return proposals
-        found += [(rule, extract_given(rule, cookies, new_ids)) for rule in self._application_rules]
+        found += [
+            (rule, extract_issued(rule, cookies, new_ids)) for rule in self._application_rules
+        ]
         found += [
             (rule, [new_ids[rule.name]]) for rule in self._protocol_rules if rule.name in new_ids
         ]

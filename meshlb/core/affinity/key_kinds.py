@@ -95,8 +95,8 @@ class KeyKind:
     """Returns the key of a client's connection instead, so that the kind works without HTTP."""
     parameter: bytes = b"%b"
     """A pattern that finds the key in a target, from its start, in linear time. `%b`: the name."""
-    given: _Given | None = None
-    """Returns the keys that a response issues, see `extract_given`; None if it issues none."""
+    issued: _Given | None = None
+    """Returns the keys that a response issues, see `extract_issued`; None if it issues none."""
     decode: Callable[[bytes], bytes] | None = None
     """Removes the percent-encoding of a shared key; None if it has none."""
 
@@ -175,7 +175,7 @@ KINDS: Final[Mapping[str, KeyKind]] = {
         recorded_as=KeySource.APP_COOKIE,
         names=_TOKEN,
         find=lambda rule, request: find_cookie(request.cookies, rule.token),
-        given=lambda rule, cookies, _: [c.value for c in cookies if c.name == rule.token],
+        issued=lambda rule, cookies, _: [c.value for c in cookies if c.name == rule.token],
         decode=unquote_to_bytes,
         is_personal=True,
         is_issued=True,
@@ -219,7 +219,7 @@ KINDS: Final[Mapping[str, KeyKind]] = {
         has_case=False,
         options=("regex", "learn"),
         find=lambda rule, request: request.host if rule.is_by_host else request.field(rule.token),
-        given=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
+        issued=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
         decode=unquote_to_bytes,
         is_echoed=True,
     ),
@@ -229,7 +229,7 @@ KINDS: Final[Mapping[str, KeyKind]] = {
         options=("regex", "learn"),
         find=_in_target,
         parameter=rb"[^?]*+\?(?:[^&]*+&)*?%b=([^&]+)",
-        given=_in_links,
+        issued=_in_links,
         decode=decode_parameter,
     ),
     StickyBy.PATH: KeyKind(
@@ -237,7 +237,7 @@ KINDS: Final[Mapping[str, KeyKind]] = {
         recorded_as=KeySource.PATH,
         find=_in_target,
         parameter=rb"[^?]*?;%b=([^;/?]+)",
-        given=_in_links,
+        issued=_in_links,
         decode=unquote_to_bytes,
         is_issued=True,
     ),
@@ -246,7 +246,7 @@ KINDS: Final[Mapping[str, KeyKind]] = {
         recorded_as=KeySource.SOAP,
         names=_ELEMENT,
         find=lambda rule, request: request.soap_elements.get(rule.name),
-        given=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
+        issued=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
         is_issued=True,
         is_echoed=True,
     ),

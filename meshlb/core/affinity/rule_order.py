@@ -49,13 +49,13 @@ def rules_asked(rules: Sequence[KeyRule], *, takes_connections: bool) -> Iterato
             return
 
 
-def given_by_applications(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
+def rules_for_application_keys(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
     """Return the rules that can be reached and whose keys a response issues by their name."""
     asked = takewhile(lambda rule: not rule.kind.is_always_found, rules)
-    return (rule for rule in asked if rule.kind.given is not None and not rule.learn)
+    return (rule for rule in asked if rule.kind.issued is not None and not rule.learn)
 
 
-def rules_handed_out(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
+def rules_for_issued_ids(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
     """Yield the rules for issued session ids; implicit rules get the cookie's lifetime."""
     stated = list(takewhile(lambda rule: not rule.kind.is_always_found, rules))
     cookie = next((rule for rule in stated if rule.by is StickyBy.COOKIE), None)
@@ -75,4 +75,4 @@ def rules_before_cookies(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
     """
     earlier = list(takewhile(lambda rule: rule.by is not StickyBy.COOKIE, rules))
     if len(earlier) < len(rules):
-        yield from (rule for rule in rules_handed_out(rules) if rule not in earlier)
+        yield from (rule for rule in rules_for_issued_ids(rules) if rule not in earlier)

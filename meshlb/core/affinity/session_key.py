@@ -174,7 +174,7 @@ def key_in_target(rule: KeyRule, target: bytes) -> bytes:
     return rule.form.key_in(found[1]) if found else b""
 
 
-def cookies_given(lines: bytes, now: float) -> list[SetCookie]:
+def issued_cookies(lines: bytes, now: float) -> list[SetCookie]:
     """Return the cookies that a response leaves in a browser.
 
     Args:
@@ -190,7 +190,7 @@ def cookies_given(lines: bytes, now: float) -> list[SetCookie]:
     return kept_cookies(fields, now=now if made_at is None else made_at)
 
 
-def extract_given(
+def extract_issued(
     rule: KeyRule, cookies: Iterable[SetCookie], new_ids: Mapping[str, bytes] = NO_IDS
 ) -> list[bytes]:
     """Return the raw session keys that a response issues for `rule`, as the client will send them.
@@ -208,8 +208,8 @@ def extract_given(
         The values. There may be several cookies with one name, for different paths: which of them
         comes first in a request depends on the page.
     """
-    given = rule.kind.given
-    values = [] if given is None else given(rule, cookies, new_ids)
+    issued = rule.kind.issued
+    values = [] if issued is None else issued(rule, cookies, new_ids)
     return [value for value in dict.fromkeys(values) if value]
 
 

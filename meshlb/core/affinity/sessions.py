@@ -21,7 +21,7 @@ from meshlb.core.affinity.key_kinds import KeyCarrier
 from meshlb.core.affinity.rule_order import (
     rules_asked,
     rules_before_cookies,
-    rules_handed_out,
+    rules_for_issued_ids,
     rules_of_first_visits,
 )
 from meshlb.core.affinity.session_key import KeyRule, extract, key_in_target
@@ -174,7 +174,7 @@ class SessionFinder:
         """
         sessions: list[FoundSession | None] = []
         is_target = may_be_target and text.startswith(b"/")
-        for rule in dict.fromkeys((*self._rules, *rules_handed_out(self._rules))):
+        for rule in dict.fromkeys((*self._rules, *rules_for_issued_ids(self._rules))):
             session = self._of_value(rule, rule.form.normalize(text), now)
             if rule.by is _COOKIE:
                 sessions.append(self._of_cookies(rule, [text], now))

@@ -7,7 +7,7 @@ sessions of the first move to the last, and no other session moves.
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from meshlb.core.affinity.rule_order import rules_handed_out
+from meshlb.core.affinity.rule_order import rules_for_issued_ids
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import Pin
 from meshlb.model import BackendName, KeySource, StickyBy
@@ -77,7 +77,7 @@ def _longest_ttls_s(rules: Sequence[KeyRule]) -> dict[KeySource, float]:
 
 def _issuing(rules: Sequence[KeyRule], *, hashes: bool) -> Iterator[KeyRule]:
     """Yield the rules of a pool whose keys, or whose clients, may depend on one server."""
-    yield from rules_handed_out(rules)
+    yield from rules_for_issued_ids(rules)
     issued_names = {rule.name.lower() for rule in rules if rule.kind.is_issued}
     for place, rule in enumerate(rules):
         is_from_location = rule.kind.names_page and not hashes

@@ -6,7 +6,7 @@ A pool's `SessionMeter` says when the next sample is due; `core.affinity.samples
 import time
 
 from meshlb.core.affinity.samples import SampledExchange
-from meshlb.core.affinity.session_key import cookies_given
+from meshlb.core.affinity.session_key import issued_cookies
 from meshlb.model import KeySource
 from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.proxy.route_parts.place import host_of
@@ -28,7 +28,7 @@ def add_sample(state: RequestState, status: int, lines: bytes, at: float) -> Non
     if not decision.backend.is_sticky or (len(pool.backends) < 2 and not state.pinned_to):
         return
     client = state.client_of(request)
-    cookies = cookies_given(lines, state.table_now)
+    cookies = issued_cookies(lines, state.table_now)
     seen = SampledExchange(request, host_of(request.host), client, status, cookies, pool.rules)
     by = None if decision.rule is None else decision.rule.kind.recorded_as
     # In strict mode, the key for a new cookie is claimed, and so is not `minted`.

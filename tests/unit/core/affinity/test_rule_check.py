@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.core.affinity.rule_check import FOLLOWED_MAX, SILENT_S, RuleCheck, RuleFault
 from meshlb.core.affinity.samples import RuleFlaw, SampledExchange
-from meshlb.core.affinity.session_key import KeyRule, cookies_given, extract
+from meshlb.core.affinity.session_key import KeyRule, extract, issued_cookies
 from meshlb.core.protocols.http.forwarded import ClientFacts, Forwarding
 from meshlb.core.protocols.http.request import RequestParser, find_cookie
 from meshlb.model import StickyBy
@@ -59,7 +59,7 @@ class SessionBackends:
             self.pins[each] = backend, self.now + self.rule.ttl_s
         jar.update(given)
         fields = "".join(f"Set-Cookie: {n}={v}; {self.attributes}\r\n" for n, v in given.items())
-        client, cookies = Forwarding().facts(address, request), cookies_given(fields.encode(), 0)
+        client, cookies = Forwarding().facts(address, request), issued_cookies(fields.encode(), 0)
         client = ClientFacts(address, False, b"", True) if self.is_relayed else client
         seen = SampledExchange(request, request.host, client, self.status, cookies, [self.rule])
         by = self.rule.kind.recorded_as if key or self.rule is BY_OWN else None

@@ -4,10 +4,10 @@ import pytest
 
 from meshlb.core.affinity.session_key import (
     KeyRule,
-    cookies_given,
     extract,
-    extract_given,
+    extract_issued,
     hash_key,
+    issued_cookies,
 )
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.model import KeySource, PoolName, StickyBy
@@ -56,7 +56,7 @@ class TestGiven:
     @staticmethod
     def given(by: KeySource, *lines: bytes) -> list[bytes]:
         rule = KeyRule(StickyBy(by), "jsessionid", ttl_s=60)
-        return extract_given(rule, cookies_given(b"".join(line + b"\r\n" for line in lines), NOW))
+        return extract_issued(rule, issued_cookies(b"".join(line + b"\r\n" for line in lines), NOW))
 
     @pytest.mark.parametrize("by", [KeySource.APP_COOKIE, KeySource.PATH, KeySource.QUERY])
     def test_a_set_cookie_yields_the_key_for_cookie_path_and_query_rules(self, by):
