@@ -480,14 +480,14 @@ class Backend:
         wait_s: float,
         reactor: Reactor,
         side: Callable[[], LimitSharing],
-        roaming: Queue,
+        redispatchable: Queue,
     ) -> None:
         """Limit the exchanges and tunnels at a time to `most`, see `Capacity`; None: no limit."""
         capacity = self.capacity
         if most is not None and capacity is None:
             capacity = self.capacity = Capacity(self, reactor, side)
         if capacity is not None:
-            capacity.limit(most or math.inf, wait_s=wait_s, roaming=roaming)
+            capacity.limit(most or math.inf, wait_s=wait_s, redispatchable=redispatchable)
         if most is None:
             self.capacity = None
 

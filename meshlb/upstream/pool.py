@@ -135,7 +135,7 @@ class Pool:
         self.unknown = UnknownBackends(partial(identify, self), context.table_now)
         self.on_state: Callable[[Backend], None] | None = None
         self._is_led = False  # Whether `set_backends` ran before `replace`, which keeps its list.
-        self._roaming = Queue()  # The queued requests that any backend may serve.
+        self._redispatchable = Queue()  # The queued requests that any backend may serve.
         self._reactor = context.reactor
         self.found: Listed = before.found if before and settings.discover else ()
         self._listed = _listed(settings, self.found)
@@ -276,7 +276,7 @@ class Pool:
                 wait_s=self.settings.queue_timeout_s,
                 reactor=self._reactor,
                 side=self.side,
-                roaming=self._roaming,
+                redispatchable=self._redispatchable,
             )
         self.chooser.balancer.may_wait = self.settings.max_connections is not None
         self.chooser.balancer.backends_changed()

@@ -19,9 +19,10 @@ The processes of a node see at once how many places each of them uses. A process
 from its queue right away only up to its share. Further places are left to whichever process checks
 next, or else the others might wait for ever.
 
-A request that finds `is_full` calls `join`; it *roams* if any backend will do. When a place becomes
-free, `wake_next` schedules `_admit`, which calls the `on_end` of the first requests. The periodic
-`check_deadline` ends overdue waits, and *contends*: it lets the process exceed its share.
+A request that finds `is_full` calls `join`; it is `redispatchable` if any backend will do. When a
+place becomes free, `wake_next` schedules `_admit`, which calls the `on_end` of the first requests.
+The periodic `check_deadline` ends overdue waits, and *contends*: it lets the process exceed its
+share.
 """
 
 import enum
@@ -130,14 +131,23 @@ class QueuedRequest:
     owner: Abortable | None
     result: WaitResult | None
 
-    __slots__ = ("_held", "_roaming", "backup", "capacity", "on_end", "owner", "result", "until")
+    __slots__ = (
+        "_held",
+        "_redispatchable",
+        "backup",
+        "capacity",
+        "on_end",
+        "owner",
+        "result",
+        "until",
+    )
 
     def __init__(
         self,
         capacity: "Capacity",
         on_end: "Callable[[QueuedRequest], None]",
         owner: Abortable | None,
-        roaming: "Queue | None",
+        redispatchable: "Queue | None",
         until: float,
     ) -> None:
         self.capacity = capacity
@@ -147,10 +157,10 @@ class QueuedRequest:
         self.backup = capacity.backend.precedence[0]
         self.until = until
         self._held = False
-        self._roaming = roaming
+        self._redispatchable = redispatchable
         capacity.waiting[self] = None
-        if roaming is not None:
-            roaming[self] = None
+        if redispatchable is not None:
+            redispatchable[self] = None
 
     def end(self, result: WaitResult) -> None:
         """Take the request out of the queue, and tell it why."""
@@ -163,8 +173,8 @@ class QueuedRequest:
 
     def _take_out(self) -> None:
         del self.capacity.waiting[self]
-        if self._roaming is not None:
-            del self._roaming[self]
+        if self._redispatchable is not None:
+            del self._redispatchable[self]
 
     def hold_place(self) -> None:
         """Keep the place that has become free until `leave`, for a task that runs later."""
@@ -201,13 +211,13 @@ class Capacity:
         part: how many places this process may use without checking the others, until `part_until`.
         wait_s: how long a request waits for room.
         waiting: the requests that wait here, oldest first.
-        roaming: the requests that wait at any backend of the pool and may go to another one, in the
-            same order.
+        redispatchable: the requests that wait at any backend of the pool and may go to another one,
+            in the same order.
         will_admit: whether `wake_next` has been called in this batch.
     """
 
     waiting: Queue
-    roaming: Queue
+    redispatchable: Queue
     will_admit: bool
     part: float
     part_until: float
@@ -228,7 +238,7 @@ class Capacity:
         "most",
         "part",
         "part_until",
-        "roaming",
+        "redispatchable",
         "wait_s",
         "waiting",
         "will_admit",
@@ -250,17 +260,17 @@ class Capacity:
         self.part, self.part_until = 1.0, -math.inf
         self.wait_s = 0.0
         self.waiting = Queue()
-        self.roaming = Queue()
+        self.redispatchable = Queue()
 
     @property
     def counters(self) -> QueueCounters:
         """The counters of the queue."""
         return QueueCounters(len(self.waiting), self._waits, self._waits_failed)
 
-    def limit(self, most: float, *, wait_s: float, roaming: Queue) -> None:
+    def limit(self, most: float, *, wait_s: float, redispatchable: Queue) -> None:
         """Set the limit, which may make room for requests that wait."""
         self.most, self.wait_s, self.part_until = most, wait_s, -math.inf
-        self.roaming = roaming
+        self.redispatchable = redispatchable
         self.wake_next()
 
     @property
@@ -308,7 +318,7 @@ class Capacity:
 
     def wake_next(self) -> None:
         """Check the queue after this batch: the backend may have room, or have gone away."""
-        if (self.waiting or self.roaming) and not self.will_admit:
+        if (self.waiting or self.redispatchable) and not self.will_admit:
             self.will_admit = True
             self._reactor.call_after_batch(self._admit)
 
@@ -330,23 +340,23 @@ class Capacity:
             if has_room := self._may_admit():
                 next(iter(self.waiting)).end(ROOM)
             return has_room
-        if not (self.roaming and backend.accepts_new and self._has_room()):
+        if not (self.redispatchable and backend.accepts_new and self._has_room()):
             return False
         backup, before = backend.precedence[0], backend.connections
-        first = next((turn for turn in self.roaming if turn.backup >= backup), None)
+        first = next((turn for turn in self.redispatchable if turn.backup >= backup), None)
         if first is not None:
             first.end(ELSEWHERE)
         # Go on only if the request has taken a place here; otherwise it calls `wake_next` later.
         return backend.connections > before
 
     def join(
-        self, on_end: Callable[[QueuedRequest], None], owner: Abortable | None, roams: bool
+        self, on_end: Callable[[QueuedRequest], None], owner: Abortable | None, may_redispatch: bool
     ) -> QueuedRequest | None:
         """Queue a request, as the backend `is_full`; None: it cannot wait, see `refusal`.
 
         Args:
             on_end, owner: see `QueuedRequest`.
-            roams: whether another backend of the pool will do as well.
+            may_redispatch: whether another backend of the pool will do as well.
         """
         if len(self.waiting) >= WAITING_MAX or not self.wait_s:
             return None
@@ -354,7 +364,9 @@ class Capacity:
         if not self._will_check:
             self._check_later()
         until = self._reactor.now + self.wait_s
-        return QueuedRequest(self, on_end, owner, self.roaming if roams else None, until)
+        return QueuedRequest(
+            self, on_end, owner, self.redispatchable if may_redispatch else None, until
+        )
 
     def refusal(self, *, has_waited: bool) -> UpstreamError:
         """Count a request that gets no place, and return its error; the status is 503."""
@@ -392,7 +404,7 @@ class Capacity:
         self.will_admit = self._will_check = False
         self._check_later()
 
-    async def wait(self, *, roams: bool = False) -> bool:
+    async def wait(self, *, may_redispatch: bool = False) -> bool:
         """Return once there is room, in turn; the caller must take it before anything else runs.
 
         This is `join` for code that has a task anyway.
@@ -404,7 +416,7 @@ class Capacity:
             UpstreamError: see `refusal`.
         """
         if not self.is_full:
-            self.wake_next()  # There may be room for more of those that roam.
+            self.wake_next()  # There may be room for more of the redispatchable requests.
             return True
         ended = trio.Event()
 
@@ -414,7 +426,7 @@ class Capacity:
             ended.set()
 
         self._reactor.catch_up()
-        turn = self.join(wake, None, roams)
+        turn = self.join(wake, None, may_redispatch)
         if turn is None:
             raise self.refusal(has_waited=False)
         try:

@@ -681,7 +681,7 @@ class Connector:
         had_slot = entry is not None and entry.leave() and entry.capacity is capacity
         if capacity is not None and not had_slot:
             needs.waits.change_to(Wait.QUEUE, trio.current_time())
-            if not await capacity.wait(roams=needs.may_redispatch):
+            if not await capacity.wait(may_redispatch=needs.may_redispatch):
                 raise _ElsewhereError
         if backend.is_cut_off:
             raise _ElsewhereError

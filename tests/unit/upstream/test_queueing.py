@@ -53,7 +53,7 @@ async def capacity_of(nursery):
 
     def make(busy, most, *, wait_s=60.0, sharers=1, part=1.0):
         capacity = Capacity(busy, reactor, lambda: LimitSharing(sharers, part))
-        capacity.limit(most, wait_s=wait_s, roaming=Queue())
+        capacity.limit(most, wait_s=wait_s, redispatchable=Queue())
         return capacity
 
     yield make
@@ -152,23 +152,23 @@ async def test_a_waiting_unpinned_request_takes_a_free_slot_at_another_backend(
 ):
     there, here = Busy(), Busy()
     there.connections = here.connections = 1
-    roaming, outcomes = Queue(), []
+    redispatchable, outcomes = Queue(), []
     queues = [capacity_of(busy, 1) for busy in (here, there)]
     for queue in queues:
-        queue.limit(1, wait_s=60, roaming=roaming)
+        queue.limit(1, wait_s=60, redispatchable=redispatchable)
 
-    async def ask(number, *, roams):
-        is_here = await queues[0].wait(roams=roams)
+    async def ask(number, *, may_redispatch):
+        is_here = await queues[0].wait(may_redispatch=may_redispatch)
         assert is_here or await queues[1].wait()
         (here if is_here else there).connections += 1
         outcomes.append((number, is_here))
 
     async with trio.open_nursery() as nursery:
-        for number, roams in enumerate((False, True, True, True)):
-            nursery.start_soon(partial(ask, number, roams=roams))
+        for number, may_redispatch in enumerate((False, True, True, True)):
+            nursery.start_soon(partial(ask, number, may_redispatch=may_redispatch))
             await trio.testing.wait_all_tasks_blocked()
         there.accepts_new = False
-        queues[1].limit(3, wait_s=60, roaming=roaming)
+        queues[1].limit(3, wait_s=60, redispatchable=redispatchable)
         await trio.testing.wait_all_tasks_blocked()
         assert not outcomes
         there.accepts_new = True
@@ -180,19 +180,19 @@ async def test_a_waiting_unpinned_request_takes_a_free_slot_at_another_backend(
             queues[0].wake_next()
             await trio.testing.wait_all_tasks_blocked()
     assert outcomes[2:] == [(0, True), (3, True)]
-    assert not roaming
+    assert not redispatchable
 
 
 async def test_a_queued_request_does_not_move_to_a_backup(autojump_clock, capacity_of):
     first, backup = Busy(), Busy()
     first.connections, backup.precedence = 1, (1, False)
-    roaming, left = Queue(), []
+    redispatchable, left = Queue(), []
     queues = [capacity_of(busy, 1) for busy in (first, backup)]
     for queue in queues:
-        queue.limit(1, wait_s=60, roaming=roaming)
+        queue.limit(1, wait_s=60, redispatchable=redispatchable)
 
     async def ask():
-        left.append(await queues[0].wait(roams=True))
+        left.append(await queues[0].wait(may_redispatch=True))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ask)
@@ -265,7 +265,7 @@ async def test_a_crowd_that_gets_room_at_once_is_admitted_over_several_batches(
 
     for _ in range(ADMITTED_MAX + 1):
         capacity.join(on_end, None, False)
-    capacity.limit(math.inf, wait_s=60, roaming=Queue())
+    capacity.limit(math.inf, wait_s=60, redispatchable=Queue())
     await trio.testing.wait_all_tasks_blocked()
     assert batches == [batches[0]] * ADMITTED_MAX + [batches[0] + 1]
 

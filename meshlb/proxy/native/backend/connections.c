@@ -22,7 +22,7 @@ is_awaited(PyObject *configured_backend)
     PyObject *capacity = GET(backend, capacity, configured_backend);
     return capacity != Py_None && !AS(Capacity, capacity)->will_admit &&
            (PyDict_GET_SIZE(AS(Capacity, capacity)->waiting) ||
-            PyDict_GET_SIZE(AS(Capacity, capacity)->roaming));
+            PyDict_GET_SIZE(AS(Capacity, capacity)->redispatchable));
 }
 
 int

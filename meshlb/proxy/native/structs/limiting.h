@@ -25,7 +25,7 @@ STRUCT(Bucket);
 
 #define Capacity_FIELDS(F) \
     F(dict, waiting) \
-    F(dict, roaming) \
+    F(dict, redispatchable) \
     F(bool, will_admit) \
     F(float, part) \
     F(float, part_until)

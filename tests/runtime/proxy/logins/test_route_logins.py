@@ -306,7 +306,9 @@ async def test_a_service_is_asked_by_so_many_at_a_time_as_it_takes(rig: Rig):
         backend = await rig.accept_request()
         await backend.answer(client, b"", b"Connection: close")
     login = rig.backend("l1", "login")
-    login.set_capacity(1, wait_s=60, reactor=rig.plane._reactor, side=LimitSharing, roaming=Queue())
+    login.set_capacity(
+        1, wait_s=60, reactor=rig.plane._reactor, side=LimitSharing, redispatchable=Queue()
+    )
     for client, _, _ in clients:
         await client.say(get(b"/app"))
     await eventually(lambda: login.capacity is not None and len(login.capacity.waiting) == 1)
