@@ -191,7 +191,7 @@ class Hops:
             is_tunnel: whether the request is a CONNECT.
         """
         if parents := self.parents_for(destination):
-            parents.sort(key=Parent.is_resting)
+            parents.sort(key=Parent.is_in_cooldown)
             return [
                 self._parent_hop(each, is_tunnel=is_tunnel, is_last=each is parents[-1])
                 for each in parents

@@ -1,7 +1,8 @@
 """The parents of a forward proxy: their logins, their destinations, and whether they work.
 
-A parent that fails a request *rests*: it is tried last for a while. It is probed only while it is
-unreachable. If the parents are the backends of a pool, the pool's health checks apply instead.
+A parent that fails a request has a cooldown: it is tried last for a while. It is probed only while
+it is unreachable. If the parents are the backends of a pool, the pool's health checks apply
+instead.
 """
 
 import base64
@@ -22,7 +23,7 @@ from meshlb.model import Address
 from meshlb.net.containment import run_once
 from meshlb.net.tls.to_backends import connect
 
-PARENT_REST_S: Final = 30.0
+PARENT_COOLDOWN_S: Final = 30.0
 """How long a parent that has failed comes after all others. Then one request tries it again."""
 
 PROBE_S: Final = 2.0
@@ -61,7 +62,7 @@ class Parent:
             token = base64.b64encode(read_credentials(settings.credentials_file))
             self.authorization = b"Proxy-Authorization: Basic %b\r\n" % token
         self._to = AllowList(settings.to)
-        self._has_failed, self._rests_until = False, -math.inf
+        self._has_failed, self._cooldown_until = False, -math.inf
         self._probe_at = math.inf
         """When the next probe is due; infinite unless the parent is unreachable."""
 
@@ -69,22 +70,22 @@ class Parent:
         """Return whether the parent's option `to` matches `destination`, or is not set."""
         return not self.settings.to or is_listed(destination, self._to)
 
-    def is_resting(self) -> bool:
+    def is_in_cooldown(self) -> bool:
         """Return whether other parents go first, because this one has failed lately."""
-        return self._probe_at < math.inf or trio.current_time() < self._rests_until
+        return self._probe_at < math.inf or trio.current_time() < self._cooldown_until
 
     def note_attempt(self) -> None:
         """Keep other requests away while one finds out whether the parent works again."""
         if self._has_failed:
-            self._rests_until = trio.current_time() + PARENT_REST_S
+            self._cooldown_until = trio.current_time() + PARENT_COOLDOWN_S
 
     def note_failure(self, reason: str) -> None:
-        """Record a failure: the parent is tried last for `PARENT_REST_S`."""
+        """Record a failure: the parent is tried last for `PARENT_COOLDOWN_S`."""
         if not self._has_failed:
             log.warning(
                 "parent proxy is down", listener=self._listener, parent=self.name, reason=reason
             )
-        self._has_failed, self._rests_until = True, trio.current_time() + PARENT_REST_S
+        self._has_failed, self._cooldown_until = True, trio.current_time() + PARENT_COOLDOWN_S
 
     def note_unreachable(self, reason: str) -> None:
         """Let the parent rest until a probe connects, so that no further client waits for it."""
@@ -101,10 +102,10 @@ class Parent:
     async def _probe(self, address: Address) -> None:
         with suppress(UpstreamError):
             (await connect(address, None, timeout_s=PROBE_S)).close()
-            self._probe_at, self._rests_until = math.inf, -math.inf
+            self._probe_at, self._cooldown_until = math.inf, -math.inf
 
     def note_response(self) -> None:
         """Record that the parent works, so that it is tried in the configured order again."""
         if self._has_failed:
             log.info("parent proxy is up", listener=self._listener, parent=self.name)
-        self._has_failed, self._rests_until, self._probe_at = False, -math.inf, math.inf
+        self._has_failed, self._cooldown_until, self._probe_at = False, -math.inf, math.inf

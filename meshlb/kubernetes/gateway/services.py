@@ -28,11 +28,11 @@ from meshlb.kubernetes.kinds import GATEWAY_ANNOTATION, GATEWAYS, SERVICES, Kind
 from meshlb.kubernetes.mirror import Mirror, summarize
 from meshlb.model import Address
 
-PORT_RESTS_S: Final = 3_600.0
+PORT_COOLDOWN_S: Final = 3_600.0
 """How long a port stays unused after a Gateway has had it. A kube-proxy or a node that lags behind
 would send the clients of one Gateway to the other."""
 
-RESTING_PORTS_MAX: Final = 128
+COOLING_PORTS_MAX: Final = 128
 """A namespace reuses its own released ports once this many rest, so it cannot exhaust the range."""
 
 ROUND_EVERY_S: Final = 1.0
@@ -71,7 +71,7 @@ def service_name(model: Name, gateway: Name, uid: str) -> Name:
     return Name(model.namespace, f"{words[:50]}-{digest}")
 
 
-class _RestingPort(NamedTuple):
+class _CoolingPort(NamedTuple):
     """A released port: the namespace of its last Gateway, and when others may have it."""
 
     namespace: str
@@ -84,32 +84,34 @@ class PortChooser:
     def __init__(self, ports: range) -> None:
         """Choose among `ports`."""
         self.ports = ports
-        self._resting: dict[int, _RestingPort] = {}
+        self._cooldowns: dict[int, _CoolingPort] = {}
         """The released ports by number, the oldest first."""
 
     def release(self, port: int, namespace: str, now: float) -> None:
-        """Reserve a port for `PORT_RESTS_S` after a Gateway of `namespace` has stopped using it."""
-        self._resting.pop(port, None)
+        """Reserve a port for `PORT_COOLDOWN_S` after a Gateway of `namespace` has released it."""
+        self._cooldowns.pop(port, None)
         if port in self.ports:
-            self._resting[port] = _RestingPort(namespace, now + PORT_RESTS_S)
+            self._cooldowns[port] = _CoolingPort(namespace, now + PORT_COOLDOWN_S)
 
     def choose(self, seed: str, namespace: str, taken: Collection[int], now: float) -> int | None:
         """Return a free port, or None.
 
-        `seed` spreads the ports, for a node that has just started and knows no resting ones.
+        `seed` spreads the ports, for a node that has just started and knows no cooldowns.
         """
-        self._resting = {port: rest for port, rest in self._resting.items() if rest.free_at > now}
-        own_resting = [
+        self._cooldowns = {
+            port: rest for port, rest in self._cooldowns.items() if rest.free_at > now
+        }
+        own_cooling = [
             port
-            for port, rest in self._resting.items()
+            for port, rest in self._cooldowns.items()
             if rest.namespace == namespace and port not in taken
         ]
-        if len(own_resting) >= RESTING_PORTS_MAX:
-            return own_resting[0]
+        if len(own_cooling) >= COOLING_PORTS_MAX:
+            return own_cooling[0]
         start = int.from_bytes(hashlib.blake2b(seed.encode()).digest()) % len(self.ports)
         spread = chain(self.ports[start:], self.ports[:start])
-        free = (port for port in spread if port not in taken and port not in self._resting)
-        return next(chain(free, own_resting), None)
+        free = (port for port in spread if port not in taken and port not in self._cooldowns)
+        return next(chain(free, own_cooling), None)
 
 
 class GatewayServices:

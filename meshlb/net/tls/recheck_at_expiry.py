@@ -34,7 +34,7 @@ class RecheckAtExpiry:
         self.review: Callable[[], None] = lambda: None
         self._reactor = reactor
         self._earliest = math.inf
-        self._rests_until = -math.inf
+        self._cooldown_until = -math.inf
 
     def note(self, until: float) -> None:
         """Call `review` when the wall clock reaches `until`, or earlier."""
@@ -45,12 +45,12 @@ class RecheckAtExpiry:
 
     def note_review(self, until: float) -> None:
         """Do as `note`, for a client that has just been checked again."""
-        self._rests_until = max(self._rests_until, self._reactor.now) + 1 / REVIEWS_PER_S_MAX
+        self._cooldown_until = max(self._cooldown_until, self._reactor.now) + 1 / REVIEWS_PER_S_MAX
         self.note(until)
 
     def check_deadline(self, now: float) -> float | None:
         """Call `review` if it is due; see `Deadlines`."""
-        if time.time() < self._earliest or now < self._rests_until:
+        if time.time() < self._earliest or now < self._cooldown_until:
             return now + LOOK_EVERY_S
         self._earliest = math.inf
         self.review()

@@ -143,7 +143,7 @@ class UdpPlan:
         flows: the listener's table, whose keys come from `pack_address_pair`; `move_to_end` is its
             method.
         owners: the plans of all listeners that have a socket; shared with `ports`.
-        resting: recently closed local ports, with the time when each may be reused; also shared.
+        cooldowns: recently closed local ports, with the time when each may be reused; also shared.
         all_flows_max: the limit on the flows of all listeners in this process.
         is_split: whether the listener has to choose a pool for each flow.
         closed_ports: the backends whose port is closed, each with the flows that wait for it.
@@ -167,7 +167,7 @@ class UdpPlan:
     flows_max: int
     ports: FlowPorts
     owners: list[FlowOwner]
-    resting: dict[int, float]
+    cooldowns: dict[int, float]
     all_flows_max: int
     idle_s: float
     recheck_s: float
@@ -200,6 +200,7 @@ class UdpPlan:
         "checks_address",
         "closed_ports",
         "context",
+        "cooldowns",
         "down_bytes",
         "evicted",
         "fd",
@@ -218,7 +219,6 @@ class UdpPlan:
         "raw_fd",
         "reads_per_s",
         "recheck_s",
-        "resting",
         "spares",
         "timers",
         "turns",
@@ -247,7 +247,7 @@ class UdpPlan:
         self.window_reads = 0
         self.ports = ports = listener.ports
         self.owners = ports.owners
-        self.resting = ports.resting
+        self.cooldowns = ports.cooldowns
         self.fd = self.raw_fd = self.unread = -1
         self.up_bytes = self.down_bytes = self.unsent = self.evicted = self.pins_hit = 0
 

@@ -3,7 +3,7 @@
 Each flow takes a local port and a descriptor, so the flows of all listeners share one limit.
 
 A backend knows a flow only by its port, and the kernel reuses a closed port at once, so a late
-reply could reach another client. A closed port therefore *rests* for a while, as in TCP's
+reply could reach another client. A closed port therefore has a cooldown, as in TCP's
 TIME_WAIT: a new flow that gets it opens another socket. Other programs can still use the port.
 """
 
@@ -29,10 +29,10 @@ PORTS_SHARE: Final = 0.75
 """The share of the port range for flows, and the share of the unused ports that may rest."""
 
 REST_S: Final = 120.0
-"""How long a port rests, which is as long as a NAT has to wait for replies (RFC 4787, REQ-5)."""
+"""The cooldown of a port, which is as long as a NAT has to wait for replies (RFC 4787, REQ-5)."""
 
 PORT_DRAWS_MAX: Final = 64
-"""After this many tries a flow accepts a resting port, as other programs must hold the rest."""
+"""After this many tries a flow accepts a port in cooldown, as other programs must hold the rest."""
 
 
 class FlowBound(enum.Enum):
@@ -64,17 +64,17 @@ class FlowOwner(Protocol):
 
 
 class FlowPorts:
-    """The limit on the flows of one process, and its resting ports.
+    """The limit on the flows of one process, and its ports in cooldown.
 
     Attributes:
         owners: the listeners that have a socket.
         limit: the limit on the flows of all of them.
-        resting: the ports, with the end of their rest; the earliest is first.
+        cooldowns: the ports, with the end of their cooldown; the earliest is first.
     """
 
     def __init__(self) -> None:
         self.owners: list[FlowOwner] = []
-        self.resting: OrderedDict[int, float] = OrderedDict()
+        self.cooldowns: OrderedDict[int, float] = OrderedDict()
         self.read_limits()
 
     def read_limits(self) -> None:
@@ -112,7 +112,7 @@ class FlowPorts:
         return max(self.owners, key=lambda owner: len(owner.flows))
 
     def open(self, address: Address) -> socket.socket:
-        """Do as `open_udp`, but avoid resting ports, and end a flow if no port is left."""
+        """Do as `open_udp`, but avoid ports in cooldown, and end a flow if no port is left."""
         try:
             sock = open_udp(address)
         except NoLocalPortError:
@@ -121,7 +121,7 @@ class FlowPorts:
             self._fullest.evict(FlowLimit(self._ports, FlowBound.FREE_PORTS, is_shared=True))
             sock = open_udp(address)
         for _ in range(PORT_DRAWS_MAX):
-            if not (self.resting and self.is_resting(sock.getsockname()[1])):
+            if not (self.cooldowns and self.is_in_cooldown(sock.getsockname()[1])):
                 break
             sock.close()
             sock = open_udp(address)
@@ -129,17 +129,17 @@ class FlowPorts:
 
     def rest(self, port: int) -> None:
         """Keep new flows from a port at which a reply may still arrive."""
-        self.resting[port] = trio.current_time() + REST_S
-        self.resting.move_to_end(port)
+        self.cooldowns[port] = trio.current_time() + REST_S
+        self.cooldowns.move_to_end(port)
 
-    def is_resting(self, port: int) -> bool:
+    def is_in_cooldown(self, port: int) -> bool:
         """Return whether a new flow has to avoid `port`."""
-        resting = self.resting
-        if port in resting:
+        cooldowns = self.cooldowns
+        if port in cooldowns:
             now, most = trio.current_time(), PORTS_SHARE * (self._ports - self._flows)
-            while resting and (len(resting) > most or next(iter(resting.values())) <= now):
-                resting.popitem(last=False)
-        return port in resting
+            while cooldowns and (len(cooldowns) > most or next(iter(cooldowns.values())) <= now):
+                cooldowns.popitem(last=False)
+        return port in cooldowns
 
 
 def _lowest(*limits: FlowLimit) -> FlowLimit:

@@ -9,8 +9,8 @@ client would find. Its rules:
   not a start: the next process continues with the counts and the timers of this one.
 - When a request fails to connect, the next probe is brought forward. Such early probes alone do not
   take down a backend that may just be restarting: see `_Watch.is_too_early`.
-- A backend that has failed too many requests in a row rests: it is down, and is not probed either.
-  The first probe after that decides alone.
+- A backend that has failed too many requests in a row is in cooldown for `health.rest`: it is down,
+  and is not probed either. The first probe after that decides alone.
 - A probe that gets the `drain_status` has passed. One probe begins that drain, and one ends it.
 - Few probes begin at a time, and probes leave descriptors to clients. A probe that has to wait for
   its turn is late, but its time-out begins only then. Once a probe merely waits for its backend,
@@ -178,7 +178,7 @@ class _Watch:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     due_at: float = -math.inf
     """When the next probe is due."""
-    rests_until: float = -math.inf
+    cooldown_until: float = -math.inf
     is_hurried: bool = False
     """Whether the current probe was brought forward."""
     failing_since: float = math.inf
@@ -203,8 +203,8 @@ class _Watch:
         self.passed_at, self.fault = began_at, ""
 
     @property
-    def is_resting(self) -> bool:
-        return trio.current_time() < self.rests_until
+    def is_in_cooldown(self) -> bool:
+        return trio.current_time() < self.cooldown_until
 
     def is_too_early(self, *, good: bool) -> bool:
         """Record a result; return whether to ignore it for now.
@@ -269,7 +269,7 @@ class Prober:
                 failures=backend.failures,
                 against=watch.health.against,
                 due_in_s=watch.due_at - now,
-                rests_for_s=watch.rests_until - now,
+                rests_for_s=watch.cooldown_until - now,
                 failing_for_s=now - watch.failing_since,
                 stands_by=backend.stands_by,
                 asks_for_drain=backend.asks_for_drain,
@@ -301,7 +301,7 @@ class Prober:
         is_left = state.healthy and _is_left_to_kubernetes(watch.pool)
         watch.due_at = now + min(state.due_in_s, math.inf if is_left else settings.interval_s)
         watch.lapses = tuple((now + in_s, fault) for in_s, fault in state.lapses)
-        watch.rests_until = now + state.rests_for_s
+        watch.cooldown_until = now + state.rests_for_s
         watch.failing_since = now - state.failing_for_s
         self._unprobed.discard(backend)
 
@@ -349,11 +349,13 @@ class Prober:
         """Return whether `backend` has no address or fails probes, even if a panic keeps it up."""
         is_down = not backend.healthy or IN_PANIC in backend.reason
         watches = self._watches_of(backend) if is_down else ()
-        return is_down and all(w.failing_since < math.inf and not w.is_resting for w in watches)
+        return is_down and all(w.failing_since < math.inf and not w.is_in_cooldown for w in watches)
 
-    def rests(self, backend: Backend) -> bool:
+    def is_in_cooldown(self, backend: Backend) -> bool:
         """Return whether `backend` is down for failed requests, which probes do not show."""
-        return not backend.healthy and any(each.is_resting for each in self._watches_of(backend))
+        return not backend.healthy and any(
+            each.is_in_cooldown for each in self._watches_of(backend)
+        )
 
     def unstable(self) -> Iterator[tuple[ProbeTarget, str]]:
         """Yield the targets with too many recent lapses, each with its latest fault."""
@@ -388,7 +390,7 @@ class Prober:
 
     def _rest(self, backend: Backend, watch: _Watch) -> None:
         rest_s = watch.pool.settings.health.rest_s
-        watch.rests_until = trio.current_time() + rest_s
+        watch.cooldown_until = trio.current_time() + rest_s
         reason = (
             f"out of service for {rest_s:g} s after {backend.failures} failed requests in a row"
         )
@@ -500,8 +502,8 @@ class Prober:
         while True:
             if watch.due_at > -math.inf:
                 watch.is_hurried = await _pause(watch)
-            if watch.is_resting:
-                await _sit_out_rest(watch)
+            if watch.is_in_cooldown:
+                await _wait_out_cooldown(watch)
                 settings = watch.pool.settings.health
                 watch.health = Health(rise=settings.rise, fall=settings.fall)
             watch.probe_now, watch.due_at = trio.Event(), -math.inf
@@ -514,7 +516,7 @@ class Prober:
                 return
             reason = _note_drain(backend, watch.pool, reason)
             watch.note_probe(backend, reason, began_at)
-            if not (watch.is_resting or watch.is_too_early(good=not reason)):
+            if not (watch.is_in_cooldown or watch.is_too_early(good=not reason)):
                 if self._cuts_off(backend, watch, reason):
                     await self._record_after_cut_off(backend, watch, reason)
                 else:
@@ -636,7 +638,7 @@ class Prober:
     def _keep_up(self, backend: Backend, reason: str) -> None:
         """Let `backend` serve in a panic; afterwards it has `fall` probes to recover."""
         watch = self._watches.get(backend)
-        if watch is not None and not watch.is_resting:
+        if watch is not None and not watch.is_in_cooldown:
             settings = watch.pool.settings.health
             watch.health = Health(rise=settings.rise, fall=settings.fall, up=True)
             _set_health(backend, watch.pool, healthy=True, reason=IN_PANIC + reason)
@@ -679,14 +681,14 @@ def _at_port(port: int, address: Address) -> Address:
     return replace(address, port=port)  # This keeps the IP address, if the name has several.
 
 
-async def _sit_out_rest(watch: _Watch) -> None:
-    """Wait until a backend's rest is over, or its pool has no other backend left."""
-    while watch.is_resting and any(
+async def _wait_out_cooldown(watch: _Watch) -> None:
+    """Wait until a backend's cooldown is over, or its pool has no other backend left."""
+    while watch.is_in_cooldown and any(
         each.is_ready and each.is_sticky for each in watch.pool.backends.values()
     ):
         next_at = trio.current_time() + watch.pool.settings.health.interval_s
-        await trio.sleep_until(min(watch.rests_until, next_at))
-    watch.rests_until = -math.inf
+        await trio.sleep_until(min(watch.cooldown_until, next_at))
+    watch.cooldown_until = -math.inf
 
 
 def _is_in_service(target: Backend) -> bool:
@@ -694,7 +696,7 @@ def _is_in_service(target: Backend) -> bool:
 
 
 def _can_do_without(backend: Backend, pool: Pool) -> bool:
-    """Return whether at least half of `pool` goes on serving while `backend` rests.
+    """Return whether at least half of `pool` goes on serving during a cooldown of `backend`.
 
     Backends that only serve an error page are not counted.
     """
@@ -769,7 +771,7 @@ async def _pause(watch: _Watch) -> bool:
     settings = watch.pool.settings.health
     with trio.move_on_at(watch.due_at):
         await watch.probe_now.wait()
-        if not watch.is_resting:
+        if not watch.is_in_cooldown:
             # Many failing connections must not cause as many probes.
             await trio.sleep(min(settings.interval_s, settings.timeout_s) / 4)
         return True

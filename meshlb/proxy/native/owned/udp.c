@@ -505,20 +505,20 @@ begin_flow(FastPath *self, UdpPlan *udp, PyObject *address_pair, size_t size)
     return flow == NULL || count_use(flow->plan->backend, 1) < 0 ? NULL : flow;
 }
 
-/* Does as `FlowPorts.is_resting`, for the port of `fd`. */
+/* Does as `FlowPorts.is_in_cooldown`, for the port of `fd`. */
 static int
-has_resting_port(const UdpPlan *udp, int fd)
+has_port_in_cooldown(const UdpPlan *udp, int fd)
 {
-    if (!PyDict_GET_SIZE(udp->resting))
+    if (!PyDict_GET_SIZE(udp->cooldowns))
         return 0;
     PyObject *port = PyLong_FromLong(local_port(fd));
-    int rests = port == NULL ? -1 : PyDict_Contains(udp->resting, port);
-    if (rests > 0) {
-        PyObject *answer = call_method(udp->ports, "is_resting", "O", port);
-        rests = succeeded(answer) < 0 ? -1 : answer == Py_True;
+    int is_in_cooldown = port == NULL ? -1 : PyDict_Contains(udp->cooldowns, port);
+    if (is_in_cooldown > 0) {
+        PyObject *answer = call_method(udp->ports, "is_in_cooldown", "O", port);
+        is_in_cooldown = succeeded(answer) < 0 ? -1 : answer == Py_True;
     }
     Py_XDECREF(port);
-    return rests;
+    return is_in_cooldown;
 }
 
 /* Does as `FlowPorts.open`. If the kernel refuses, the flow has no socket, and goes to Python. */
@@ -528,9 +528,10 @@ connect_flow(FastPath *self, UdpPlan *udp, Flow *flow)
     for (long draws = 0;; draws++) {
         if (open_socket(self, udp->spares, flow->plan->address, &flow->owned, &flow->fd) < 0)
             return -1;
-        int fd = flow->fd, rests = draws < PORT_DRAWS_MAX ? has_resting_port(udp, fd) : 0;
-        if (rests <= 0)
-            return rests;
+        int fd = flow->fd,
+            is_in_cooldown = draws < PORT_DRAWS_MAX ? has_port_in_cooldown(udp, fd) : 0;
+        if (is_in_cooldown <= 0)
+            return is_in_cooldown;
         flow->fd = -1;
         if (keep_socket(self, udp->spares, fd) < 0)
             return -1;

@@ -14,7 +14,7 @@
     F(int, flows_max) \
     F(object, ports) \
     F(list, owners) \
-    F(dict, resting) \
+    F(dict, cooldowns) \
     F(int, all_flows_max) \
     F(float, idle_s) \
     F(float, recheck_s) \

@@ -47,9 +47,9 @@ async def test_ports_rest_for_a_limited_time_and_leave_some_to_new_flows(autojum
     ports = udp_ports.FlowPorts()
     for port in range(12):
         ports.rest(port)
-    assert list(filter(ports.is_resting, range(12))) == list(range(3, 12))
+    assert list(filter(ports.is_in_cooldown, range(12))) == list(range(3, 12))
     await trio.sleep(udp_ports.REST_S)
-    assert not any(map(ports.is_resting, range(12)))
+    assert not any(map(ports.is_in_cooldown, range(12)))
 
 
 async def test_two_listeners_have_a_quarter_of_the_descriptors_each():

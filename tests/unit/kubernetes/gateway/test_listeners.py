@@ -9,8 +9,8 @@ from meshlb.config.schema import KubernetesSettings
 from meshlb.kubernetes.gateway.listeners import GATEWAY_PORTS_MAX, gateways_of
 from meshlb.kubernetes.gateway.objects import Gateway, Lookup
 from meshlb.kubernetes.gateway.services import (
-    PORT_RESTS_S,
-    RESTING_PORTS_MAX,
+    COOLING_PORTS_MAX,
+    PORT_COOLDOWN_S,
     PortChooser,
     service_name,
 )
@@ -129,13 +129,13 @@ def test_a_port_to_which_two_services_lead_serves_neither_gateway(read: Read) ->
 def test_a_port_rests_before_another_namespace_gets_it() -> None:
     chooser = PortChooser(range(2_000, 2_002))
     chooser.release(2_000, "shop", now=0)
-    assert chooser.choose("", "blog", {2_001}, now=PORT_RESTS_S - 1) is None
-    assert chooser.choose("", "blog", {2_001}, now=PORT_RESTS_S) == 2_000
+    assert chooser.choose("", "blog", {2_001}, now=PORT_COOLDOWN_S - 1) is None
+    assert chooser.choose("", "blog", {2_001}, now=PORT_COOLDOWN_S) == 2_000
 
 
 def test_a_namespace_that_keeps_replacing_gateways_leaves_ports_for_others() -> None:
     chooser, used = PortChooser(range(2_000, 3_000)), set()
-    for number in range(2 * RESTING_PORTS_MAX):
+    for number in range(2 * COOLING_PORTS_MAX):
         used.add(port := chooser.choose(str(number), "shop", (), now=0))
         chooser.release(port, "shop", now=0)
-    assert len(used) == RESTING_PORTS_MAX
+    assert len(used) == COOLING_PORTS_MAX
