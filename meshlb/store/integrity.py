@@ -70,18 +70,18 @@ def check_pages(directory: Path, *, contents: str = PINS) -> bool:
         return True
     except OSError as error:
         raise _unreachable(directory, error) from error
-    hindrance = ""
+    obstacle = ""
     if read_private(directory / CLEAN) != _fingerprint(directory):
-        hindrance = _read_through(directory, contents)
-    if hindrance:
+        obstacle = _read_through(directory, contents)
+    if obstacle:
         _log.warning(
-            "could not check a store in data_dir for damage: using it unchecked", reason=hindrance
+            "could not check a store in data_dir for damage: using it unchecked", reason=obstacle
         )
     try:
         (directory / CLEAN).unlink(missing_ok=True)
     except OSError as error:
         raise _unreachable(directory, error) from error
-    return not hindrance
+    return not obstacle
 
 
 def set_aside_if_empty(directory: Path) -> None:

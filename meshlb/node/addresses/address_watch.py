@@ -66,7 +66,7 @@ class AddressWatch:
         """
         self._floating, self._name, self._interfaces = floating, name, interfaces
         self._why_away, self._neighbours = why_away, neighbours
-        self._hindrances: dict[str, str] = {}
+        self._obstacles: dict[str, str] = {}
         """The reason that keeps each address off this machine until an operator fixes it."""
         self._unheld_since: dict[str, float] = {}
         self._warned_of: set[str] = set()
@@ -100,7 +100,7 @@ class AddressWatch:
     def _why_not(self, address: str) -> str:
         return (
             self._floating.lacks
-            or self._hindrances.get(address, "")
+            or self._obstacles.get(address, "")
             or self._floating.why_not(address)
             or self._why_away()
         )
@@ -144,22 +144,22 @@ class AddressWatch:
         except OSError:
             return {}  # `FloatingAddresses.why_not` reports it.
         places = interfaces_for([*addresses.values()], there)
-        hindrances = {
+        obstacles = {
             text: self._floating.lacks or why_no_interface(address, there)
             for text, address in addresses.items()
             if self._floating.lacks or text not in places
         }
-        hindrances |= {text: self._floating.why_not(text) for text in self._floating.permanent_at()}
-        for reason in {*hindrances.values()}:
-            new = [a for a, why in hindrances.items() if why == reason != self._hindrances.get(a)]
+        obstacles |= {text: self._floating.why_not(text) for text in self._floating.permanent_at()}
+        for reason in {*obstacles.values()}:
+            new = [a for a, why in obstacles.items() if why == reason != self._obstacles.get(a)]
             if new:
                 log.warning(
                     "this node cannot hold floating addresses", addresses=new, reason=reason
                 )
-        freed = [a for a in self._hindrances if a not in hindrances]
+        freed = [a for a in self._obstacles if a not in obstacles]
         if freed:
             log.info("this node can hold floating addresses again", addresses=freed)
-        self._hindrances = hindrances
+        self._obstacles = obstacles
         return places
 
     def _warn_of_unheld(self) -> None:
