@@ -28,7 +28,7 @@ from meshlb.logs.recent_events import recent
 from meshlb.net import descriptors
 from meshlb.net.containment import FatalError, keep_running, run_once
 from meshlb.net.dns.host_names import use_own_threads
-from meshlb.net.fd_passing import Parcel
+from meshlb.net.fd_passing import FdMessage
 from meshlb.net.memory import keep_memory
 from meshlb.net.reactor import Reactor
 from meshlb.node.kubernetes import NodeKubernetes
@@ -38,7 +38,13 @@ from meshlb.node.supervision.sd_notify import turn_watchdog_off
 from meshlb.node.supervision.signals import SuccessorProcess, Supervision
 from meshlb.node.supervision.watchdog import feed_watchdog
 from meshlb.node.upgrade.handoff import NodeState
-from meshlb.node.upgrade.upgrading import NodeHandoff, Successor, Upgrader, directory_in, parcel_of
+from meshlb.node.upgrade.upgrading import (
+    NodeHandoff,
+    Successor,
+    Upgrader,
+    directory_in,
+    redis_message,
+)
 from meshlb.node.upkeep import freeze_gc, watch_unusable
 from meshlb.records import constructors
 from meshlb.store import Owner, open_pins
@@ -268,9 +274,9 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
         parts.reload_failure = node.reloader.last_failure
         if successor is None:
             return None, False
-        parcel, channel = parts.supervision.begin_handover()
-        if await _hand_over(successor, parcel, settings, parts):
-            parcel.close()
+        watched, channel = parts.supervision.begin_handover()
+        if await _hand_over(successor, watched, settings, parts):
+            watched.close()
             if not successor.keeps_watchdog:
                 await turn_watchdog_off()
             next_process = await parts.supervision.finish_handover(successor.program, channel)
@@ -302,7 +308,7 @@ async def _linger(parts: ProcessParts, next_process: SuccessorProcess | None) ->
 
 
 async def _hand_over(
-    successor: Successor, watched: Parcel, settings: Settings, parts: ProcessParts
+    successor: Successor, watched: FdMessage, settings: Settings, parts: ProcessParts
 ) -> bool:
     assert parts.serving is not None
     timeout_s = settings.node.shutdown_timeout_s
@@ -311,7 +317,7 @@ async def _hand_over(
             parts.serving,
             parts.listening,
             parts.directory,
-            [watched, parcel_of(parts.redis_clients)],
+            [watched, redis_message(parts.redis_clients)],
             state=parts.state,
             timeout_s=timeout_s,
         )

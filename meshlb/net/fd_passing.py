@@ -1,6 +1,6 @@
 """Sends messages with open descriptors to another process, over a Unix stream socket.
 
-An upgrade passes sockets to the new process this way. A message is a `Parcel`. Its frame has a
+An upgrade passes sockets to the new process this way. A message is an `FdMessage`. Its frame has a
 header with the size of the content and the number of descriptors, and then the content. The kernel
 delivers descriptors with the first byte that they were sent with, and a read never continues past
 the message of that byte. The kernel takes a few hundred descriptors at a time: the first ones are
@@ -25,11 +25,11 @@ import trio
 from meshlb.errors import HandOverError
 from meshlb.records import dataclass
 
-PARCEL_BYTES_MAX: Final = 64 << 20
+MESSAGE_BYTES_MAX: Final = 64 << 20
 """The largest content; a larger one is refused before memory is allocated."""
 
 DESCRIPTORS_MAX: Final = 250
-"""How many descriptors are sent at a time; the kernel takes 253. A parcel may have any number."""
+"""How many descriptors are sent at a time; the kernel takes 253. A message may have any number."""
 
 NO_MEMORY = frozenset((errno.ENOBUFS, errno.ENOMEM))
 NO_MEMORY_PAUSE_S = 0.01
@@ -42,7 +42,7 @@ _READ_BYTES: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Parcel:
+class FdMessage:
     """A message: its name (`what`), its payload (`facts`), and any open descriptors.
 
     The receiver has to close the descriptors that arrive; the sender keeps its own.
@@ -55,17 +55,17 @@ class Parcel:
     """Descriptors that are not sockets."""
 
     def close(self) -> None:
-        """Close all descriptors of a parcel that is not needed."""
+        """Close all descriptors of a message that is not needed."""
         for sock in self.sockets:
             sock.close()
         for file in self.files:
             file.close()
 
 
-class ParcelService:
-    """Sends and receives parcels over one end of a socket pair, which it owns.
+class FdChannel:
+    """Sends and receives messages over one end of a socket pair, which it owns.
 
-    It raises a `HandOverError` if the other end is gone, or sends anything but a parcel.
+    It raises a `HandOverError` if the other end is gone, or sends anything but a message.
     """
 
     def __init__(self, sock: socket.socket) -> None:
@@ -75,7 +75,7 @@ class ParcelService:
 
     @classmethod
     def pair(cls) -> tuple[Self, socket.socket]:
-        """Return a service for this process, and the socket for the other process."""
+        """Return a channel for this process, and the socket for the other process."""
         here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         return cls(here), there
 
@@ -83,11 +83,11 @@ class ParcelService:
         """Close the socket; closing twice does no harm."""
         self._sock.close()
 
-    async def send(self, parcel: Parcel) -> None:
-        """Send a parcel; waits while the other process does not read."""
-        owners: list[socket.socket | io.FileIO] = [*parcel.sockets, *parcel.files]
-        content = msgpack.packb([parcel.what, parcel.facts])
-        assert len(content) <= PARCEL_BYTES_MAX
+    async def send(self, message: FdMessage) -> None:
+        """Send a message; waits while the other process does not read."""
+        owners: list[socket.socket | io.FileIO] = [*message.sockets, *message.files]
+        content = msgpack.packb([message.what, message.facts])
+        assert len(content) <= MESSAGE_BYTES_MAX
         header = _HEADER.pack(len(content), len(owners))
         fds = array.array("i", [owner.fileno() for owner in owners])
         try:
@@ -109,15 +109,15 @@ class ParcelService:
                     raise
                 await trio.sleep(NO_MEMORY_PAUSE_S)
 
-    async def receive(self) -> Parcel:
-        """Return the next parcel; the caller owns its sockets."""
+    async def receive(self) -> FdMessage:
+        """Return the next message; the caller owns its sockets."""
         fds: list[int] = []
         try:
             header = await self._receive_with(fds, _HEADER.size)
             size, count = _HEADER.unpack(header)
             while DESCRIPTORS_MAX <= len(fds) < count:
                 await self._receive_with(fds, 1)
-            if size > PARCEL_BYTES_MAX or count != len(fds):
+            if size > MESSAGE_BYTES_MAX or count != len(fds):
                 raise HandOverError("the other process sent a malformed message")
             what, facts = _read(await self._receive_exactly(size))
         except BaseException as error:
@@ -127,26 +127,26 @@ class ParcelService:
                 raise HandOverError(f"the other process is gone: {error}") from error
             raise
         are_sockets = {fd: stat.S_ISSOCK(os.fstat(fd).st_mode) for fd in fds}
-        return Parcel(
+        return FdMessage(
             str(what),
             facts,
             [_adopted(fd) for fd in fds if are_sockets[fd]],
             [io.FileIO(fd) for fd in fds if not are_sockets[fd]],
         )
 
-    async def expect(self, what: str) -> Parcel:
-        """Return the next parcel, which must have the name `what`.
+    async def expect(self, what: str) -> FdMessage:
+        """Return the next message, which must have the name `what`.
 
         Raises:
-            HandOverError: another parcel has arrived; or for the reasons of `receive`.
+            HandOverError: another message has arrived; or for the reasons of `receive`.
         """
-        parcel = await self.receive()
-        if parcel.what != what:
-            parcel.close()
+        message = await self.receive()
+        if message.what != what:
+            message.close()
             raise HandOverError(
-                f"expected the message {what} from the other process, got {parcel.what}"
+                f"expected the message {what} from the other process, got {message.what}"
             )
-        return parcel
+        return message
 
     async def _receive_with(self, fds: list[int], size_bytes: int) -> bytes:
         """Return this many bytes; the descriptors that come with them are added to `fds`."""

@@ -28,7 +28,7 @@ from meshlb.config.schema.listener import SCOPE_MARK
 from meshlb.errors import ListenError
 from meshlb.model import Address
 from meshlb.net.admin_port.listening import AdminSocket
-from meshlb.net.fd_passing import Parcel
+from meshlb.net.fd_passing import FdMessage
 from meshlb.net.sockets.shared_ports import port_shared
 from meshlb.net.sockets.tcp import (
     BACKLOG_CONNECTIONS,
@@ -151,7 +151,7 @@ class ListeningSockets:
             ends.
     """
 
-    def __init__(self, settings: Settings, inherited: Parcel | None = None) -> None:
+    def __init__(self, settings: Settings, inherited: FdMessage | None = None) -> None:
         """Bind the sockets that are not inherited.
 
         Raises:
@@ -210,7 +210,7 @@ def _bind_ports(bind: Address, left: "_InheritedSockets") -> Sequence[socket]:
 class _InheritedSockets:
     """The sockets inherited from an earlier process; those that are not taken get closed."""
 
-    def __init__(self, inherited: Parcel | None) -> None:
+    def __init__(self, inherited: FdMessage | None) -> None:
         sockets = [] if inherited is None else list(inherited.sockets)
         names: list[str] = [] if inherited is None else inherited.facts["listeners"]
         ports: int = 0 if inherited is None else inherited.facts["cluster"]

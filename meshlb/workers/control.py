@@ -10,7 +10,7 @@ import trio
 
 from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.errors import HandOverError
-from meshlb.net.fd_passing import ParcelService
+from meshlb.net.fd_passing import FdChannel
 from meshlb.proxy.data_plane import address_draining
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.upgrade import handover
@@ -101,7 +101,7 @@ def apply(plane: DataPlane, notice: Notice) -> None:
             assert_never(notice)
 
 
-async def carry_out(plane: DataPlane, command: Command, lines: Sequence[ParcelService] = ()) -> str:
+async def carry_out(plane: DataPlane, command: Command, lines: Sequence[FdChannel] = ()) -> str:
     """Carry out `command`, and return an error message; empty if it succeeded.
 
     Args:

@@ -45,7 +45,7 @@ from meshlb.net import alarms
 from meshlb.net.alarms import Alarm
 from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.dns.host_names import use_own_threads
-from meshlb.net.fd_passing import ParcelService
+from meshlb.net.fd_passing import FdChannel
 from meshlb.net.garbage import keep_pauses_short
 from meshlb.net.loop_lag import own_lag
 from meshlb.net.memory import keep_memory
@@ -378,16 +378,14 @@ class Worker:
             counts.update(await self._plane.clients.count_lasting(LONG_S))
         self._channel.put(messages.LastingClients(number, counts))
 
-    async def _obey(
-        self, number: int, command: control.Command, lines: list[ParcelService]
-    ) -> None:
+    async def _obey(self, number: int, command: control.Command, lines: list[FdChannel]) -> None:
         fault = "internal error in a worker"
         with Contained("workers"):
             fault = await control.carry_out(self._plane, command, lines)
         self._channel.put(messages.Done(number, fault))
 
-    def _take_lines(self, count: int) -> list[ParcelService]:
-        return [ParcelService(_socket_of(fd)) for fd in self._channel.take_fds(count)]
+    def _take_lines(self, count: int) -> list[FdChannel]:
+        return [FdChannel(_socket_of(fd)) for fd in self._channel.take_fds(count)]
 
     def _pause(self, line: socket.socket | None) -> None:
         self._earlier = pause(self._plane, line, self._own_counters, self._nursery)

@@ -37,7 +37,7 @@ import trio
 from meshlb.files.kept_imports import package_file
 from meshlb.logs import log_output
 from meshlb.net.containment import Contained, keep_running, run_once
-from meshlb.net.fd_passing import Parcel
+from meshlb.net.fd_passing import FdMessage
 from meshlb.net.start_progress import has_supervisor
 from meshlb.node.supervision import sd_notify, stand_in
 from meshlb.node.upgrade.new_program import PROGRAM, NewProgram, small_program
@@ -191,7 +191,7 @@ class Supervision:
 
     # Preparing a handover to a new process ------------------------------------------------
 
-    def begin_handover(self) -> tuple[Parcel, socket.socket | None]:
+    def begin_handover(self) -> tuple[FdMessage, socket.socket | None]:
         """Return what the new process needs to receive signals, and this end of a channel to it.
 
         If another process is already watched in place of this one, there is no new channel: the
@@ -201,9 +201,9 @@ class Supervision:
         self._tell_interim(stand_in.UPGRADE_BEGUN)
         if self._to_stand_in is not None:
             self._listening.cancel()
-            return Parcel("watched", {"stays": True}, [self._to_stand_in]), None
+            return FdMessage("watched", {"stays": True}, [self._to_stand_in]), None
         own_end, other_end = _socket_pair()
-        return Parcel("watched", {"stays": not has_supervisor()}, [other_end]), own_end
+        return FdMessage("watched", {"stays": not has_supervisor()}, [other_end]), own_end
 
     def abort_handover(self) -> None:
         """Resume after a failed handover to a new process."""
@@ -298,13 +298,13 @@ class Supervision:
 
     # Taking over from the previous process ------------------------------------------------
 
-    def inherit(self, parcel: Parcel) -> None:
+    def inherit(self, message: FdMessage) -> None:
         """Receive the signals sent to the process watched so far; see `begin_handover`."""
         assert self._nursery is not None
-        (channel,) = parcel.sockets
+        (channel,) = message.sockets
         with contextlib.suppress(OSError):
             channel.send(os.getpid().to_bytes(4, "big"))
-        if parcel.facts["stays"]:
+        if message.facts["stays"]:
             self._attach_stand_in(channel)
         else:
             self._nursery.start_soon(run_once, _PART, self._listen, channel, "the previous process")

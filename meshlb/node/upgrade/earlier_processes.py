@@ -31,7 +31,7 @@ from meshlb.counters import ListenerCounters, QueueCounters, WorkerCounters, tot
 from meshlb.errors import HandOverError
 from meshlb.model import POSITIONS, BackendName, PoolName, SessionKey
 from meshlb.net.containment import Contained, run_once
-from meshlb.net.fd_passing import Parcel, ParcelService
+from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.proxy.admission.client_guards import Admission
 from meshlb.proxy.context.pins_during_upgrade import PinQuestion
 from meshlb.proxy.data_plane.cutting_off import CutOffServer
@@ -150,9 +150,9 @@ class EarlierProcessRecord:
     async def introduce(self, sock: socket.socket) -> None:
         """Write a `hello` on the process's behalf into `sock`, as a hung one would send none."""
         facts = {"pid": self.pid, "version": self.version, "age_s": time.monotonic() - self.since}
-        service = ParcelService(sock.dup())
-        with contextlib.closing(service), contextlib.suppress(HandOverError):
-            await service.send(Parcel("hello", facts))
+        channel = FdChannel(sock.dup())
+        with contextlib.closing(channel), contextlib.suppress(HandOverError):
+            await channel.send(FdMessage("hello", facts))
 
 
 def _place(packed: Sequence[Any]) -> BackendPlace:
@@ -219,10 +219,10 @@ class EarlierProcesses:
         self.on_rooms(process, RoomReport(is_first=True, rows=()))
         self._count()
 
-    async def _handle(self, process: EarlierProcessRecord, parcel: Parcel) -> None:
-        parcel.close()
-        facts = parcel.facts
-        match parcel.what:
+    async def _handle(self, process: EarlierProcessRecord, message: FdMessage) -> None:
+        message.close()
+        facts = message.facts
+        match message.what:
             case "hello":
                 process.pid, process.version = int(facts["pid"]), str(facts["version"])
                 process.since = time.monotonic() - float(facts["age_s"])

@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from meshlb.model import NodeName
-from meshlb.net.fd_passing import Parcel
+from meshlb.net.fd_passing import FdMessage
 
 
 class NodeState(NamedTuple):
@@ -75,7 +75,7 @@ class NodeState(NamedTuple):
         return {"known": known, "state": state}
 
     @classmethod
-    def of(cls, sockets: Parcel | None) -> "NodeState":
+    def of(cls, sockets: FdMessage | None) -> "NodeState":
         """Return the state that came with the previous process's message, if there is one."""
         facts = {} if sockets is None else sockets.facts
         state = {key: value for key, value in facts.get("state", {}).items() if key in cls._fields}

@@ -16,7 +16,7 @@ import trio
 
 from meshlb.core.affinity.table import StickTable
 from meshlb.counters import WorkerCounters, total
-from meshlb.net.fd_passing import ParcelService
+from meshlb.net.fd_passing import FdChannel
 from meshlb.node.data_planes import DataPlanes
 from meshlb.node.rooms import Rooms
 from meshlb.node.upgrade.earlier_processes import EarlierProcesses
@@ -117,9 +117,9 @@ class ServingHandover:
         """
         if self._workers.size:
             return await self._workers.send_connections(lines, timeout_s=timeout_s, lingers=lingers)
-        services = [ParcelService(line) for line in lines]
+        channels = [FdChannel(line) for line in lines]
         error = await carry_out(
-            self._plane, SendConnections(len(lines), timeout_s, lingers), services
+            self._plane, SendConnections(len(lines), timeout_s, lingers), channels
         )
         return [error] if error else []
 
@@ -147,4 +147,4 @@ class ServingHandover:
         if self._workers.size:
             self._workers.receive_connections(number, line)
         else:
-            await handover.receive_connections(self._plane, ParcelService(line))
+            await handover.receive_connections(self._plane, FdChannel(line))

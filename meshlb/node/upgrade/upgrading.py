@@ -27,7 +27,7 @@ connections that have moved by then.
 
 In the old process, `Upgrader.start` runs up to `hello`, and `Successor.take_over` from `sockets`
 on. The new process uses `NodeHandoff`: `claim` sends `hello`, and `take` runs from `ready` on. Each
-message is a `Parcel`, with a name (`what`), a payload (`facts`) and sockets.
+message is an `FdMessage`, with a name (`what`), a payload (`facts`) and sockets.
 
 Decisions: docs/adr/0022-a-new-program-takes-a-node-over.md,
 docs/adr/0053-connections-that-cannot-move-stay.md.
@@ -49,7 +49,7 @@ from meshlb.config import Settings
 from meshlb.errors import HandOverError, UpgradeError
 from meshlb.logs.bugs import report_bug
 from meshlb.net.containment import run_once
-from meshlb.net.fd_passing import Parcel, ParcelService
+from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.net.start_progress import has_supervisor
 from meshlb.node.listening import ListeningSockets
 from meshlb.node.redis_service import ABILITIES, RedisService
@@ -174,7 +174,7 @@ class Upgrader:
 
 
 async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
-    service, there = ParcelService.pair()
+    channel, there = FdChannel.pair()
     try:
         with there:
             program = await NewProgram.start(
@@ -184,12 +184,12 @@ async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
                 by_launcher=has_supervisor(),
             )
     except OSError as error:
-        service.close()
+        channel.close()
         raise UpgradeError(f"the new program cannot be started: {error}") from error
-    successor = Successor(program, service)
+    successor = Successor(program, channel)
     try:
         with trio.fail_after(START_S_MAX):
-            hello = await service.receive()
+            hello = await channel.receive()
         if hello.what == "hello":
             successor.admin = hello.facts.get("admin")
             successor.redis_abilities = {each for each in ABILITIES if hello.facts.get(each)}
@@ -235,9 +235,9 @@ class Successor:
         keeps_watchdog: whether it feeds the watchdog under load; releases up to 0.6.0 may not.
     """
 
-    def __init__(self, program: NewProgram, service: ParcelService) -> None:
+    def __init__(self, program: NewProgram, channel: FdChannel) -> None:
         self.program = program
-        self._service = service
+        self._channel = channel
         self.admin: str | None = None
         self.redis_abilities: set[str] = set()
         self.knows_earlier = self.takes_flows = self.keeps_watchdog = False
@@ -259,7 +259,7 @@ class Successor:
         serving: Serving,
         listening: ListeningSockets,
         directory: StoreDirectory,
-        others: Sequence[Parcel],
+        others: Sequence[FdMessage],
         *,
         state: NodeState,
         timeout_s: float,
@@ -270,7 +270,7 @@ class Successor:
             serving: the part of this process that serves clients; some may be left in it.
             listening: the other sockets of the node.
             directory: the directory of the store.
-            others: further parcels, about the process that the supervisor watches and about Redis
+            others: further messages, about the process that the supervisor watches and about Redis
                 clients.
             state: what the new process needs to know before it serves.
             timeout_s: how long to wait for exchanges to end.
@@ -291,7 +291,7 @@ class Successor:
             )
             if lingers:
                 await self._send_lines(await serving.earlier.next_lines())
-            await self._service.send(Parcel("done"))
+            await self._channel.send(FdMessage("done"))
             with trio.fail_after(GOODBYE_S_MAX):
                 await self._hear("goodbye")
         except trio.TooSlowError:
@@ -304,7 +304,7 @@ class Successor:
             report_bug("upgrades")
             await self.give_up()
             raise UpgradeError(INTERNAL_ERROR) from error
-        self._service.close()
+        self._channel.close()
         directory.hand_over()
         if hindered:
             log.error("upgrade: some connections could not be moved", reasons=hindered)
@@ -312,8 +312,8 @@ class Successor:
             await serving.drain(timeout_s=max(0.0, deadline - trio.current_time()))
 
     async def _make_ready(
-        self, serving: Serving, sockets: Parcel, others: Sequence[Parcel]
-    ) -> Parcel:
+        self, serving: Serving, sockets: FdMessage, others: Sequence[FdMessage]
+    ) -> FdMessage:
         """Send all that the new process needs before it serves, and return its `ready`."""
         flows = release_flows(serving.plane) if self.takes_flows else []
         sockets.facts["names"] = self.program.has_launcher
@@ -322,35 +322,35 @@ class Successor:
         sockets.facts["room_names"] = True
         try:
             with trio.fail_after(READY_S_MAX):
-                await self._service.send(sockets)
+                await self._channel.send(sockets)
                 if self.knows_earlier:
                     await self._send_lines(self._its_lines)
-                for parcel in (*others, *flows):
-                    await self._service.send(parcel)
+                for message in (*others, *flows):
+                    await self._channel.send(message)
                 ready = await self._hear("ready")
         except BaseException:
             adopt_flows(serving.plane, flows)
             raise
-        for parcel in flows:
-            parcel.close()
+        for message in flows:
+            message.close()
         return ready
 
     async def _send_lines(self, lines: Sequence[socket.socket]) -> None:
         """Send the other ends of `earlier_line`s, and close them here."""
-        parcel = Parcel("earlier", None, lines)
+        message = FdMessage("earlier", None, lines)
         try:
-            await self._service.send(parcel)
+            await self._channel.send(message)
         finally:
-            parcel.close()
+            message.close()
 
-    async def _hear(self, what: str) -> Parcel:
-        parcel = await self._service.receive()
-        if parcel.what == "faults":
-            raise HandOverError("; ".join(map(str, parcel.facts)))
-        if parcel.what != what:
-            parcel.close()
-            raise HandOverError(f"expected the message {what}, got {parcel.what}")
-        return parcel
+    async def _hear(self, what: str) -> FdMessage:
+        message = await self._channel.receive()
+        if message.what == "faults":
+            raise HandOverError("; ".join(map(str, message.facts)))
+        if message.what != what:
+            message.close()
+            raise HandOverError(f"expected the message {what}, got {message.what}")
+        return message
 
     async def _connect(self, here: int, there: int) -> list[socket.socket]:
         """Create the lines for moving connections; `here` and `there` count the processes."""
@@ -360,7 +360,7 @@ class Successor:
                 ours, theirs = socket.socketpair()
                 lines.append(ours)
                 with theirs:
-                    await self._service.send(Parcel("line", number, [theirs]))
+                    await self._channel.send(FdMessage("line", number, [theirs]))
         except BaseException:
             for line in lines:
                 line.close()
@@ -369,7 +369,7 @@ class Successor:
 
     async def give_up(self) -> int:
         """Kill the process unless it has ended, and return its exit status."""
-        self._service.close()
+        self._channel.close()
         while self._its_lines:
             self._its_lines.pop().close()
         with trio.CancelScope(shield=True):
@@ -379,7 +379,7 @@ class Successor:
 
 def _sockets(
     serving: Serving, listening: ListeningSockets, directory: StoreDirectory, state: NodeState
-) -> Parcel:
+) -> FdMessage:
     """Return all sockets that this process listens on, and facts that the next one needs."""
     redis = [] if listening.redis is None else [listening.redis]
     sockets = [
@@ -397,7 +397,7 @@ def _sockets(
         "directory": str(directory.path) if directory.is_temporary else None,
         **state.pack(),
     }
-    return Parcel("sockets", facts, sockets)
+    return FdMessage("sockets", facts, sockets)
 
 
 class NodeHandoff:
@@ -410,12 +410,12 @@ class NodeHandoff:
             read later.
     """
 
-    def __init__(self, service: ParcelService) -> None:
-        self._service = service
+    def __init__(self, channel: FdChannel) -> None:
+        self._channel = channel
         self.earlier_lines: Sequence[socket.socket] = ()
         self.redis_clients: Sequence[ParkedClient] = ()
-        self._flows: list[Parcel] = []
-        self._watched: Parcel | None = None
+        self._flows: list[FdMessage] = []
+        self._watched: FdMessage | None = None
         self._will_be_named = False
         """Whether the previous process will name this one to systemd as the main process."""
         self._could_merge_names = True
@@ -428,15 +428,15 @@ class NodeHandoff:
         if fd is None:
             return None
         os.set_inheritable(int(fd), False)
-        return cls(ParcelService(socket.socket(fileno=int(fd))))
+        return cls(FdChannel(socket.socket(fileno=int(fd))))
 
     async def refuse(self, faults: Sequence[str]) -> None:
         """Report that this process cannot take over, so that the old one continues."""
         with contextlib.suppress(HandOverError):
-            await self._service.send(Parcel("faults", list(faults)))
-        self._service.close()
+            await self._channel.send(FdMessage("faults", list(faults)))
+        self._channel.close()
 
-    async def claim(self, settings: Settings) -> Parcel:
+    async def claim(self, settings: Settings) -> FdMessage:
         """Report that this process can take over, and wait for the sockets; the caller owns them.
 
         Raises:
@@ -453,17 +453,17 @@ class NodeHandoff:
             "watchdog": True,
             "earlier": [earlier_line.VERSION],
         }
-        await self._service.send(Parcel("hello", hello))
-        sockets = await self._service.expect("sockets")
+        await self._channel.send(FdMessage("hello", hello))
+        sockets = await self._channel.expect("sockets")
         self._will_be_named = sockets.facts.get("names", False)
         self._could_merge_names = sockets.facts.get("room_names", False)
         if sockets.facts.get("earlier"):
-            self.earlier_lines = (await self._service.expect("earlier")).sockets
-            self._watched = await self._service.expect("watched")
+            self.earlier_lines = (await self._channel.expect("earlier")).sockets
+            self._watched = await self._channel.expect("watched")
             # Subscribers have to be here before any client can publish.
-            self.redis_clients = _clients_in(await self._service.expect("redis"))
+            self.redis_clients = _clients_in(await self._channel.expect("redis"))
             for _ in range(sockets.facts.get("flows", 0)):
-                self._flows.append(await self._service.expect("flows"))
+                self._flows.append(await self._channel.expect("flows"))
         return sockets
 
     def equip(self, serving: Serving) -> None:
@@ -490,7 +490,7 @@ class NodeHandoff:
                 await supervision.become_main(os.getppid())
             is_known.set()
 
-        def inherit(watched: Parcel) -> None:
+        def inherit(watched: FdMessage) -> None:
             supervision.inherit(watched)
             serving.earlier.watched_pid = supervision.watched_pid
 
@@ -499,51 +499,51 @@ class NodeHandoff:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(become_main)
             try:
-                await self._service.send(Parcel("ready", {"hands": serving.accepting_processes}))
-                while (parcel := await self._service.receive()).what != "done":
-                    if parcel.what == "line":
+                await self._channel.send(FdMessage("ready", {"hands": serving.accepting_processes}))
+                while (message := await self._channel.receive()).what != "done":
+                    if message.what == "line":
                         nursery.start_soon(
                             run_once,
                             "upgrades",
                             serving.handover.receive_connections,
-                            parcel.facts,
-                            parcel.sockets[0],
+                            message.facts,
+                            message.sockets[0],
                         )
-                    elif parcel.what == "watched":
-                        inherit(parcel)
-                    elif parcel.what == "redis":
-                        redis.adopt(_clients_in(parcel))
-                    elif parcel.what == "earlier":
-                        for line in parcel.sockets:
+                    elif message.what == "watched":
+                        inherit(message)
+                    elif message.what == "redis":
+                        redis.adopt(_clients_in(message))
+                    elif message.what == "earlier":
+                        for line in message.sockets:
                             serving.earlier.adopt(line)
                 await is_known.wait()
-                await self._service.send(Parcel("goodbye"))
+                await self._channel.send(FdMessage("goodbye"))
             except HandOverError as error:
                 log.warning(
                     "upgrade: the previous process ended before the handover was complete",
                     reason=str(error),
                 )
             finally:
-                self._service.close()
+                self._channel.close()
             directory.own()
             supervision.note_takeover_final()
 
 
-def parcel_of(clients: "Sequence[ParkedClient]") -> Parcel:
+def redis_message(clients: "Sequence[ParkedClient]") -> FdMessage:
     """Pack Redis clients for another process."""
-    return Parcel("redis", [state for _, state in clients], [sock for sock, _ in clients])
+    return FdMessage("redis", [state for _, state in clients], [sock for sock, _ in clients])
 
 
-def _clients_in(parcel: Parcel) -> "Sequence[ParkedClient]":
-    if not parcel.sockets:
+def _clients_in(message: FdMessage) -> "Sequence[ParkedClient]":
+    if not message.sockets:
         return ()
     # This imports some forty modules, and most nodes need none of them.
     from meshlb.redis.upgrade.client_handover import ParkedClient
 
-    return [ParkedClient(*each) for each in zip(parcel.sockets, parcel.facts, strict=True)]
+    return [ParkedClient(*each) for each in zip(message.sockets, message.facts, strict=True)]
 
 
-def directory_in(inherited: Parcel | None) -> Path | None:
+def directory_in(inherited: FdMessage | None) -> Path | None:
     """Return the temporary directory of the previous process, if it had one."""
     place = None if inherited is None else inherited.facts["directory"]
     return None if place is None else Path(place)

@@ -2,52 +2,54 @@
 
 The backend thus sees the same source port, and replies in flight still arrive. Unlike connections,
 flows move before the new process serves, or it would open a second flow for a client's next
-datagram. A `Parcel` is a message between the processes that can carry sockets.
+datagram.
 """
 
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from meshlb.net.fd_passing import Parcel
+from meshlb.net.fd_passing import FdMessage
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.listeners.udp import UdpListener
 
-FLOWS_PER_PARCEL: Final = 1_000
-"""This keeps a parcel far below its limits of bytes and descriptors."""
+FLOWS_PER_MESSAGE: Final = 1_000
+"""This keeps a message far below its limits of bytes and descriptors."""
 
 
 def _listeners(plane: DataPlane) -> Iterator[UdpListener]:
     return (each for each in plane.listeners.current if isinstance(each, UdpListener))
 
 
-def release_flows(plane: DataPlane) -> list[Parcel]:
+def release_flows(plane: DataPlane) -> list[FdMessage]:
     """Take all flows out of `plane`, which is paused. The caller owns their sockets."""
-    parcels = []
+    messages = []
     for listener in _listeners(plane):
         released = [flow.release() for flow in listener.flows]
-        # A listener without flows has a parcel too, for its count of drops.
-        for start in range(0, max(len(released), 1), FLOWS_PER_PARCEL):
-            some = released[start : start + FLOWS_PER_PARCEL]
+        # A listener without flows has a message too, for its count of drops.
+        for start in range(0, max(len(released), 1), FLOWS_PER_MESSAGE):
+            some = released[start : start + FLOWS_PER_MESSAGE]
             facts = {
                 "address": str(listener.address),
                 "flows": [state for state, _ in some],
                 "unread": listener.counted_drops,
             }
-            parcels.append(Parcel("flows", facts, [sock for _, sock in some if sock is not None]))
-    return parcels
+            messages.append(
+                FdMessage("flows", facts, [sock for _, sock in some if sock is not None])
+            )
+    return messages
 
 
-def adopt_flows(plane: DataPlane, parcels: Iterable[Parcel]) -> None:
+def adopt_flows(plane: DataPlane, messages: Iterable[FdMessage]) -> None:
     """Continue these flows once `plane` serves. This also undoes `release_flows`."""
     by_address = {str(listener.address): listener for listener in _listeners(plane)}
-    for parcel in parcels:
-        if (listener := by_address.get(parcel.facts["address"])) is None:
-            parcel.close()
-            if lost := sum(len(state["waiting"]) for state in parcel.facts["flows"]):
+    for message in messages:
+        if (listener := by_address.get(message.facts["address"])) is None:
+            message.close()
+            if lost := sum(len(state["waiting"]) for state in message.facts["flows"]):
                 plane.stats.counters.datagrams_dropped["waiting"] += lost
             continue
-        if "unread" in parcel.facts:
-            listener.count_drops_after(parcel.facts["unread"])
-        sockets = iter(parcel.sockets)
-        for state in parcel.facts["flows"]:
+        if "unread" in message.facts:
+            listener.count_drops_after(message.facts["unread"])
+        sockets = iter(message.sockets)
+        for state in message.facts["flows"]:
             listener.arriving.append((state, next(sockets) if state["backend"] else None))

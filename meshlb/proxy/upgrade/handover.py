@@ -17,7 +17,7 @@ nothing is lost: the unconfirmed connections continue in the giver, and move ove
 code that exchanges these messages must not depend on the content of a load.
 
 The giver calls `pause` and `send_connections`, and `resume` if the upgrade fails. The taker calls
-`receive_connections`. Each message is a `Parcel`. A *load* is a batch of connections: their
+`receive_connections`. Each message is an `FdMessage`. A *load* is a batch of connections: their
 sockets, and for each connection its *facts*, a dict with the state that is needed to continue it.
 """
 
@@ -38,7 +38,7 @@ from meshlb.core.protocols.http.websocket import CloseCode
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import HandOverError
 from meshlb.model import Address, BackendName, PoolName, SessionKey, UnixAddress
-from meshlb.net.fd_passing import Parcel, ParcelService
+from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.net.sockets.tcp import RESET_ON_CLOSE
 from meshlb.proxy.admission.client_guards import Admission
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
@@ -49,8 +49,8 @@ from meshlb.tunnel.tunnel import SockmapSlot, Tunnel, TunnelState, TunnelTerms
 from meshlb.tunnel.websocket_closing import WebSocketClosing
 from meshlb.upstream.backend import Backend
 
-MOVES_PER_PARCEL_MAX: Final = 100
-"""The most connections in one parcel.
+MOVES_PER_MESSAGE_MAX: Final = 100
+"""The most connections in one message.
 
 Each has up to two descriptors, and the kernel sends at most 253 at a time.
 """
@@ -80,7 +80,7 @@ def pause(plane: DataPlane) -> None:
             client.give_back_request()
 
 
-def _packed_sockmaps(sockmaps: Mapping[str, Sockmap]) -> Parcel:
+def _packed_sockmaps(sockmaps: Mapping[str, Sockmap]) -> FdMessage:
     """Return the message `keep`; `is_shared` stops releases up to 0.5.0 from redirecting."""
     facts = [
         {
@@ -91,18 +91,18 @@ def _packed_sockmaps(sockmaps: Mapping[str, Sockmap]) -> Parcel:
         }
         for name, each in sockmaps.items()
     ]
-    return Parcel("keep", facts, [], [file for each in sockmaps.values() for file in each.files])
+    return FdMessage("keep", facts, [], [file for each in sockmaps.values() for file in each.files])
 
 
 def _packed_slot(slot: SockmapSlot | None) -> SockmapSlot | None:
     return slot and slot._replace(sockmap=name_to_send(slot.sockmap))
 
 
-def _adopt_sockmaps(plane: DataPlane, parcel: Parcel) -> list[Sockmap]:
+def _adopt_sockmaps(plane: DataPlane, message: FdMessage) -> list[Sockmap]:
     """Return the sockmaps of the message `keep`; hold them until their tunnels have arrived."""
-    left, adopted = iter(parcel.files), []
+    left, adopted = iter(message.files), []
     try:
-        for facts in parcel.facts:
+        for facts in message.facts:
             sockmap = Sockmap(facts["pairs_max"], list(islice(left, facts["files"])))
             # Several workers may each send the same one.
             adopted.append(plane.tunnels.sockmaps.setdefault(original_name(facts["name"]), sockmap))
@@ -188,7 +188,7 @@ class HandoverLoad:
         self._moving.append(tunnel)
 
 
-def next_load(plane: DataPlane, size: int = MOVES_PER_PARCEL_MAX) -> HandoverLoad:
+def next_load(plane: DataPlane, size: int = MOVES_PER_MESSAGE_MAX) -> HandoverLoad:
     """Take up to `size` connections that can move now out of the reactor."""
     load = HandoverLoad()
     for listener in plane.stream_listeners:
@@ -348,7 +348,7 @@ log = structlog.get_logger()
 
 
 async def send_connections(
-    plane: DataPlane, lines: Iterable[ParcelService], *, timeout_s: float, lingers: bool = False
+    plane: DataPlane, lines: Iterable[FdChannel], *, timeout_s: float, lingers: bool = False
 ) -> None:
     """Hand over every connection of `plane`, which is paused, as soon as it can move.
 
@@ -384,11 +384,11 @@ async def send_connections(
 
 
 class _Giver:
-    def __init__(self, plane: DataPlane, lines: Iterable[ParcelService]) -> None:
+    def __init__(self, plane: DataPlane, lines: Iterable[FdChannel]) -> None:
         self._plane = plane
         self._lines = deque(lines)
         share = math.ceil(count(plane) / max(len(self._lines), 1))
-        self.load_size = min(max(share, 1), MOVES_PER_PARCEL_MAX)
+        self.load_size = min(max(share, 1), MOVES_PER_MESSAGE_MAX)
         """The connections per message, few enough that every taker gets some."""
         self.moved = 0
 
@@ -405,7 +405,7 @@ class _Giver:
         line = self._lines[0]
         try:
             with trio.fail_after(TAKE_S_MAX):
-                await line.send(Parcel("load", load.facts, load.sockets))
+                await line.send(FdMessage("load", load.facts, load.sockets))
                 await line.expect("taken")
         except (HandOverError, trio.TooSlowError) as error:
             load.put_back()
@@ -421,9 +421,9 @@ class _Giver:
     async def finish(self) -> None:
         for line in self._lines:
             with contextlib.suppress(HandOverError):  # The taker has everything that it was given.
-                await line.send(Parcel("done"))
+                await line.send(FdMessage("done"))
 
-    def _drop(self, line: ParcelService, error: Exception) -> None:
+    def _drop(self, line: FdChannel, error: Exception) -> None:
         reason = str(error) or "it took too long"
         log.warning("lost contact with a process that was taking over connections", reason=reason)
         line.close()
@@ -438,16 +438,16 @@ class _Giver:
             line.close()
 
 
-async def receive_connections(plane: DataPlane, line: ParcelService) -> None:
+async def receive_connections(plane: DataPlane, line: FdChannel) -> None:
     """Continue in `plane` with all connections that arrive. Close the line at the end."""
     sockmaps: list[Sockmap] = []
     try:
-        while (parcel := await line.receive()).what != "done":
-            if parcel.what == "keep":
-                sockmaps += _adopt_sockmaps(plane, parcel)
-            elif parcel.what == "load":
-                unpack(plane, parcel.facts, parcel.sockets)
-                await line.send(Parcel("taken"))
+        while (message := await line.receive()).what != "done":
+            if message.what == "keep":
+                sockmaps += _adopt_sockmaps(plane, message)
+            elif message.what == "load":
+                unpack(plane, message.facts, message.sockets)
+                await line.send(FdMessage("taken"))
     except HandOverError as error:
         log.warning("a process ended while handing over its connections", reason=str(error))
     finally:

@@ -1,7 +1,7 @@
 """The protocol between an old process that still has clients and its node's current process.
 
 The *line* is the Unix socket between the two; `earlier_process` says why they need it. They may run
-different releases. A message is a `Parcel`: a name (first column below) and a map (keys in the
+different releases. A message is an `FdMessage`: a name (first column below) and a map (keys in the
 second column). A receiver ignores messages and keys that it does not know, so both may be added
 freely; any other change needs another `VERSION`.
 
@@ -64,7 +64,7 @@ import trio
 
 from meshlb.errors import HandOverError
 from meshlb.logs.bugs import Bug, bugs, report_bug
-from meshlb.net.fd_passing import Parcel, ParcelService
+from meshlb.net.fd_passing import FdChannel, FdMessage
 
 VERSION: Final = 1
 """The version of the protocol. The next program lists those that it speaks when it starts."""
@@ -99,8 +99,8 @@ class EarlierLine:
 
     def __init__(self, sock: socket.socket) -> None:
         """Own `sock`; nothing is sent or received before `run`."""
-        self._sock, self._service = sock, ParcelService(sock)
-        self._outbox, self._unsent = trio.open_memory_channel[Parcel](UNSENT_MAX)
+        self._sock, self._channel = sock, FdChannel(sock)
+        self._outbox, self._unsent = trio.open_memory_channel[FdMessage](UNSENT_MAX)
         self._scope = trio.CancelScope()
         self._waiting = 0
 
@@ -116,12 +116,12 @@ class EarlierLine:
 
     def put(self, what: str, *sockets: socket.socket, **facts: Any) -> None:
         """Queue a message; `sockets` are closed once it has been sent."""
-        parcel = Parcel(what, facts, sockets)
+        message = FdMessage(what, facts, sockets)
         try:
-            self._outbox.send_nowait(parcel)
+            self._outbox.send_nowait(message)
             self._waiting += 1
         except trio.WouldBlock:
-            parcel.close()
+            message.close()
             self.close()
 
     def close(self) -> None:
@@ -129,7 +129,7 @@ class EarlierLine:
         self._scope.cancel()
 
     async def run(
-        self, handle: Callable[[Parcel], Awaitable[None]], *, until_exit: bool = False
+        self, handle: Callable[[FdMessage], Awaitable[None]], *, until_exit: bool = False
     ) -> None:
         """Pass each message to `handle`, until the line is closed or an essential message fails.
 
@@ -141,7 +141,7 @@ class EarlierLine:
                     nursery.start_soon(self._send_all)
                     try:
                         while True:
-                            await _receive(await self._service.receive(), handle)
+                            await _receive(await self._channel.receive(), handle)
                     except HandOverError:
                         pass
                     except Exception:
@@ -152,28 +152,28 @@ class EarlierLine:
                 # Leak a descriptor on purpose, so that the line closes only when this process
                 # exits. A stopping node waits for that, and then systemd kills what is left.
                 os.dup(self._sock.fileno())
-            self._service.close()
+            self._channel.close()
 
     async def _send_all(self) -> None:
-        async for parcel in self._unsent:
+        async for message in self._unsent:
             try:
-                await self._service.send(parcel)
+                await self._channel.send(message)
             except HandOverError:
                 return  # What the other end has sent before it closed is still read.
             finally:
                 self._waiting -= 1
-                parcel.close()
+                message.close()
 
 
-async def _receive(parcel: Parcel, handle: Callable[[Parcel], Awaitable[None]]) -> None:
+async def _receive(message: FdMessage, handle: Callable[[FdMessage], Awaitable[None]]) -> None:
     try:
-        if parcel.what == "bug":
-            facts = parcel.facts
+        if message.what == "bug":
+            facts = message.facts
             part, error, frames = str(facts["part"]), str(facts["error"]), map(str, facts["frames"])
             bugs.add(Bug(part, error, tuple(frames), int(facts["times"]), time.monotonic()))
         else:
-            await handle(parcel)
+            await handle(message)
     except Exception:
-        if parcel.what not in DISPENSABLE:
+        if message.what not in DISPENSABLE:
             raise
         report_bug(PART)

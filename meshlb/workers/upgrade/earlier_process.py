@@ -29,7 +29,7 @@ from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.counters import WorkerCounters, growth
 from meshlb.logs.bugs import bugs
 from meshlb.net.containment import Contained, keep_running, run_once
-from meshlb.net.fd_passing import Parcel
+from meshlb.net.fd_passing import FdMessage
 from meshlb.net.memory import give_back
 from meshlb.proxy.admission.client_guards import Admission
 from meshlb.proxy.data_plane import address_draining
@@ -49,7 +49,7 @@ RENEW_S_MAX: Final = 60.0
 """The longest time between two reports of the pins that are in use."""
 
 SESSIONS_AT_A_TIME_MAX: Final = 4_096
-"""The most keys in one message, so that no message comes near the size limit of a parcel."""
+"""The most keys in one message, so that no message comes near the size limit of a message."""
 
 ORPHAN_S: Final = 1.0
 """The drain time once the node has exited. It is short, as no change of access rules would reach
@@ -283,9 +283,9 @@ class EarlierProcess:
 
     # Commands from the current process
 
-    async def _handle(self, parcel: Parcel) -> None:
-        facts = parcel.facts
-        match parcel.what:
+    async def _handle(self, message: FdMessage) -> None:
+        facts = message.facts
+        match message.what:
             case "review":
                 # The first review on a line says whether its process answers questions about pins.
                 if not (self._is_reviewed or facts.get("answers_questions")):
@@ -327,9 +327,9 @@ class EarlierProcess:
             case "next":
                 if self._next is not None:
                     self._next.close()  # That upgrade has failed.
-                (self._next,) = parcel.sockets
+                (self._next,) = message.sockets
             case _:
-                parcel.close()
+                message.close()
 
     def _cut_off(self, place: BackendPlace, ips: tuple[str, ...]) -> None:
         backend = place.find(self._plane)

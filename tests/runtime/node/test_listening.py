@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.config import Settings
 from meshlb.config.loader import load
-from meshlb.net.fd_passing import Parcel
+from meshlb.net.fd_passing import FdMessage
 from meshlb.node.listening import ListeningSockets
 from tests.descriptors import open_descriptors
 from tests.peers.harness.ports import free_port
@@ -66,8 +66,8 @@ def test_all_doors_move_beside_those_of_a_process_that_may_go_on(
     for sock in all_of(first):
         if sock.type is socket.SOCK_STREAM:
             sock.listen()
-    parcel = Parcel("sockets", facts, [sock.dup() for sock in (web, *all_of(first))])
-    second = ListeningSockets(settings(tmp_path, hosts[1], ports), parcel)
+    message = FdMessage("sockets", facts, [sock.dup() for sock in (web, *all_of(first))])
+    second = ListeningSockets(settings(tmp_path, hosts[1], ports), message)
     places = [sock.getsockname()[1] for sock in all_of(first)]
     assert [sock.getsockname() for sock in all_of(second)] == [(hosts[1], p) for p in places]
     assert second.listeners["web"].getsockname() == web.getsockname(), "clients are there yet"

@@ -13,8 +13,8 @@ def test_a_half_closed_tunnel_keeps_its_figures_even_from_a_later_release() -> N
     first = TunnelTally(begun, lambda line, _: written.append(line))
     first.sent_bytes += 5
     first.note_end(EndedBy.CLIENT)
-    parcel = msgpack.packb({**first.pack(), "unknown": 1})
-    second = TunnelTally.unpack(msgpack.unpackb(parcel), lambda line, _: written.append(line))
+    message = msgpack.packb({**first.pack(), "unknown": 1})
+    second = TunnelTally.unpack(msgpack.unpackb(message), lambda line, _: written.append(line))
     second.sent_bytes += 2
     second.note_end(EndedBy.BACKEND)
     second.finish()

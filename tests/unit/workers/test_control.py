@@ -16,7 +16,7 @@ from meshlb.core.load.rate_limits import Limits
 from meshlb.counters import WorkerCounters
 from meshlb.errors import WorkerError
 from meshlb.logs.bugs import Bug, bugs
-from meshlb.net.fd_passing import ParcelService
+from meshlb.net.fd_passing import FdChannel
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.upgrade import handover
@@ -79,7 +79,7 @@ async def test_a_handover_without_a_receiver_is_reported() -> None:
         here, there = socket.socketpair()
         there.close()
         handover.pause(plane)
-        fault = await carry_out(plane, SendConnections(1, 1.0), [ParcelService(here)])
+        fault = await carry_out(plane, SendConnections(1, 1.0), [FdChannel(here)])
         assert fault.startswith("no process is left to take over the connections")
 
 
@@ -108,7 +108,7 @@ async def test_a_replaced_process_passes_its_last_bugs_on(nursery: trio.Nursery)
             earlier = pause(plane, ours, WorkerCounters, nursery)
             bugs.add(Bug("connections", "KeyError", (), 1, time.monotonic()))
             await earlier.linger()
-        successor = ParcelService(theirs)
-        while (parcel := await successor.receive()).what != "bug":
+        successor = FdChannel(theirs)
+        while (message := await successor.receive()).what != "bug":
             pass
-        assert parcel.facts["error"] == "KeyError"
+        assert message.facts["error"] == "KeyError"

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshlb.net.fd_passing import Parcel, ParcelService
+from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.node.upgrade.earlier_processes import (
     ANSWER_S_MAX,
     EXIT_S_MAX,
@@ -30,10 +30,10 @@ async def running(directory: Path) -> AsyncIterator[tuple[EarlierProcesses, Data
             yield earlier, rig.plane
 
 
-async def greeted(earlier: EarlierProcesses, *, age_s: float = 0.0) -> ParcelService:
-    line, there = ParcelService.pair()
+async def greeted(earlier: EarlierProcesses, *, age_s: float = 0.0) -> FdChannel:
+    line, there = FdChannel.pair()
     earlier.adopt(there)
-    await line.send(Parcel("hello", {"pid": 7, "version": "0.2.0", "age_s": age_s}))
+    await line.send(FdMessage("hello", {"pid": 7, "version": "0.2.0", "age_s": age_s}))
     await line.expect("review")
     return line
 
@@ -46,12 +46,12 @@ async def test_reports_count_until_one_is_malformed_and_unknown_parts_are_ignore
         backends = [[["app", "s1", str(backend.address)], 3], [["app", "s1", "10.0.0.1:1"], 5]]
         holding = {"listeners": {"web": [1, 2]}, "backends": backends, "logins": [], "more": 1}
         counts = {"proxy": {"relayed_up_bytes": 9, "unknown": 1, "retries": "of another form"}}
-        await line.send(Parcel("unknown"))
-        await line.send(Parcel("counted", {"counts": counts}))
-        await line.send(Parcel("holding", holding))
+        await line.send(FdMessage("unknown"))
+        await line.send(FdMessage("counted", {"counts": counts}))
+        await line.send(FdMessage("holding", holding))
         await eventually(lambda: backend.in_use == 3)
         assert earlier.counters().tunnels == 2
-        await line.send(Parcel("holding", {"listeners": 1}))
+        await line.send(FdMessage("holding", {"listeners": 1}))
         await eventually(lambda: not earlier.all)
         counters = earlier.counters()
         assert (backend.in_use, counters.tunnels, counters.proxy.relayed_up_bytes) == (0, 0, 9)
@@ -73,7 +73,7 @@ async def test_a_process_that_never_answers_holds_up_neither_a_question_nor_a_st
     tmp_path, mock_clock
 ):
     async with running(tmp_path) as (earlier, _):
-        line, there = ParcelService.pair()
+        line, there = FdChannel.pair()
         earlier.adopt(there)  # Without a `hello` it has no process id that could be killed.
         (process,) = earlier.all
         mock_clock.autojump_threshold = 0
@@ -86,7 +86,7 @@ async def test_a_process_that_never_answers_holds_up_neither_a_question_nor_a_st
 
 async def test_a_process_that_does_not_read_does_not_hold_up_the_next_upgrade(tmp_path, mock_clock):
     async with running(tmp_path) as (earlier, _):
-        line, there = ParcelService.pair()
+        line, there = FdChannel.pair()
         earlier.adopt(there)
         for _ in range(100):
             earlier.all[0].line.put("unknown", filling=bytes(30_000))
@@ -94,9 +94,9 @@ async def test_a_process_that_does_not_read_does_not_hold_up_the_next_upgrade(tm
         with trio.fail_after(ANSWER_S_MAX + 1):
             (following,) = await earlier.next_lines()
         mock_clock.autojump_threshold = float("inf")
-        while (parcel := await line.receive()).what != "next":
+        while (message := await line.receive()).what != "next":
             pass
-        parcel.close()
+        message.close()
         following.close()
         line.close()
 

@@ -12,7 +12,7 @@ from meshlb.config import Settings
 from meshlb.config.loader import load
 from meshlb.errors import HandOverError, UpgradeError
 from meshlb.model import Address
-from meshlb.net.fd_passing import Parcel, ParcelService
+from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.node.listening import ListeningSockets
 from meshlb.node.upgrade import upgrading
 from meshlb.node.upgrade.upgrading import (
@@ -61,11 +61,11 @@ address = "127.0.0.1:1"
 HELLO = """
 import trio
 from meshlb.node.upgrade.upgrading import NodeHandoff
-from meshlb.net.fd_passing import Parcel
+from meshlb.net.fd_passing import FdMessage
 
 async def run():
     heritage = NodeHandoff.expected()
-    await heritage._service.send({parcel})
+    await heritage._channel.send({message})
     await trio.sleep_forever()
 
 trio.run(run)
@@ -89,7 +89,7 @@ def settings(folder: Path, *changes: tuple[str, str]) -> Settings:
 
 
 def hello(**facts: object) -> str:
-    return HELLO.format(parcel=f'Parcel("hello", {facts!r})')
+    return HELLO.format(message=f'FdMessage("hello", {facts!r})')
 
 
 async def refusal(folder: Path, program: str, *changes: tuple[str, str]) -> UpgradeError:
@@ -108,8 +108,8 @@ async def refusal(folder: Path, program: str, *changes: tuple[str, str]) -> Upgr
         ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", "ended with status -9"),
         (hello(conversation=99, version="9", identity={}), "does not know how to take over"),
         (hello(conversation=CONVERSATION, version="9", identity={}), "a different node"),
-        (HELLO.format(parcel='Parcel("ready")'), "does not know how to take over"),
-        (HELLO.format(parcel='Parcel("faults", ["a", "b"])'), "rejects the configuration"),
+        (HELLO.format(message='FdMessage("ready")'), "does not know how to take over"),
+        (HELLO.format(message='FdMessage("faults", ["a", "b"])'), "rejects the configuration"),
     ],
 )
 async def test_a_program_that_cannot_take_over_is_ended_and_the_reason_is_told(
@@ -134,29 +134,29 @@ async def test_a_heritage_is_claimed_by_who_the_new_process_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert NodeHandoff.expected() is None
-    service, there = ParcelService.pair()
+    channel, there = FdChannel.pair()
     monkeypatch.setenv(ENVIRONMENT, str(there.detach()))
     heritage = NodeHandoff.expected()
     assert heritage is not None
     assert NodeHandoff.expected() is None, "it is for this process, and for none that it starts"
     mine = settings(tmp_path)
     facts = {"listeners": [], "cluster": 0, "directory": "/where/it/is"}
-    await service.send(Parcel("sockets", facts))
+    await channel.send(FdMessage("sockets", facts))
     inherited = await heritage.claim(mine)
     assert inherited.what == "sockets"
     assert directory_in(inherited) == Path("/where/it/is")
     assert directory_in(None) is None
-    assert (await service.expect("hello")).facts["identity"] == identity(mine)
-    service.close()
+    assert (await channel.expect("hello")).facts["identity"] == identity(mine)
+    channel.close()
     with pytest.raises(HandOverError):
-        await heritage._service.receive()
-    heritage._service.close()
+        await heritage._channel.receive()
+    heritage._channel.close()
 
 
-def as_inherited(listening: ListeningSockets, named: dict[str, socket.socket]) -> Parcel:
+def as_inherited(listening: ListeningSockets, named: dict[str, socket.socket]) -> FdMessage:
     sockets = [*named.values(), *listening.cluster, listening.admin.sock]
     facts = {"listeners": list(named), "cluster": len(listening.cluster)}
-    return Parcel("sockets", facts, [sock.dup() for sock in sockets])
+    return FdMessage("sockets", facts, [sock.dup() for sock in sockets])
 
 
 def listening() -> dict[str, socket.socket]:
@@ -224,10 +224,10 @@ async def test_a_program_that_says_nothing_is_given_up(tmp_path: Path, mock_cloc
 @pytest.mark.parametrize("is_ready", [False, True])
 async def test_a_successor_that_falls_silent_is_ended(autojump_clock, is_ready: bool) -> None:
     """It also gets no more lines than the limit, however many it asks for."""
-    says = [Parcel("ready", {"hands": LINES_MAX + 1})] if is_ready else []
+    says = [FdMessage("ready", {"hands": LINES_MAX + 1})] if is_ready else []
     closed = []
 
-    async def receive() -> Parcel:
+    async def receive() -> FdMessage:
         return says.pop() if says else await trio.sleep_forever()
 
     async def send_connections(lines: list[socket.socket], **_: object) -> None:

@@ -163,12 +163,12 @@ async def test_drops_of_the_kernel_during_an_upgrade_are_counted():
     async with running(is_probed=False) as rig:
         (listener,) = rig.plane.listeners.current
         listener.park()
-        parcels = release_flows(rig.plane)
+        messages = release_flows(rig.plane)
         with listener.sock as sock:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
             rig.send_at_once(rig.client(), *[bytes(3_000)] * 10)
             listener.set_socket(sock.dup())  # A new process does so.
-        adopt_flows(rig.plane, parcels)
+        adopt_flows(rig.plane, messages)
         listener.unpark()
         await rig.backends["s1"].hear()
         assert rig.dropped == {"unread": 10 - rig.plane.stats.counters.relayed_up_bytes // 3_000}

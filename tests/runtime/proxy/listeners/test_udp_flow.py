@@ -91,9 +91,9 @@ async def test_a_released_flow_continues_with_its_replies_and_has_one_log_line(t
         client, (listener,) = rig.client(), rig.plane.listeners.current
         await rig.exchange(client, "s1")
         listener.park()
-        parcels = release_flows(rig.plane)
+        messages = release_flows(rig.plane)
         await rig.backends["s1"].answer(b"late")
-        adopt_flows(rig.plane, parcels)
+        adopt_flows(rig.plane, messages)
         listener.unpark()
         assert await client.hear() == b"late"
         await rig.exchange(client, "s1")
@@ -233,12 +233,12 @@ async def pass_a_check(clock: MockClock) -> None:
 async def upgrade(rig: UdpRig) -> None:
     """Hand the flows over to backends of which nothing is known, as in a new process."""
     listener, settings = rig.plane.listeners.current[0], rig.plane.settings
-    parcels = release_flows(rig.plane)
+    messages = release_flows(rig.plane)
     empty = settings.pools["app"].model_copy(update={"backends": ()})
     await rig.plane.apply(settings.model_copy(update={"pools": {"app": empty}}))
     await rig.plane.apply(settings)
     listener.park()
-    adopt_flows(rig.plane, parcels)
+    adopt_flows(rig.plane, messages)
     listener.unpark()
 
 

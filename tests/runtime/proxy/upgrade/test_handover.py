@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import trio
 
-from meshlb.net.fd_passing import ParcelService
+from meshlb.net.fd_passing import FdChannel
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade import handover as migration
 from meshlb.proxy.upgrade.staying_connections import ARRIVING_S, StayingConnections
@@ -251,11 +251,9 @@ async def test_tunnels_over_tls_are_closed_with_1012_between_two_frames(tmp_path
         async with successor_of(rig) as successor:
             assert move(rig, successor) == 0
             await client.pass_to(backend, b"last")
-            line, there = ParcelService.pair()
+            line, there = FdChannel.pair()
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(
-                    migration.receive_connections, successor.plane, ParcelService(there)
-                )
+                nursery.start_soon(migration.receive_connections, successor.plane, FdChannel(there))
                 nursery.start_soon(
                     partial(migration.send_connections, rig.plane, [line], timeout_s=NEVER_S)
                 )
@@ -326,14 +324,14 @@ async def test_a_client_that_has_moved_may_open_http2_only_with_its_first_bytes(
 
 
 async def test_a_crowd_is_handed_over_in_several_loads(rig: Rig):
-    for _ in range(handover.MOVES_PER_PARCEL_MAX + 1):
+    for _ in range(handover.MOVES_PER_MESSAGE_MAX + 1):
         await rig.exchange(b"GET")
     await eventually(
         lambda: sum(bool(each.partial_request) for each in rig.downstreams) == len(rig.clients)
     )
     handover.pause(rig.plane)
     taken = handover.next_load(rig.plane)
-    assert len(taken.facts) == handover.MOVES_PER_PARCEL_MAX
+    assert len(taken.facts) == handover.MOVES_PER_MESSAGE_MAX
     taken.put_back()
     rig.plane.use_table(rig.table, rig.table.now)
     handover.resume(rig.plane)
@@ -342,8 +340,8 @@ async def test_a_crowd_is_handed_over_in_several_loads(rig: Rig):
 async def test_a_lingering_process_does_not_wait_long_to_move_a_busy_client(rig: Rig, unhurried):
     client, backend = await rig.asked()
     async with successor_of(rig) as successor, trio.open_nursery() as nursery:
-        line, there = ParcelService.pair()
-        nursery.start_soon(handover.receive_connections, successor.plane, ParcelService(there))
+        line, there = FdChannel.pair()
+        nursery.start_soon(handover.receive_connections, successor.plane, FdChannel(there))
         unhurried.autojump_threshold, still_s = 0.001, unhurried.autojump_threshold
         with trio.fail_after(2 * handover.MOVE_S_MAX):
             await handover.send_connections(rig.plane, [line], timeout_s=NEVER_S, lingers=True)

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from meshlb.errors import HandOverError
-from meshlb.net.fd_passing import ParcelService
+from meshlb.net.fd_passing import FdChannel
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade import handover as migration
 from tests.runtime.proxy.messages import get
@@ -19,8 +19,8 @@ from tests.runtime.proxy.upgrade.successor import successor_of
 from tests.runtime.proxy.wire import Wire
 
 
-def lines(count: int) -> tuple[list[ParcelService], list[socket.socket]]:
-    pairs = [ParcelService.pair() for _ in range(count)]
+def lines(count: int) -> tuple[list[FdChannel], list[socket.socket]]:
+    pairs = [FdChannel.pair() for _ in range(count)]
     return [ours for ours, _ in pairs], [theirs for _, theirs in pairs]
 
 
@@ -42,23 +42,23 @@ async def all_answered(successor: Rig, clients: list[Wire]) -> None:
         await backend.close()
 
 
-@pytest.mark.parametrize(("per_parcel", "loads"), [(2, [2, 2]), (100, [1, 1])])
-async def test_loads_go_to_the_takers_in_turn_even_if_one_parcel_would_hold_all(
-    tmp_path, monkeypatch, per_parcel, loads
+@pytest.mark.parametrize(("per_message", "loads"), [(2, [2, 2]), (100, [1, 1])])
+async def test_loads_go_to_the_takers_in_turn_even_if_one_message_would_hold_all(
+    tmp_path, monkeypatch, per_message, loads
 ):
-    monkeypatch.setattr(handover, "MOVES_PER_PARCEL_MAX", per_parcel)
+    monkeypatch.setattr(handover, "MOVES_PER_MESSAGE_MAX", per_message)
     async with connected(tmp_path, 8) as (rig, successor, clients):
         ours, theirs = lines(2)
-        takers = [ParcelService(line) for line in theirs]
+        takers = [FdChannel(line) for line in theirs]
         taken = [0, 0]
 
         async def count(number: int) -> None:
             receive = takers[number].receive
 
             async def counted():
-                parcel = await receive()
-                taken[number] += parcel.what == "load"
-                return parcel
+                message = await receive()
+                taken[number] += message.what == "load"
+                return message
 
             takers[number].receive = counted
             await migration.receive_connections(successor.plane, takers[number])
@@ -73,19 +73,19 @@ async def test_loads_go_to_the_takers_in_turn_even_if_one_parcel_would_hold_all(
 
 
 async def test_connections_move_by_another_line_if_one_is_broken(tmp_path, monkeypatch):
-    monkeypatch.setattr(handover, "MOVES_PER_PARCEL_MAX", 2)
+    monkeypatch.setattr(handover, "MOVES_PER_MESSAGE_MAX", 2)
     async with connected(tmp_path, 6) as (rig, successor, clients):
         ours, (broken, sound) = lines(2)
 
         async def hang_up() -> None:
-            taker = ParcelService(broken)
+            taker = FdChannel(broken)
             for what in ("keep", "load"):
                 (await taker.expect(what)).close()
             taker.close()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(hang_up)
-            nursery.start_soon(migration.receive_connections, successor.plane, ParcelService(sound))
+            nursery.start_soon(migration.receive_connections, successor.plane, FdChannel(sound))
             await migration.send_connections(rig.plane, ours, timeout_s=NEVER_S)
         assert handover.is_empty(rig.plane)
         await all_answered(successor, clients)

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from meshlb.errors import HandOverError
-from meshlb.net.fd_passing import Parcel, ParcelService
+from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.proxy.upgrade import handover
 from tests.runtime.proxy.rig import Rig, eventually
 from tests.runtime.proxy.tunnels.opening import tunnel
@@ -24,20 +24,20 @@ ROWS = struct.Struct("=8xQ80x")
 
 async def send_tunnels(rig: Rig, successor: Rig, rows: Path, *, sockmap: str = "old") -> None:
     """Send the sockmap `old` as 0.5.0 does, and then tunnels whose clients are in `sockmap`."""
-    line, other_end = ParcelService.pair()
+    line, other_end = FdChannel.pair()
     load = handover.next_load(rig.plane)
     for facts in load.facts:
         facts["tunnel"][0][-1] = [sockmap, 0, 0]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(handover.receive_connections, successor.plane, ParcelService(other_end))
+        nursery.start_soon(handover.receive_connections, successor.plane, FdChannel(other_end))
         with FileIO(rows, "r+") as file:
             kept = {"name": "old", "pairs_max": 1, "is_shared": False, "files": 4}
-            await line.send(Parcel("keep", [kept], [], [file] * 4))
+            await line.send(FdMessage("keep", [kept], [], [file] * 4))
         try:
-            await line.send(Parcel("load", load.facts, load.sockets))
+            await line.send(FdMessage("load", load.facts, load.sockets))
             await line.expect("taken")
             load.left()
-            await line.send(Parcel("done"))
+            await line.send(FdMessage("done"))
         except HandOverError:
             load.put_back()
     line.close()

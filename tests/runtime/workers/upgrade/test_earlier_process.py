@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from meshlb.counters import WorkerCounters
-from meshlb.net.fd_passing import Parcel, ParcelService
+from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.proxy.upgrade import handover
 from meshlb.workers.upgrade import earlier_line
 from meshlb.workers.upgrade.earlier_process import EarlierProcess, pause
@@ -34,9 +34,9 @@ def paused(rig: Rig, line: socket.socket, nursery: trio.Nursery) -> EarlierProce
 
 
 @asynccontextmanager
-async def during_pause(rig: Rig) -> AsyncIterator[ParcelService]:
+async def during_pause(rig: Rig) -> AsyncIterator[FdChannel]:
     """The next process's end of the line, in an upgrade that fails afterwards."""
-    node, there = ParcelService.pair()
+    node, there = FdChannel.pair()
     async with trio.open_nursery() as nursery:
         earlier = paused(rig, there, nursery)
         yield node
@@ -47,7 +47,7 @@ async def during_pause(rig: Rig) -> AsyncIterator[ParcelService]:
 
 
 @asynccontextmanager
-async def with_websocket(directory: Path) -> AsyncIterator[tuple[ParcelService, Wire, Wire]]:
+async def with_websocket(directory: Path) -> AsyncIterator[tuple[FdChannel, Wire, Wire]]:
     """The node's end of the line, the client and its backend; waits for the process to end."""
     site = TlsSite(directory)
     async with scripted(directory, listener=site.listener, sticky=BY_HEADER_4S) as rig:
@@ -55,7 +55,7 @@ async def with_websocket(directory: Path) -> AsyncIterator[tuple[ParcelService, 
         await client.say(OPENING.replace(b"\r\n\r\n", b"\r\nX-Key: one\r\n\r\n"))
         backend = await rig.accept_request()
         await backend.accept_upgrade(client, ACCEPTING)
-        node, there = ParcelService.pair()
+        node, there = FdChannel.pair()
         with trio.fail_after(PATIENCE_S):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(paused(rig, there, nursery).linger)
@@ -63,10 +63,10 @@ async def with_websocket(directory: Path) -> AsyncIterator[tuple[ParcelService, 
         node.close()
 
 
-async def heard(node: ParcelService, what: str) -> Any:
-    while (parcel := await node.receive()).what != what:
+async def heard(node: FdChannel, what: str) -> Any:
+    while (message := await node.receive()).what != what:
         pass
-    return parcel.facts
+    return message.facts
 
 
 async def test_it_reports_what_it_holds_and_obeys_a_verdict(tmp_path):
@@ -79,28 +79,28 @@ async def test_it_reports_what_it_holds_and_obeys_a_verdict(tmp_path):
         assert (pool, name, count) == ("app", "s1", 1)
         ((_, ttl_s),) = (await heard(node, "sessions"))["keys"]
         assert ttl_s == 4
-        await node.send(Parcel("of a later release", {"unknown": 1}))
-        await node.send(Parcel("review", {"unknown": 1}))
+        await node.send(FdMessage("of a later release", {"unknown": 1}))
+        await node.send(FdMessage("review", {"unknown": 1}))
         ((listener, admission),) = (await heard(node, "judge"))["admissions"]
         assert (listener, admission[0]) == ("web", b"127.0.0.1")
         await client.pass_to(backend, b"still here")
-        await node.send(Parcel("verdicts", {"verdicts": [[True, False]]}))
+        await node.send(FdMessage("verdicts", {"verdicts": [[True, False]]}))
         await client.gone()
 
 
 async def test_it_follows_the_node_to_its_next_process_and_leaves_an_address(tmp_path):
     async with with_websocket(tmp_path) as (node, client, backend):
-        (failed, one), (following, other) = ParcelService.pair(), ParcelService.pair()
+        (failed, one), (following, other) = FdChannel.pair(), FdChannel.pair()
         for sock in (one, other):
             with sock:
-                await node.send(Parcel("next", {}, [sock]))
+                await node.send(FdMessage("next", {}, [sock]))
         failed.close()
         node.close()
         await heard(following, "hello")
-        await following.send(Parcel("long", {"number": 7, "hosts": ["127.0.0.1"], "for_s": 0}))
+        await following.send(FdMessage("long", {"number": 7, "hosts": ["127.0.0.1"], "for_s": 0}))
         assert await heard(following, "answer") == {"number": 7, "is_busy": False}
         leave = {"number": 8, "hosts": ["127.0.0.1"], "within_s": 4}
-        await following.send(Parcel("leave", leave))
+        await following.send(FdMessage("leave", leave))
         await client.hear(GOING_AWAY)
         await backend.close()
         await client.gone()
@@ -109,10 +109,10 @@ async def test_it_follows_the_node_to_its_next_process_and_leaves_an_address(tmp
 
 async def test_it_counts_and_cuts_the_clients_of_an_address(tmp_path):
     async with with_websocket(tmp_path) as (node, client, backend):
-        await node.send(Parcel("long", {"number": 7, "hosts": [], "for_s": 1, "counts": True}))
+        await node.send(FdMessage("long", {"number": 7, "hosts": [], "for_s": 1, "counts": True}))
         assert (await heard(node, "answer"))["lasting"] == {"127.0.0.1": 1}
         leave = {"number": 8, "hosts": ["127.0.0.1"], "within_s": 0, "cuts": True}
-        await node.send(Parcel("leave", leave))
+        await node.send(FdMessage("leave", leave))
         await backend.gone()
         await client.gone()
 
@@ -133,14 +133,14 @@ async def test_a_login_waits_for_the_next_process_to_pin_its_session(tmp_path):
     async with scripted(tmp_path, sticky=BY_APP_COOKIE) as rig:
         client, backend = await rig.asked()
         async with during_pause(rig) as node:
-            await node.send(Parcel("review", {"answers_questions": True}))
+            await node.send(FdMessage("review", {"answers_questions": True}))
             await backend.say(LOGGED_IN)
             ((number, verb, _, proposal, epoch),) = (await heard(node, "questions"))["questions"]
             assert (verb, epoch) == ("claim", None)
             assert proposal == ["app", "s1", "app-cookie", 4, None, "", 0, "", False]
             await client.silent()
             pin = ["app", "s1", "app-cookie", 0, 2, 1, "n1", rig.table.now() + 4, float("inf")]
-            await node.send(Parcel("pins", {"answers": [[number, pin]]}))
+            await node.send(FdMessage("pins", {"answers": [[number, pin]]}))
             assert (await client.message())["set-cookie"] == b"SID=7"
 
 
@@ -150,7 +150,7 @@ async def test_a_login_is_delivered_without_a_pin_if_the_next_process_is_too_old
         async with during_pause(rig) as node:
             await backend.say(LOGGED_IN)
             await heard(node, "questions")
-            await node.send(Parcel("review", {}))
+            await node.send(FdMessage("review", {}))
             assert (await client.message())["set-cookie"] == b"SID=7"
 
 
@@ -163,5 +163,5 @@ async def test_a_request_during_the_pause_follows_the_pin_that_the_next_process_
             ((number, verb, *_),) = (await heard(node, "questions"))["questions"]
             assert verb == "look-up"
             pin = ["app", "s2", "header", 0, 2, 1, "n1", rig.table.now() + 4, float("inf")]
-            await node.send(Parcel("pins", {"answers": [[number, pin]]}))
+            await node.send(FdMessage("pins", {"answers": [[number, pin]]}))
             await (await rig.accept_request("s2")).answer(client)

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 import trio
 
-from meshlb.net.fd_passing import Parcel
+from meshlb.net.fd_passing import FdMessage
 from meshlb.node.supervision import stand_in
 from meshlb.node.supervision.signals import QUEUED_MAX, SuccessorProcess, Supervision
 from tests.tasks import running_tasks
@@ -34,7 +34,7 @@ async def supervised(
     supervision = Supervision(heard)
     async with running_tasks() as nursery:
         await nursery.start(partial(supervision.run, is_first=False))
-        supervision.inherit(Parcel("watched", {"stays": stays}, [there]))
+        supervision.inherit(FdMessage("watched", {"stays": stays}, [there]))
         yield signals, supervision
 
 

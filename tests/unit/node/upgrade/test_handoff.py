@@ -3,14 +3,14 @@
 import msgpack
 
 from meshlb.model import NodeName
-from meshlb.net.fd_passing import Parcel
+from meshlb.net.fd_passing import FdMessage
 from meshlb.node.upgrade.handoff import NodeState
 
 STATE = NodeState({NodeName("lb-2"): 7.5}, {"10.0.0.101": [3.0, "it is the nearest"]}, True)
 
 
 def received(facts: dict) -> NodeState:
-    return NodeState.of(Parcel("sockets", msgpack.unpackb(msgpack.packb(facts))))
+    return NodeState.of(FdMessage("sockets", msgpack.unpackb(msgpack.packb(facts))))
 
 
 def test_the_next_process_reads_what_this_one_has_packed() -> None:

@@ -24,8 +24,8 @@ async def test_a_line_with_too_many_unsent_messages_is_given_up() -> None:
 async def test_only_the_failure_of_a_message_about_access_closes_the_line() -> None:
     handled = []
 
-    async def fail(parcel) -> None:
-        handled.append(parcel.what)
+    async def fail(message) -> None:
+        handled.append(message.what)
         raise RuntimeError
 
     here, there = map(EarlierLine, socket.socketpair())
