@@ -43,13 +43,13 @@ _READ_BYTES: Final = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class FdMessage:
-    """A message: its name (`what`), its payload (`facts`), and any open descriptors.
+    """A message: its name (`what`), its `payload`, and any open descriptors.
 
     The receiver has to close the descriptors that arrive; the sender keeps its own.
     """
 
     what: str
-    facts: Any = None
+    payload: Any = None
     sockets: Sequence[socket.socket] = field(default=())
     files: Sequence[io.FileIO] = field(default=())
     """Descriptors that are not sockets."""
@@ -86,7 +86,7 @@ class FdChannel:
     async def send(self, message: FdMessage) -> None:
         """Send a message; waits while the other process does not read."""
         owners: list[socket.socket | io.FileIO] = [*message.sockets, *message.files]
-        content = msgpack.packb([message.what, message.facts])
+        content = msgpack.packb([message.what, message.payload])
         assert len(content) <= MESSAGE_BYTES_MAX
         header = _HEADER.pack(len(content), len(owners))
         fds = array.array("i", [owner.fileno() for owner in owners])
@@ -119,7 +119,7 @@ class FdChannel:
                 await self._receive_with(fds, 1)
             if size > MESSAGE_BYTES_MAX or count != len(fds):
                 raise HandOverError("the other process sent a malformed message")
-            what, facts = _read(await self._receive_exactly(size))
+            what, payload = _read(await self._receive_exactly(size))
         except BaseException as error:
             for fd in fds:
                 os.close(fd)
@@ -129,7 +129,7 @@ class FdChannel:
         are_sockets = {fd: stat.S_ISSOCK(os.fstat(fd).st_mode) for fd in fds}
         return FdMessage(
             str(what),
-            facts,
+            payload,
             [_adopted(fd) for fd in fds if are_sockets[fd]],
             [io.FileIO(fd) for fd in fds if not are_sockets[fd]],
         )
@@ -177,10 +177,10 @@ class FdChannel:
 
 def _read(content: bytes) -> tuple[object, Any]:
     try:
-        what, facts = msgpack.unpackb(content)
+        what, payload = msgpack.unpackb(content)
     except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
         raise HandOverError("the other process sent a malformed message") from error
-    return what, facts
+    return what, payload
 
 
 def _adopted(fd: int) -> socket.socket:

@@ -212,14 +212,14 @@ class _InheritedSockets:
 
     def __init__(self, inherited: FdMessage | None) -> None:
         sockets = [] if inherited is None else list(inherited.sockets)
-        names: list[str] = [] if inherited is None else inherited.facts["listeners"]
-        ports: int = 0 if inherited is None else inherited.facts["cluster"]
+        names: list[str] = [] if inherited is None else inherited.payload["listeners"]
+        ports: int = 0 if inherited is None else inherited.payload["cluster"]
         self._listeners = dict(zip(names, sockets, strict=False))
         self._ports = sockets[len(names) : len(names) + ports]
-        dns: int = 0 if inherited is None else inherited.facts.get("dns", 0)
+        dns: int = 0 if inherited is None else inherited.payload.get("dns", 0)
         self._dns = sockets[len(names) + ports :][:dns]
         self.redis = (
-            sockets[-2] if inherited is not None and inherited.facts.get("pubsub") else None
+            sockets[-2] if inherited is not None and inherited.payload.get("pubsub") else None
         )
         self.admin = sockets[-1] if sockets else None
         self._sockets, self._untaken = sockets, set(sockets)

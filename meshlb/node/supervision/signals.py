@@ -304,7 +304,7 @@ class Supervision:
         (channel,) = message.sockets
         with contextlib.suppress(OSError):
             channel.send(os.getpid().to_bytes(4, "big"))
-        if message.facts["stays"]:
+        if message.payload["stays"]:
             self._attach_stand_in(channel)
         else:
             self._nursery.start_soon(run_once, _PART, self._listen, channel, "the previous process")

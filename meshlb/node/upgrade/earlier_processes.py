@@ -121,17 +121,19 @@ class EarlierProcessRecord:
         """Whether it was told to end."""
         return self.gone_by < math.inf
 
-    def note_holding(self, facts: Mapping[str, Any]) -> None:
+    def note_holding(self, payload: Mapping[str, Any]) -> None:
         """Store what the process has reported."""
         self.listeners = {
-            str(name): (int(c), int(t)) for name, (c, t) in facts["listeners"].items()
+            str(name): (int(c), int(t)) for name, (c, t) in payload["listeners"].items()
         }
-        self.websockets = int(facts.get("websockets", 0))
-        self.tunnels_of = Counter({str(kind): int(n) for kind, n in facts.get("kinds", {}).items()})
-        self.backends = {_place(at): int(count) for at, count in facts["backends"]}
-        self.tunnels = {str(at): int(count) for at, count in facts.get("tunnels", {}).items()}
-        self.waiting = {str(at): int(count) for at, count in facts.get("waiting", {}).items()}
-        self.logins = [LoginTerms(name, mark, _place(at)) for name, mark, at in facts["logins"]]
+        self.websockets = int(payload.get("websockets", 0))
+        self.tunnels_of = Counter(
+            {str(kind): int(n) for kind, n in payload.get("kinds", {}).items()}
+        )
+        self.backends = {_place(at): int(count) for at, count in payload["backends"]}
+        self.tunnels = {str(at): int(count) for at, count in payload.get("tunnels", {}).items()}
+        self.waiting = {str(at): int(count) for at, count in payload.get("waiting", {}).items()}
+        self.logins = [LoginTerms(name, mark, _place(at)) for name, mark, at in payload["logins"]]
 
     def revoke_verdicts(self) -> None:
         """Make the process have its clients checked against the access rules again soon."""
@@ -149,10 +151,10 @@ class EarlierProcessRecord:
 
     async def introduce(self, sock: socket.socket) -> None:
         """Write a `hello` on the process's behalf into `sock`, as a hung one would send none."""
-        facts = {"pid": self.pid, "version": self.version, "age_s": time.monotonic() - self.since}
+        payload = {"pid": self.pid, "version": self.version, "age_s": time.monotonic() - self.since}
         channel = FdChannel(sock.dup())
         with contextlib.closing(channel), contextlib.suppress(HandOverError):
-            await channel.send(FdMessage("hello", facts))
+            await channel.send(FdMessage("hello", payload))
 
 
 def _place(packed: Sequence[Any]) -> BackendPlace:
@@ -221,39 +223,39 @@ class EarlierProcesses:
 
     async def _handle(self, process: EarlierProcessRecord, message: FdMessage) -> None:
         message.close()
-        facts = message.facts
+        payload = message.payload
         match message.what:
             case "hello":
-                process.pid, process.version = int(facts["pid"]), str(facts["version"])
-                process.since = time.monotonic() - float(facts["age_s"])
+                process.pid, process.version = int(payload["pid"]), str(payload["version"])
+                process.since = time.monotonic() - float(payload["age_s"])
             case "holding":
-                process.note_holding(facts)
+                process.note_holding(payload)
                 self._count()
             case "counted":
-                self._counted.retire(WorkerCounters.unpack_known(facts["counts"]))
+                self._counted.retire(WorkerCounters.unpack_known(payload["counts"]))
             case "sessions":
-                for number, (key, ttl_s) in enumerate(facts["keys"], 1):
+                for number, (key, ttl_s) in enumerate(payload["keys"], 1):
                     ttl_s = min(float(ttl_s), LIFETIME_S_MAX)
                     self._plane.tunnels.renew_pins(SessionKey(key), ttl_s)
                     if number % KEYS_PER_TURN_MAX == 0:
                         await trio.lowlevel.checkpoint()
             case "rooms":  # The codec checks the types.
-                report = facts["is_first"], facts["rows"], facts.get("writing", ())
+                report = payload["is_first"], payload["rows"], payload.get("writing", ())
                 self.on_rooms(process, _ROOMS.unpack(pack(report)))
             case "questions":
                 assert self._nursery is not None
-                questions = unpack_questions(facts["questions"])
+                questions = unpack_questions(payload["questions"])
                 self._nursery.start_soon(run_once, _PART, self._answer, process, questions)
             case "judge":
                 verdicts = [
                     judge(self._plane, listener, Admission.unpack(packed), process.revoke_verdicts)
-                    for listener, packed in facts["admissions"]
+                    for listener, packed in payload["admissions"]
                 ]
                 process.line.put("verdicts", verdicts=verdicts)
             case "answer":
-                number = int(facts["number"])
-                keep_newest(process.answers, number, bool(facts["is_busy"]), ANSWERS_MAX)
-                process.lasting_clients = facts.get("lasting", process.lasting_clients)
+                number = int(payload["number"])
+                keep_newest(process.answers, number, bool(payload["is_busy"]), ANSWERS_MAX)
+                process.lasting_clients = payload.get("lasting", process.lasting_clients)
 
     async def _answer(
         self, process: EarlierProcessRecord, questions: dict[int, PinQuestion]
@@ -294,12 +296,12 @@ class EarlierProcesses:
 
     def _kill(self, process: EarlierProcessRecord) -> None:
         """Get rid of a process that was told to end and has not."""
-        facts = {"pid": process.pid, "connections": process.connections}
+        fields = {"pid": process.pid, "connections": process.connections}
         if process.pid in (0, self.watched_pid):
             reason = "the supervisor watches it" if process.pid else "its process id is unknown"
-            log.error("earlier process hangs and cannot be killed", reason=reason, **facts)
+            log.error("earlier process hangs and cannot be killed", reason=reason, **fields)
         else:
-            log.warning("earlier process did not exit in time; killing it", **facts)
+            log.warning("earlier process did not exit in time; killing it", **fields)
             # The id is still its own, because its line would have closed with its exit.
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.kill(process.pid, signal.SIGKILL)
@@ -382,11 +384,11 @@ class EarlierProcesses:
                 if server.ips == ALL_ADDRESSES:  # Releases up to 0.3.2 know only this order.
                     process.line.put("close", backend=place, upto=POSITIONS)
 
-    async def ask(self, what: str, *, timeout_s: float, **facts: Any) -> bool:
+    async def ask(self, what: str, *, timeout_s: float, **payload: Any) -> bool:
         """Send the question `what` to all earlier processes; return whether any reports busy."""
         number, asked = next(self._numbers), list(self.all)
         for process in asked:
-            process.line.put(what, number=number, **facts)
+            process.line.put(what, number=number, **payload)
         await _until(
             lambda: all(number in each.answers or each not in self.all for each in asked),
             timeout_s=timeout_s + ANSWER_S_MAX,

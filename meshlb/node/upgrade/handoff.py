@@ -68,7 +68,7 @@ class NodeState(NamedTuple):
         return {name: since - ahead_s for name, since in self.members.items()}
 
     def pack(self) -> dict[str, Any]:
-        """Return the facts for the message `sockets`."""
+        """Return the payload of the message `sockets`."""
         state = self._asdict() | {"onsets": dict(self.onsets)}
         # Releases up to 0.2.0.dev0 expect these two in a list of their own.
         known = [dict(state.pop("members")), dict(state.pop("addresses"))]
@@ -77,6 +77,8 @@ class NodeState(NamedTuple):
     @classmethod
     def of(cls, sockets: FdMessage | None) -> "NodeState":
         """Return the state that came with the previous process's message, if there is one."""
-        facts = {} if sockets is None else sockets.facts
-        state = {key: value for key, value in facts.get("state", {}).items() if key in cls._fields}
-        return cls(*facts.get("known", ()), **state)
+        payload = {} if sockets is None else sockets.payload
+        state = {
+            key: value for key, value in payload.get("state", {}).items() if key in cls._fields
+        }
+        return cls(*payload.get("known", ()), **state)

@@ -27,7 +27,7 @@ connections that have moved by then.
 
 In the old process, `Upgrader.start` runs up to `hello`, and `Successor.take_over` from `sockets`
 on. The new process uses `NodeHandoff`: `claim` sends `hello`, and `take` runs from `ready` on. Each
-message is an `FdMessage`, with a name (`what`), a payload (`facts`) and sockets.
+message is an `FdMessage`, with a name (`what`), a `payload` and sockets.
 
 Decisions: docs/adr/0022-a-new-program-takes-a-node-over.md,
 docs/adr/0053-connections-that-cannot-move-stay.md.
@@ -191,20 +191,20 @@ async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
         with trio.fail_after(START_S_MAX):
             hello = await channel.receive()
         if hello.what == "hello":
-            successor.admin = hello.facts.get("admin")
-            successor.redis_abilities = {each for each in ABILITIES if hello.facts.get(each)}
-            successor.knows_earlier = earlier_line.VERSION in hello.facts.get("earlier", ())
-            successor.takes_flows = successor.knows_earlier and "flows" in hello.facts
-            successor.keeps_watchdog = "watchdog" in hello.facts
+            successor.admin = hello.payload.get("admin")
+            successor.redis_abilities = {each for each in ABILITIES if hello.payload.get(each)}
+            successor.knows_earlier = earlier_line.VERSION in hello.payload.get("earlier", ())
+            successor.takes_flows = successor.knows_earlier and "flows" in hello.payload
+            successor.keeps_watchdog = "watchdog" in hello.payload
         if hello.what == "faults":
-            raise UpgradeError("the new program rejects the configuration", hello.facts)
-        if hello.what != "hello" or hello.facts["conversation"] != CONVERSATION:
+            raise UpgradeError("the new program rejects the configuration", hello.payload)
+        if hello.what != "hello" or hello.payload["conversation"] != CONVERSATION:
             raise UpgradeError("the new program does not know how to take over from this one")
-        if hello.facts["identity"] != who:
+        if hello.payload["identity"] != who:
             raise UpgradeError(
                 "the new configuration belongs to a different node; that needs a restart"
             )
-        if not hello.facts.get("named"):
+        if not hello.payload.get("named"):
             # A release up to 0.2.0.dev0 expects to be a child of this process.
             await program.adopt()
     except trio.TooSlowError:
@@ -219,7 +219,9 @@ async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
     except BaseException:
         await successor.give_up()
         raise
-    log.info("upgrade: the new program is there", pid=successor.pid, version=hello.facts["version"])
+    log.info(
+        "upgrade: the new program is there", pid=successor.pid, version=hello.payload["version"]
+    )
     return successor
 
 
@@ -284,7 +286,7 @@ class Successor:
             ready = await self._make_ready(serving, sockets, others)
             log.info("upgrade: the new process is serving", pid=self.pid)
             deadline = trio.current_time() + timeout_s
-            lines = await self._connect(serving.accepting_processes, ready.facts["hands"])
+            lines = await self._connect(serving.accepting_processes, ready.payload["hands"])
             lingers = self.knows_earlier
             hindered = await serving.handover.send_connections(
                 lines, timeout_s=timeout_s, lingers=lingers
@@ -316,10 +318,10 @@ class Successor:
     ) -> FdMessage:
         """Send all that the new process needs before it serves, and return its `ready`."""
         flows = release_flows(serving.plane) if self.takes_flows else []
-        sockets.facts["names"] = self.program.has_launcher
-        sockets.facts["earlier"] = self.knows_earlier
-        sockets.facts["flows"] = len(flows)
-        sockets.facts["room_names"] = True
+        sockets.payload["names"] = self.program.has_launcher
+        sockets.payload["earlier"] = self.knows_earlier
+        sockets.payload["flows"] = len(flows)
+        sockets.payload["room_names"] = True
         try:
             with trio.fail_after(READY_S_MAX):
                 await self._channel.send(sockets)
@@ -346,7 +348,7 @@ class Successor:
     async def _hear(self, what: str) -> FdMessage:
         message = await self._channel.receive()
         if message.what == "faults":
-            raise HandOverError("; ".join(map(str, message.facts)))
+            raise HandOverError("; ".join(map(str, message.payload)))
         if message.what != what:
             message.close()
             raise HandOverError(f"expected the message {what}, got {message.what}")
@@ -380,7 +382,7 @@ class Successor:
 def _sockets(
     serving: Serving, listening: ListeningSockets, directory: StoreDirectory, state: NodeState
 ) -> FdMessage:
-    """Return all sockets that this process listens on, and facts that the next one needs."""
+    """Return all sockets that this process listens on, and the state that the next one needs."""
     redis = [] if listening.redis is None else [listening.redis]
     sockets = [
         *serving.plane.sockets.values(),
@@ -389,7 +391,7 @@ def _sockets(
         *redis,
         listening.admin.sock,
     ]
-    facts = {
+    payload = {
         "listeners": list(serving.plane.sockets),
         "cluster": len(listening.cluster),
         "dns": len(listening.dns),
@@ -397,7 +399,7 @@ def _sockets(
         "directory": str(directory.path) if directory.is_temporary else None,
         **state.pack(),
     }
-    return FdMessage("sockets", facts, sockets)
+    return FdMessage("sockets", payload, sockets)
 
 
 class NodeHandoff:
@@ -455,14 +457,14 @@ class NodeHandoff:
         }
         await self._channel.send(FdMessage("hello", hello))
         sockets = await self._channel.expect("sockets")
-        self._will_be_named = sockets.facts.get("names", False)
-        self._could_merge_names = sockets.facts.get("room_names", False)
-        if sockets.facts.get("earlier"):
+        self._will_be_named = sockets.payload.get("names", False)
+        self._could_merge_names = sockets.payload.get("room_names", False)
+        if sockets.payload.get("earlier"):
             self.earlier_lines = (await self._channel.expect("earlier")).sockets
             self._watched = await self._channel.expect("watched")
             # Subscribers have to be here before any client can publish.
             self.redis_clients = _clients_in(await self._channel.expect("redis"))
-            for _ in range(sockets.facts.get("flows", 0)):
+            for _ in range(sockets.payload.get("flows", 0)):
                 self._flows.append(await self._channel.expect("flows"))
         return sockets
 
@@ -506,7 +508,7 @@ class NodeHandoff:
                             run_once,
                             "upgrades",
                             serving.handover.receive_connections,
-                            message.facts,
+                            message.payload,
                             message.sockets[0],
                         )
                     elif message.what == "watched":
@@ -540,12 +542,12 @@ def _clients_in(message: FdMessage) -> "Sequence[ParkedClient]":
     # This imports some forty modules, and most nodes need none of them.
     from meshlb.redis.upgrade.client_handover import ParkedClient
 
-    return [ParkedClient(*each) for each in zip(message.sockets, message.facts, strict=True)]
+    return [ParkedClient(*each) for each in zip(message.sockets, message.payload, strict=True)]
 
 
 def directory_in(inherited: FdMessage | None) -> Path | None:
     """Return the temporary directory of the previous process, if it had one."""
-    place = None if inherited is None else inherited.facts["directory"]
+    place = None if inherited is None else inherited.payload["directory"]
     return None if place is None else Path(place)
 
 

@@ -28,13 +28,13 @@ def release_flows(plane: DataPlane) -> list[FdMessage]:
         # A listener without flows has a message too, for its count of drops.
         for start in range(0, max(len(released), 1), FLOWS_PER_MESSAGE):
             some = released[start : start + FLOWS_PER_MESSAGE]
-            facts = {
+            payload = {
                 "address": str(listener.address),
                 "flows": [state for state, _ in some],
                 "unread": listener.counted_drops,
             }
             messages.append(
-                FdMessage("flows", facts, [sock for _, sock in some if sock is not None])
+                FdMessage("flows", payload, [sock for _, sock in some if sock is not None])
             )
     return messages
 
@@ -43,13 +43,13 @@ def adopt_flows(plane: DataPlane, messages: Iterable[FdMessage]) -> None:
     """Continue these flows once `plane` serves. This also undoes `release_flows`."""
     by_address = {str(listener.address): listener for listener in _listeners(plane)}
     for message in messages:
-        if (listener := by_address.get(message.facts["address"])) is None:
+        if (listener := by_address.get(message.payload["address"])) is None:
             message.close()
-            if lost := sum(len(state["waiting"]) for state in message.facts["flows"]):
+            if lost := sum(len(state["waiting"]) for state in message.payload["flows"]):
                 plane.stats.counters.datagrams_dropped["waiting"] += lost
             continue
-        if "unread" in message.facts:
-            listener.count_drops_after(message.facts["unread"])
+        if "unread" in message.payload:
+            listener.count_drops_after(message.payload["unread"])
         sockets = iter(message.sockets)
-        for state in message.facts["flows"]:
+        for state in message.payload["flows"]:
             listener.arriving.append((state, next(sockets) if state["backend"] else None))

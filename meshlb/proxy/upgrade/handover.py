@@ -18,7 +18,7 @@ code that exchanges these messages must not depend on the content of a load.
 
 The giver calls `pause` and `send_connections`, and `resume` if the upgrade fails. The taker calls
 `receive_connections`. Each message is an `FdMessage`. A *load* is a batch of connections: their
-sockets, and for each connection its *facts*, a dict with the state that is needed to continue it.
+sockets, and for each connection a dict with the state that is needed to continue it.
 """
 
 import contextlib
@@ -60,7 +60,7 @@ MOVE_S_MAX: Final = 2.0
 No client is delayed by this wait.
 """
 
-Facts: TypeAlias = dict[str, Any]
+PackedState: TypeAlias = dict[str, Any]
 
 
 def pause(plane: DataPlane) -> None:
@@ -82,7 +82,7 @@ def pause(plane: DataPlane) -> None:
 
 def _packed_sockmaps(sockmaps: Mapping[str, Sockmap]) -> FdMessage:
     """Return the message `keep`; `is_shared` stops releases up to 0.5.0 from redirecting."""
-    facts = [
+    payload = [
         {
             "name": name_to_send(name),
             "pairs_max": each.pairs_max,
@@ -91,7 +91,9 @@ def _packed_sockmaps(sockmaps: Mapping[str, Sockmap]) -> FdMessage:
         }
         for name, each in sockmaps.items()
     ]
-    return FdMessage("keep", facts, [], [file for each in sockmaps.values() for file in each.files])
+    return FdMessage(
+        "keep", payload, [], [file for each in sockmaps.values() for file in each.files]
+    )
 
 
 def _packed_slot(slot: SockmapSlot | None) -> SockmapSlot | None:
@@ -102,10 +104,10 @@ def _adopt_sockmaps(plane: DataPlane, message: FdMessage) -> list[Sockmap]:
     """Return the sockmaps of the message `keep`; hold them until their tunnels have arrived."""
     left, adopted = iter(message.files), []
     try:
-        for facts in message.facts:
-            sockmap = Sockmap(facts["pairs_max"], list(islice(left, facts["files"])))
+        for state in message.payload:
+            sockmap = Sockmap(state["pairs_max"], list(islice(left, state["files"])))
             # Several workers may each send the same one.
-            adopted.append(plane.tunnels.sockmaps.setdefault(original_name(facts["name"]), sockmap))
+            adopted.append(plane.tunnels.sockmaps.setdefault(original_name(state["name"]), sockmap))
     except OSError as error:
         for file in left:
             file.close()
@@ -123,7 +125,7 @@ def resume(plane: DataPlane) -> None:
 class HandoverLoad:
     """The connections in one message. They stay out of the reactor until `left` or `put_back`."""
 
-    facts: list[Facts] = field(default_factory=list)
+    states: list[PackedState] = field(default_factory=list)
     sockets: list[socket] = field(default_factory=list)
     _moving: list[Http1Connection | Tunnel] = field(default_factory=list)
 
@@ -145,7 +147,7 @@ class HandoverLoad:
     ) -> None:
         """Add a client that is between two requests; for the flag, see `Admission`."""
         client.detach()
-        self.facts.append(
+        self.states.append(
             {
                 "listener": listener,
                 "client": client.client.decode(),
@@ -164,7 +166,7 @@ class HandoverLoad:
         terms = tunnel.terms
         admission = tunnel.admission if isinstance(tunnel.admission, Admission) else None
         ends = tunnel.downstream.state_to_move(), tunnel.upstream.state_to_move()
-        self.facts.append(
+        self.states.append(
             {
                 "listener": terms.host.name,
                 "pool": pool,
@@ -193,13 +195,13 @@ def next_load(plane: DataPlane, size: int = MOVES_PER_MESSAGE_MAX) -> HandoverLo
     load = HandoverLoad()
     for listener in plane.stream_listeners:
         for client in listener.clients:
-            if len(load.facts) == size:
+            if len(load.states) == size:
                 return load
             if isinstance(client, Http1Connection) and client.may_move:
                 expects_proxy_header = listener.settings.proxy_protocol
                 load.add_client(client, listener.name, expects_proxy_header=expects_proxy_header)
     for tunnel in plane.tunnels:
-        if len(load.facts) == size:
+        if len(load.states) == size:
             break
         if tunnel.may_move:
             load.add_tunnel(tunnel, tunnel.terms.backend.pool)
@@ -235,34 +237,36 @@ def count(plane: DataPlane) -> int:
     return len(plane.tunnels) + sum(len(listener.clients) for listener in plane.stream_listeners)
 
 
-def unpack(plane: DataPlane, all_facts: Sequence[Facts], sockets: Sequence[socket]) -> None:
+def unpack(plane: DataPlane, states: Sequence[PackedState], sockets: Sequence[socket]) -> None:
     """Continue with connections from another process, which has given up all of them."""
     left = iter(sockets)
-    for facts in all_facts:
-        if "tunnel" in facts:
-            _adopt_tunnel(plane, facts, next(left), next(left))
+    for state in states:
+        if "tunnel" in state:
+            _adopt_tunnel(plane, state, next(left), next(left))
         else:
-            _adopt_client(plane, facts, next(left))
+            _adopt_client(plane, state, next(left))
 
 
-def _adopt_client(plane: DataPlane, facts: Facts, sock: socket) -> None:
+def _adopt_client(plane: DataPlane, state: PackedState, sock: socket) -> None:
     for listener in plane.stream_listeners:
-        if listener.name == facts["listener"] and listener.settings.speaks_http:
-            address_pair = _unpacked(facts["ends"], secure=facts["secure"])
+        if listener.name == state["listener"] and listener.settings.speaks_http:
+            address_pair = _unpacked(state["ends"], secure=state["secure"])
             expected = listener.settings.proxy_protocol
             # Drop the client if `proxy_protocol` has changed since it connected.
             # Releases up to 0.2.0.dev0 do not send `is_announced`.
-            if facts.get("is_announced", expected) != expected:
+            if state.get("is_announced", expected) != expected:
                 break
-            listener.protocol_choice.adopt(sock, facts["client"], address_pair, facts["begun"])
+            listener.protocol_choice.adopt(sock, state["client"], address_pair, state["begun"])
             return
     sock.close()  # Its listener has been removed from the configuration, or has other guards.
 
 
-def _adopt_tunnel(plane: DataPlane, facts: Facts, downstream: socket, upstream: socket) -> None:
+def _adopt_tunnel(
+    plane: DataPlane, state: PackedState, downstream: socket, upstream: socket
+) -> None:
     by_name = {listener.name: listener for listener in reversed(plane.stream_listeners)}
-    listener = by_name.get(facts["listener"]) or next(iter(by_name.values()), None)
-    down, up = map(_carried, (downstream, upstream), facts["tunnel"])
+    listener = by_name.get(state["listener"]) or next(iter(by_name.values()), None)
+    down, up = map(_carried, (downstream, upstream), state["tunnel"])
     # Releases up to 0.5.0 may omit a sockmap that they got twice; its sockets would lose bytes.
     slot = down.slot or up.slot
     if lacks_sockmap := slot and slot.sockmap not in plane.tunnels.sockmaps:
@@ -273,36 +277,36 @@ def _adopt_tunnel(plane: DataPlane, facts: Facts, downstream: socket, upstream: 
                 sock.setsockopt(SOL_SOCKET, SO_LINGER, RESET_ON_CLOSE)
         return
     terms = TunnelTerms(
-        _backend(plane, facts),
-        ttl_s=facts["ttl_s"],
-        renew_every_s=facts["renew_every_s"],
-        idle_s=facts["idle_s"],
-        is_websocket=facts["is_websocket"],
+        _backend(plane, state),
+        ttl_s=state["ttl_s"],
+        renew_every_s=state["renew_every_s"],
+        idle_s=state["idle_s"],
+        is_websocket=state["is_websocket"],
         host=listener.clients,
-        rule=facts.get("rule", ""),  # Releases up to 0.5.1 do not record it.
+        rule=state.get("rule", ""),  # Releases up to 0.5.1 do not record it.
     )
-    key = None if facts["key"] is None else SessionKey(facts["key"])
-    shown = facts.get("admission")  # Releases up to 0.2.0.dev0 do not record it.
+    key = None if state["key"] is None else SessionKey(state["key"])
+    shown = state.get("admission")  # Releases up to 0.2.0.dev0 do not record it.
     # If the tunnel's listener was removed, its stand-in's access rules must not apply to it.
-    admission = Admission.unpack(shown) if shown and listener.name == facts["listener"] else None
-    tally = None if admission is None else facts.get("tally")  # Releases up to 0.3.2 have none.
+    admission = Admission.unpack(shown) if shown and listener.name == state["listener"] else None
+    tally = None if admission is None else state.get("tally")  # Releases up to 0.3.2 have none.
     listener.context.adopt_tunnel(terms, key, down, up, admission, tally)
 
 
-def _backend(plane: DataPlane, facts: Facts) -> Backend:
+def _backend(plane: DataPlane, state: PackedState) -> Backend:
     """Return the configured backend, or a retired one with its own counters if there is none."""
-    pool = plane.pools.get(facts["pool"])
-    known = None if pool is None else pool.backends.get(facts["backend"])
-    host, port, *path = facts["address"]
+    pool = plane.pools.get(state["pool"])
+    known = None if pool is None else pool.backends.get(state["backend"])
+    host, port, *path = state["address"]
     address = UnixAddress(host, port, *path) if path else Address(host, port)
     if known is not None and str(known.address) == str(address):
         return known
     retired = Backend(
         BackendSettings.model_validate(
-            {"name": BackendName(facts["backend"]), "address": str(address)}
+            {"name": BackendName(state["backend"]), "address": str(address)}
         )
     )
-    retired.pool = facts["pool"]
+    retired.pool = state["pool"]
     retired.retire()
     return retired
 
@@ -405,7 +409,7 @@ class _Giver:
         line = self._lines[0]
         try:
             with trio.fail_after(TAKE_S_MAX):
-                await line.send(FdMessage("load", load.facts, load.sockets))
+                await line.send(FdMessage("load", load.states, load.sockets))
                 await line.expect("taken")
         except (HandOverError, trio.TooSlowError) as error:
             load.put_back()
@@ -415,7 +419,7 @@ class _Giver:
             load.put_back()
             raise
         load.left()
-        self.moved += len(load.facts)
+        self.moved += len(load.states)
         self._lines.rotate(-1)
 
     async def finish(self) -> None:
@@ -446,7 +450,7 @@ async def receive_connections(plane: DataPlane, line: FdChannel) -> None:
             if message.what == "keep":
                 sockmaps += _adopt_sockmaps(plane, message)
             elif message.what == "load":
-                unpack(plane, message.facts, message.sockets)
+                unpack(plane, message.payload, message.sockets)
                 await line.send(FdMessage("taken"))
     except HandOverError as error:
         log.warning("a process ended while handing over its connections", reason=str(error))

@@ -114,9 +114,9 @@ class EarlierLine:
         """Whether the queue is short enough for optional messages, which are repeated anyway."""
         return self._waiting < UNSENT_MAX // 8
 
-    def put(self, what: str, *sockets: socket.socket, **facts: Any) -> None:
+    def put(self, what: str, *sockets: socket.socket, **payload: Any) -> None:
         """Queue a message; `sockets` are closed once it has been sent."""
-        message = FdMessage(what, facts, sockets)
+        message = FdMessage(what, payload, sockets)
         try:
             self._outbox.send_nowait(message)
             self._waiting += 1
@@ -168,9 +168,13 @@ class EarlierLine:
 async def _receive(message: FdMessage, handle: Callable[[FdMessage], Awaitable[None]]) -> None:
     try:
         if message.what == "bug":
-            facts = message.facts
-            part, error, frames = str(facts["part"]), str(facts["error"]), map(str, facts["frames"])
-            bugs.add(Bug(part, error, tuple(frames), int(facts["times"]), time.monotonic()))
+            payload = message.payload
+            part, error, frames = (
+                str(payload["part"]),
+                str(payload["error"]),
+                map(str, payload["frames"]),
+            )
+            bugs.add(Bug(part, error, tuple(frames), int(payload["times"]), time.monotonic()))
         else:
             await handle(message)
     except Exception:

@@ -284,46 +284,46 @@ class EarlierProcess:
     # Commands from the current process
 
     async def _handle(self, message: FdMessage) -> None:
-        facts = message.facts
+        payload = message.payload
         match message.what:
             case "review":
                 # The first review on a line says whether its process answers questions about pins.
-                if not (self._is_reviewed or facts.get("answers_questions")):
+                if not (self._is_reviewed or payload.get("answers_questions")):
                     self._plane.table.ask_again(is_unheard=True)
                 self._is_reviewed = True
                 self._lingering.forget_verdicts()
                 self._ask()
             case "pins":
-                note_answers(self._plane.table, facts["answers"])
+                note_answers(self._plane.table, payload["answers"])
             case "verdicts":
-                self._note_verdicts(facts["verdicts"])
+                self._note_verdicts(payload["verdicts"])
             case "dismiss":
                 logins = self._lingering.logins()
-                for listener, fingerprint, place in facts["logins"]:
+                for listener, fingerprint, place in payload["logins"]:
                     terms = LoginTerms(listener, fingerprint, BackendPlace(*place))
                     for client in logins.get(terms, ()):
                         client.dismiss()
             case "long":
-                self._nursery.start_soon(run_once, PART, self._answer_long, facts)
+                self._nursery.start_soon(run_once, PART, self._answer_long, payload)
             case "leave":
-                self._nursery.start_soon(run_once, PART, self._leave, facts)
+                self._nursery.start_soon(run_once, PART, self._leave, payload)
             case "surplus":
-                places = (BackendPlace(*place) for place in facts["backends"])
+                places = (BackendPlace(*place) for place in payload["backends"])
                 serving = {place.find(self._plane) for place in places}
-                kind = ConnectionKind(facts.get("kind", ConnectionKind.WEBSOCKETS))
+                kind = ConnectionKind(payload.get("kind", ConnectionKind.WEBSOCKETS))
                 self._plane.surplus.close(
-                    facts["websockets"], kind, is_serving=serving.__contains__
+                    payload["websockets"], kind, is_serving=serving.__contains__
                 )
             case "close":
-                if (backend := BackendPlace(*facts["backend"]).find(self._plane)) is not None:
-                    keys = frozenset(facts.get("keys", ()))
-                    self._plane.backend_closing.close(backend, facts["upto"], keys)
+                if (backend := BackendPlace(*payload["backend"]).find(self._plane)) is not None:
+                    keys = frozenset(payload.get("keys", ()))
+                    self._plane.backend_closing.close(backend, payload["upto"], keys)
             case "close_rooms":
-                self._plane.room_connections.close_rooms(map(RoomPlace._make, facts["places"]))
+                self._plane.room_connections.close_rooms(map(RoomPlace._make, payload["places"]))
             case "cut_off":
-                self._cut_off(BackendPlace(*facts["backend"]), tuple(facts["ips"]))
+                self._cut_off(BackendPlace(*payload["backend"]), tuple(payload["ips"]))
             case "stop":
-                self.stop(facts["within_s"])
+                self.stop(payload["within_s"])
             case "next":
                 if self._next is not None:
                     self._next.close()  # That upgrade has failed.
@@ -349,21 +349,21 @@ class EarlierProcess:
             self._has_refusals = True
         self._ask()
 
-    async def _answer_long(self, facts: dict[str, Any]) -> None:
+    async def _answer_long(self, payload: dict[str, Any]) -> None:
         clients = self._plane.clients
-        is_busy = await clients.has_requests_for(facts["for_s"], facts["hosts"])
-        answer = {"number": facts["number"], "is_busy": is_busy}
-        if facts.get("counts"):
-            answer["lasting"] = dict(await clients.count_lasting(facts["for_s"]))
+        is_busy = await clients.has_requests_for(payload["for_s"], payload["hosts"])
+        answer = {"number": payload["number"], "is_busy": is_busy}
+        if payload.get("counts"):
+            answer["lasting"] = dict(await clients.count_lasting(payload["for_s"]))
         self._line.put("answer", **answer)
 
-    async def _leave(self, facts: dict[str, Any]) -> None:
-        hosts, within_s = facts["hosts"], facts["within_s"]
-        if facts.get("cuts"):
+    async def _leave(self, payload: dict[str, Any]) -> None:
+        hosts, within_s = payload["hosts"], payload["within_s"]
+        if payload.get("cuts"):
             await address_draining.cut_addresses(self._plane, hosts, delivery_s=within_s)
         else:
             await address_draining.drain_addresses(self._plane, hosts, timeout_s=within_s)
-        self._line.put("answer", number=facts["number"], is_busy=False)
+        self._line.put("answer", number=payload["number"], is_busy=False)
 
 
 async def _give_memory_back() -> None:

@@ -18,7 +18,7 @@ from tests.peers.harness.child import wait_until
 from tests.peers.harness.http import Connection, Door
 
 SOCKETS = int(os.environ.get("MESHLB_LIVE_SOCKETS", "100"))
-"""With the clients more than `handover.MOVES_PER_MESSAGE_MAX`, so that each new worker gets some."""
+"""With the clients more than `handover.MOVES_PER_MESSAGE_MAX`, so each new worker gets some."""
 
 REQUESTS_A_SECOND = int(os.environ.get("MESHLB_LIVE_REQUESTS", "50"))
 CLIENTS = 16

@@ -62,11 +62,11 @@ def test_all_doors_move_beside_those_of_a_process_that_may_go_on(
     before = open_descriptors()
     first = ListeningSockets(settings(tmp_path, hosts[0], ports))
     web = socket.create_server((hosts[0], ports[-1]))
-    facts = {"listeners": ["web"], "cluster": 2, "dns": 2, "pubsub": 1}
+    payload = {"listeners": ["web"], "cluster": 2, "dns": 2, "pubsub": 1}
     for sock in all_of(first):
         if sock.type is socket.SOCK_STREAM:
             sock.listen()
-    message = FdMessage("sockets", facts, [sock.dup() for sock in (web, *all_of(first))])
+    message = FdMessage("sockets", payload, [sock.dup() for sock in (web, *all_of(first))])
     second = ListeningSockets(settings(tmp_path, hosts[1], ports), message)
     places = [sock.getsockname()[1] for sock in all_of(first)]
     assert [sock.getsockname() for sock in all_of(second)] == [(hosts[1], p) for p in places]

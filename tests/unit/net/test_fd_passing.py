@@ -1,4 +1,4 @@
-"""Facts and descriptors from one process to another, whole or not at all."""
+"""Payloads and descriptors from one process to another, whole or not at all."""
 
 import os
 import socket
@@ -21,15 +21,15 @@ def both() -> Iterator[tuple[FdChannel, FdChannel]]:
         yield here, other
 
 
-async def test_facts_and_sockets_arrive_together_and_in_order() -> None:
+async def test_payload_and_sockets_arrive_together_and_in_order() -> None:
     pairs = [socket.socketpair() for _ in range(3)]
     with both() as (here, there):
         await here.send(FdMessage("hello", {"version": 1}))
         await here.send(FdMessage("two", [b"x" * 10], [pairs[0][0], pairs[1][0]]))
         await here.send(FdMessage("one", None, [pairs[2][0]]))
-        assert (await there.expect("hello")).facts == {"version": 1}
+        assert (await there.expect("hello")).payload == {"version": 1}
         two, one = await there.receive(), await there.receive()
-    assert (two.facts, one.facts) == ([b"x" * 10], None)
+    assert (two.payload, one.payload) == ([b"x" * 10], None)
     for received, (own, other) in zip([*two.sockets, *one.sockets], pairs, strict=True):
         with received, own, other:
             other.send(b"!")
@@ -47,7 +47,7 @@ async def test_more_descriptors_than_the_kernel_takes_and_bytes_beyond_its_buffe
         async with trio.open_nursery() as nursery:
             nursery.start_soon(here.send, FdMessage("much", content, [sock] * count))
             received = await there.receive()
-    assert received.facts == content
+    assert received.payload == content
     assert len(received.sockets) == count
     received.close()
 

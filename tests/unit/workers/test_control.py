@@ -111,4 +111,4 @@ async def test_a_replaced_process_passes_its_last_bugs_on(nursery: trio.Nursery)
         successor = FdChannel(theirs)
         while (message := await successor.receive()).what != "bug":
             pass
-        assert message.facts["error"] == "KeyError"
+        assert message.payload["error"] == "KeyError"

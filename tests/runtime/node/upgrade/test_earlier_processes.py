@@ -63,7 +63,7 @@ async def test_the_oldest_of_too_many_processes_is_stopped(tmp_path):
     async with running(tmp_path) as (earlier, _):
         lines = [await greeted(earlier, age_s=3_600)]
         lines += [await greeted(earlier) for _ in range(PROCESSES_MAX)]
-        assert (await lines[0].expect("stop")).facts == {"within_s": 10}
+        assert (await lines[0].expect("stop")).payload == {"within_s": 10}
         assert sum(each.is_stopping for each in earlier.all) == 1
         for line in lines:
             line.close()

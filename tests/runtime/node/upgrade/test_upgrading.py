@@ -88,8 +88,8 @@ def settings(folder: Path, *changes: tuple[str, str]) -> Settings:
     return load(path)
 
 
-def hello(**facts: object) -> str:
-    return HELLO.format(message=f'FdMessage("hello", {facts!r})')
+def hello(**payload: object) -> str:
+    return HELLO.format(message=f'FdMessage("hello", {payload!r})')
 
 
 async def refusal(folder: Path, program: str, *changes: tuple[str, str]) -> UpgradeError:
@@ -140,13 +140,13 @@ async def test_a_heritage_is_claimed_by_who_the_new_process_is(
     assert heritage is not None
     assert NodeHandoff.expected() is None, "it is for this process, and for none that it starts"
     mine = settings(tmp_path)
-    facts = {"listeners": [], "cluster": 0, "directory": "/where/it/is"}
-    await channel.send(FdMessage("sockets", facts))
+    payload = {"listeners": [], "cluster": 0, "directory": "/where/it/is"}
+    await channel.send(FdMessage("sockets", payload))
     inherited = await heritage.claim(mine)
     assert inherited.what == "sockets"
     assert directory_in(inherited) == Path("/where/it/is")
     assert directory_in(None) is None
-    assert (await channel.expect("hello")).facts["identity"] == identity(mine)
+    assert (await channel.expect("hello")).payload["identity"] == identity(mine)
     channel.close()
     with pytest.raises(HandOverError):
         await heritage._channel.receive()
@@ -155,8 +155,8 @@ async def test_a_heritage_is_claimed_by_who_the_new_process_is(
 
 def as_inherited(listening: ListeningSockets, named: dict[str, socket.socket]) -> FdMessage:
     sockets = [*named.values(), *listening.cluster, listening.admin.sock]
-    facts = {"listeners": list(named), "cluster": len(listening.cluster)}
-    return FdMessage("sockets", facts, [sock.dup() for sock in sockets])
+    payload = {"listeners": list(named), "cluster": len(listening.cluster)}
+    return FdMessage("sockets", payload, [sock.dup() for sock in sockets])
 
 
 def listening() -> dict[str, socket.socket]:

@@ -466,13 +466,13 @@ async def test_connections_from_a_release_without_admissions_stay_open(tmp_path)
         await eventually(lambda: rig.tally.connections == 1)
         async with successor_of(rig) as successor:
             load_ = handover.next_load(rig.plane)
-            for facts in load_.facts:
-                facts.pop("admission", None)
-                facts.pop("is_announced", None)
+            for state in load_.states:
+                state.pop("admission", None)
+                state.pop("is_announced", None)
             sockets = [sock.dup() for sock in load_.sockets]
             for sock in sockets:
                 sock.setblocking(False)
-            handover.unpack(successor.plane, load_.facts, sockets)
+            handover.unpack(successor.plane, load_.states, sockets)
             load_.left()
             assert await goes_on(client, backend)
             await idle.say(get())

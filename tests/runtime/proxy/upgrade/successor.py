@@ -29,7 +29,7 @@ def move(rig: Rig, successor: Rig) -> int:
         sockets = [sock.dup() for sock in taken.sockets]
         for sock in sockets:
             sock.setblocking(False)
-        handover.unpack(successor.plane, taken.facts, sockets)
+        handover.unpack(successor.plane, taken.states, sockets)
         taken.left()
-        moved += len(taken.facts)
+        moved += len(taken.states)
     return moved

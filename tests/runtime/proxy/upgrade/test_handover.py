@@ -171,7 +171,7 @@ async def test_connections_that_are_put_back_work_as_before(tmp_path):
         )
         handover.pause(rig.plane)
         taken = handover.next_load(rig.plane)
-        assert len(taken.facts) == 2
+        assert len(taken.states) == 2
         await client.say(b"meanwhile")
         await idle.say(b"\r\n")
         await backend.silent()
@@ -331,7 +331,7 @@ async def test_a_crowd_is_handed_over_in_several_loads(rig: Rig):
     )
     handover.pause(rig.plane)
     taken = handover.next_load(rig.plane)
-    assert len(taken.facts) == handover.MOVES_PER_MESSAGE_MAX
+    assert len(taken.states) == handover.MOVES_PER_MESSAGE_MAX
     taken.put_back()
     rig.plane.use_table(rig.table, rig.table.now)
     handover.resume(rig.plane)

@@ -26,15 +26,15 @@ async def send_tunnels(rig: Rig, successor: Rig, rows: Path, *, sockmap: str = "
     """Send the sockmap `old` as 0.5.0 does, and then tunnels whose clients are in `sockmap`."""
     line, other_end = FdChannel.pair()
     load = handover.next_load(rig.plane)
-    for facts in load.facts:
-        facts["tunnel"][0][-1] = [sockmap, 0, 0]
+    for state in load.states:
+        state["tunnel"][0][-1] = [sockmap, 0, 0]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(handover.receive_connections, successor.plane, FdChannel(other_end))
         with FileIO(rows, "r+") as file:
             kept = {"name": "old", "pairs_max": 1, "is_shared": False, "files": 4}
             await line.send(FdMessage("keep", [kept], [], [file] * 4))
         try:
-            await line.send(FdMessage("load", load.facts, load.sockets))
+            await line.send(FdMessage("load", load.states, load.sockets))
             await line.expect("taken")
             load.left()
             await line.send(FdMessage("done"))
@@ -87,7 +87,7 @@ async def test_a_sockmap_is_sent_on_under_a_name_of_this_process(rig: Rig, tmp_p
     (rows := tmp_path / "rows").write_bytes(ROWS.pack(0))
     async with successor_of(rig) as successor:
         await send_tunnels(rig, successor, rows, sockmap="old@0")
-        (kept,) = handover._packed_sockmaps(successor.plane.tunnels.sockmaps).facts
+        (kept,) = handover._packed_sockmaps(successor.plane.tunnels.sockmaps).payload
         load = handover.next_load(successor.plane)
-        assert kept["name"] == load.facts[0]["tunnel"][0][-1].sockmap == f"old@{os.getpid()}"
+        assert kept["name"] == load.states[0]["tunnel"][0][-1].sockmap == f"old@{os.getpid()}"
         load.put_back()

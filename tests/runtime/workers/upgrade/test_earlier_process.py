@@ -66,7 +66,7 @@ async def with_websocket(directory: Path) -> AsyncIterator[tuple[FdChannel, Wire
 async def heard(node: FdChannel, what: str) -> Any:
     while (message := await node.receive()).what != what:
         pass
-    return message.facts
+    return message.payload
 
 
 async def test_it_reports_what_it_holds_and_obeys_a_verdict(tmp_path):

@@ -9,8 +9,8 @@ from meshlb.node.upgrade.handoff import NodeState
 STATE = NodeState({NodeName("lb-2"): 7.5}, {"10.0.0.101": [3.0, "it is the nearest"]}, True)
 
 
-def received(facts: dict) -> NodeState:
-    return NodeState.of(FdMessage("sockets", msgpack.unpackb(msgpack.packb(facts))))
+def received(payload: dict) -> NodeState:
+    return NodeState.of(FdMessage("sockets", msgpack.unpackb(msgpack.packb(payload))))
 
 
 def test_the_next_process_reads_what_this_one_has_packed() -> None:
