@@ -863,11 +863,11 @@ class Node:
         parts, abilities = self.parts, successor.redis_abilities
         parts.redis_clients = await self.redis.rest(abilities, timeout_s=REDIS_S_MAX)
         with Contained("upgrades") as opening:
-            lines = successor.open_lines(self.serving.processes)
+            control_sockets = successor.open_control_sockets(self.serving.processes)
         if opening.has_failed:  # The handover then fails, and this process resumes.
             await successor.give_up()
-            lines = []
-        await self.serving.handover.pause(lines)
+            control_sockets = []
+        await self.serving.handover.pause(control_sockets)
         await self.mesh.leave(for_good=False)
         self.addresses.rest()
         parts.state = self._state()

@@ -46,7 +46,7 @@ class CrashCleanup:
     def __init__(self, file: int | None = None) -> None:
         """Start no helper yet. After a crash it writes to `file`, for the node's next process."""
         self._file = file
-        self._line: socket.socket | None = None
+        self._sock: socket.socket | None = None
         self._pid = 0
 
     def write(
@@ -72,21 +72,21 @@ class CrashCleanup:
         if len(will) > WILL_BYTES_MAX:
             self.revoke()
             raise OSError(errno.EMSGSIZE, os.strerror(errno.EMSGSIZE))
-        if self._line is None:
+        if self._sock is None:
             self._start()
-        assert self._line is not None
+        assert self._sock is not None
         try:
-            self._line.send(will)
+            self._sock.send(will)
         except OSError:
             self.revoke()  # The helper has ended or does not read. The next `write` starts another.
 
     def revoke(self) -> None:
         """Cancel the clean-up, and end the helper."""
-        if self._line is not None:
+        if self._sock is not None:
             os.kill(self._pid, signal.SIGKILL)
             os.waitpid(self._pid, 0)
-            self._line.close()
-            self._line = None
+            self._sock.close()
+            self._sock = None
 
     def _start(self) -> None:
         own, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -111,7 +111,7 @@ class CrashCleanup:
             other.close()
             os.close(null)
         own.setblocking(False)
-        self._line = own
+        self._sock = own
 
 
 def _execute(
@@ -139,8 +139,8 @@ def _execute(
 
 def _wait() -> None:
     will = None
-    with socket.socket(fileno=0) as line:
-        while message := line.recv(WILL_BYTES_MAX):
+    with socket.socket(fileno=0) as sock:
+        while message := sock.recv(WILL_BYTES_MAX):
             will = marshal.loads(message)
     if will is not None:
         _execute(*will)

@@ -32,7 +32,7 @@ def is_shared_label(label: str) -> bool:
 
 
 class RoomPlace(NamedTuple):
-    """A room and a backend with some of its connections. The `earlier_line` protocol sends it."""
+    """A room and a backend with some of its connections. The `control_channel` carries it."""
 
     key: SessionKey
     pool: PoolName

@@ -11,5 +11,5 @@ the two sides are `messages`, `channel`, and the `scoreboard`, a piece of shared
 carries out notices and commands in each data plane, including the member's own.
 
 After an upgrade, a process that still has clients becomes an `earlier_process`, and reports to the
-node's current process over a Unix socket (`earlier_line`).
+node's current process over a Unix socket (`control_channel`).
 """

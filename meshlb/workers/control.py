@@ -101,14 +101,14 @@ def apply(plane: DataPlane, notice: Notice) -> None:
             assert_never(notice)
 
 
-async def carry_out(plane: DataPlane, command: Command, lines: Sequence[FdChannel] = ()) -> str:
+async def carry_out(plane: DataPlane, command: Command, channels: Sequence[FdChannel] = ()) -> str:
     """Carry out `command`, and return an error message; empty if it succeeded.
 
     Args:
         plane: the data plane of this process.
         command: the command.
-        lines: for `SendConnections`, sockets to the processes that receive the connections; closed
-            at the end.
+        channels: for `SendConnections`, sockets to the processes that receive the connections;
+            closed at the end.
     """
     match command:
         case FindLongRequests(hosts, so_long_s):
@@ -120,7 +120,9 @@ async def carry_out(plane: DataPlane, command: Command, lines: Sequence[FdChanne
             await address_draining.cut_addresses(plane, hosts, delivery_s=delivery_s)
         case SendConnections(_, timeout_s, lingers):
             try:
-                await handover.send_connections(plane, lines, timeout_s=timeout_s, lingers=lingers)
+                await handover.send_connections(
+                    plane, channels, timeout_s=timeout_s, lingers=lingers
+                )
             except HandOverError as error:
                 return str(error)
         case _:

@@ -9,7 +9,7 @@ A batch is a sequence of messages; a message is an array of its number and its f
 The *member* is the node's main process; `worker` shows the order of the main messages. The
 *scoreboard* is memory that all these processes share. A *claim* asks the cluster to agree on a pin.
 A *room* is a session key that many clients share. An *earlier process* is left from before an
-upgrade, and still serves connections; a *line* is a Unix socket between an old and a new process.
+upgrade, and still serves connections.
 """
 
 from typing import Any, Final, NamedTuple, get_args
@@ -218,13 +218,14 @@ class Pause(NamedTuple):
     """
 
     has_line: bool
-    """Whether a socket is attached, which is the worker's `earlier_line` to that process."""
+    """Whether a socket is attached, which is the worker's `control_channel` to that process."""
 
 
 class SendConnections(NamedTuple):
     """A command to hand all connections to other processes in `timeout_s`, and answer `Done`."""
 
     lines: int
+    """How many handover sockets are attached."""
     """The number of sockets that come with the message, each connected to one of these
     processes."""
     timeout_s: float

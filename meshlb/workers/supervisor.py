@@ -11,7 +11,7 @@ accepts no TCP clients.
 The *member* is the node's main process. It shares counters with its workers in the *scoreboard*,
 where a backend's *place* is its index. `run` starts `_keep_filled` for each slot, and `open` lets
 the workers accept clients. An upgrade calls `pause` and `send_connections`, and then `release` if
-workers keep some clients, or `resume` if it has failed. A *line* is a socket for that handover.
+workers keep some clients, or `resume` if it has failed.
 """
 
 import pickle
@@ -397,24 +397,25 @@ class Supervisor:
 
     # Handover to another process ---------------------------------------------------------
 
-    async def pause(self, lines: Sequence[socket]) -> None:
+    async def pause(self, sockets: Sequence[socket]) -> None:
         """Make all workers accept no clients; one that ends is not replaced before `resume`.
 
         Once this returns, the store and the table are not in use.
 
         Args:
-            lines: for each worker a socket to the next process, or none at all; closed at the end.
+            sockets: for each worker a socket to the next process, or none at all; closed at the
+                end.
         """
         self._may_start = trio.Event()
         commands: dict[WorkerSlot, tuple[messages.Message, list[int]]] = {
-            slot: (messages.Pause(bool(lines)), [line.fileno() for line in lines[at : at + 1]])
+            slot: (messages.Pause(bool(sockets)), [sock.fileno() for sock in sockets[at : at + 1]])
             for at, slot in enumerate(self.slots)
         }
         try:
             await obey(commands, timeout_s=PAUSE_ANSWER_S_MAX)
         finally:
-            for line in lines:
-                line.close()
+            for sock in sockets:
+                sock.close()
         self.detach_table()
 
     def detach_table(self) -> None:
@@ -442,24 +443,24 @@ class Supervisor:
         self._may_start.set()
 
     async def send_connections(
-        self, lines: Sequence[socket], *, timeout_s: float, lingers: bool = False
+        self, sockets: Sequence[socket], *, timeout_s: float, lingers: bool = False
     ) -> list[str]:
         """Make all workers hand over their connections, and return the errors.
 
         Args:
-            lines: sockets to the processes that receive the connections; closed at the end.
+            sockets: lead to the processes that receive the connections; closed at the end.
             timeout_s: how long exchanges may take to end.
             lingers: whether `release` follows.
         """
         commands: dict[WorkerSlot, tuple[messages.Message, list[int]]] = {}
         for index, slot in enumerate(self.slots):
-            fds = [line.fileno() for line in lines[index :: self.size]]
+            fds = [sock.fileno() for sock in sockets[index :: self.size]]
             commands[slot] = messages.SendConnections(len(fds), timeout_s, lingers), fds
         try:
             return await obey(commands, timeout_s=timeout_s)
         finally:
-            for line in lines:
-                line.close()
+            for sock in sockets:
+                sock.close()
 
     async def release(self) -> None:
         """Detach the workers after an upgrade; each keeps serving its remaining clients."""
@@ -468,10 +469,10 @@ class Supervisor:
             slot.release()
         await obey(dict.fromkeys(self.slots, (messages.Linger(), ())), timeout_s=RELEASE_S_MAX)
 
-    def receive_connections(self, number: int, line: socket) -> None:
-        """Give the handover socket `line` to a worker, chosen round-robin by `number`."""
-        with line:
-            self.slots[number % self.size].send(messages.ReceiveConnections(), [line.fileno()])
+    def receive_connections(self, number: int, sock: socket) -> None:
+        """Give the handover socket `sock` to a worker, chosen round-robin by `number`."""
+        with sock:
+            self.slots[number % self.size].send(messages.ReceiveConnections(), [sock.fileno()])
 
     # One slot ----------------------------------------------------------------------------
 

@@ -310,9 +310,9 @@ class Worker:
             case messages.Resume(directory, clock_ahead_s):
                 self._resume(directory, clock_ahead_s)
             case messages.ReceiveConnections():
-                (line,) = self._take_lines(1)
+                (channel,) = self._take_handover_channels(1)
                 self._nursery.start_soon(
-                    run_once, "upgrade", handover.receive_connections, self._plane, line
+                    run_once, "upgrade", handover.receive_connections, self._plane, channel
                 )
             case messages.CountLasting():
                 self._nursery.start_soon(self._report_lasting, self._command_number)
@@ -321,9 +321,9 @@ class Worker:
             case _ if isinstance(message, control.Notice):
                 control.apply(self._plane, message)
             case _ if isinstance(message, control.Command):
-                lines = message.lines if isinstance(message, messages.SendConnections) else 0
+                count = message.lines if isinstance(message, messages.SendConnections) else 0
                 self._nursery.start_soon(
-                    self._obey, self._command_number, message, self._take_lines(lines)
+                    self._obey, self._command_number, message, self._take_handover_channels(count)
                 )
             case _:
                 raise WorkerError(
@@ -378,17 +378,17 @@ class Worker:
             counts.update(await self._plane.clients.count_lasting(LONG_S))
         self._channel.put(messages.LastingClients(number, counts))
 
-    async def _obey(self, number: int, command: control.Command, lines: list[FdChannel]) -> None:
+    async def _obey(self, number: int, command: control.Command, channels: list[FdChannel]) -> None:
         fault = "internal error in a worker"
         with Contained("workers"):
-            fault = await control.carry_out(self._plane, command, lines)
+            fault = await control.carry_out(self._plane, command, channels)
         self._channel.put(messages.Done(number, fault))
 
-    def _take_lines(self, count: int) -> list[FdChannel]:
+    def _take_handover_channels(self, count: int) -> list[FdChannel]:
         return [FdChannel(_socket_of(fd)) for fd in self._channel.take_fds(count)]
 
-    def _pause(self, line: socket.socket | None) -> None:
-        self._earlier = pause(self._plane, line, self._own_counters, self._nursery)
+    def _pause(self, control_socket: socket.socket | None) -> None:
+        self._earlier = pause(self._plane, control_socket, self._own_counters, self._nursery)
         self._channel.put(messages.Done(self._command_number, ""))
 
     def _own_counters(self) -> WorkerCounters:

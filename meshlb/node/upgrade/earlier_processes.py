@@ -1,10 +1,10 @@
 """The earlier processes of this node, which still serve connections that could not move.
 
 After an upgrade, the old processes stay until those connections end, but are no longer in the
-cluster. So the current process acts for them, over a socket to each (its *line*): it keeps their
+cluster. So the current process acts for them, over a control channel to each: it keeps their
 pins alive, makes their claims, counts their connections at listeners and backends, checks their
 clients against the current access rules (a *verdict*), tells them when to end, and kills those that
-do not. The messages are in `meshlb.workers.upgrade.earlier_line`.
+do not. The messages are in `meshlb.workers.upgrade.control_channel`.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -41,7 +41,7 @@ from meshlb.proxy.upgrade.staying_connections import BackendPlace, Fingerprints,
 from meshlb.tunnel.room_register import RoomPlace, RoomReport
 from meshlb.upstream.backend import ALL_ADDRESSES, Backend
 from meshlb.wire.topics import PayloadCodec, pack
-from meshlb.workers.upgrade.earlier_line import EarlierLine
+from meshlb.workers.upgrade.control_channel import ControlChannel
 from meshlb.workers.upgrade.pin_questions import answer_questions, unpack_questions
 
 PROCESSES_MAX: Final = 512
@@ -96,8 +96,8 @@ class EarlierProcessRecord:
         gone_by: when it has to have exited, on the same clock; infinite until it is told to end.
     """
 
-    def __init__(self, line: EarlierLine) -> None:
-        self.line = line
+    def __init__(self, channel: ControlChannel) -> None:
+        self.channel = channel
         self.pid, self.version, self.since = 0, "", time.monotonic()
         self.listeners: dict[str, tuple[int, int]] = {}
         self.websockets = 0
@@ -141,13 +141,13 @@ class EarlierProcessRecord:
 
     def close_rooms(self, places: Sequence[RoomPlace]) -> None:
         """Tell the process to close its connections of these rooms, unless it hangs."""
-        if self.line.has_room:
-            self.line.put("close_rooms", places=places)
+        if self.channel.has_room:
+            self.channel.put("close_rooms", places=places)
 
     def stop(self, within_s: float) -> None:
         """Tell the process to end its connections."""
         self.gone_by = min(self.gone_by, time.monotonic() + within_s + EXIT_S_MAX)
-        self.line.put("stop", within_s=within_s)
+        self.channel.put("stop", within_s=within_s)
 
     async def introduce(self, sock: socket.socket) -> None:
         """Write a `hello` on the process's behalf into `sock`, as a hung one would send none."""
@@ -204,19 +204,19 @@ class EarlierProcesses:
                     self._has_some = trio.Event()
 
     def adopt(self, sock: socket.socket) -> None:
-        """Own `sock`, the line to an earlier process."""
+        """Own `sock`, the channel to an earlier process."""
         assert self._nursery is not None
-        process = EarlierProcessRecord(EarlierLine(sock))
+        process = EarlierProcessRecord(ControlChannel(sock))
         self.all.append(process)
         self.has_had_any = True
         self._plane.access_review.on_expiry = self._review
         self._plane.cut_offs.on_cut_off = self._cut_off
         self._has_some.set()
-        process.line.put("review", answers_questions=True)
+        process.channel.put("review", answers_questions=True)
         self._nursery.start_soon(run_once, _PART, self._serve, process)
 
     async def _serve(self, process: EarlierProcessRecord) -> None:
-        await run_once(_PART, process.line.run, partial(self._handle, process))
+        await run_once(_PART, process.channel.run, partial(self._handle, process))
         self.all.remove(process)
         self.on_rooms(process, RoomReport(is_first=True, rows=()))
         self._count()
@@ -251,7 +251,7 @@ class EarlierProcesses:
                     judge(self._plane, listener, Admission.unpack(packed), process.revoke_verdicts)
                     for listener, packed in payload["admissions"]
                 ]
-                process.line.put("verdicts", verdicts=verdicts)
+                process.channel.put("verdicts", verdicts=verdicts)
             case "answer":
                 number = int(payload["number"])
                 keep_newest(process.answers, number, bool(payload["is_busy"]), ANSWERS_MAX)
@@ -261,7 +261,7 @@ class EarlierProcesses:
         self, process: EarlierProcessRecord, questions: dict[int, PinQuestion]
     ) -> None:
         await self._plane.accepting.wait()  # Before that, the table may not be in sync.
-        process.line.put("pins", answers=await answer_questions(self._plane.table, questions))
+        process.channel.put("pins", answers=await answer_questions(self._plane.table, questions))
 
     def _check(self) -> None:
         node = self._plane.settings.node
@@ -270,7 +270,7 @@ class EarlierProcesses:
                 self._kill(process)
             elif process.needs_review:
                 process.needs_review = False
-                process.line.put("review")
+                process.channel.put("review")
         staying = sorted((p for p in self.all if not p.is_stopping), key=lambda p: -p.since)
         for number, process in enumerate(staying):
             age_s = time.monotonic() - process.since
@@ -287,8 +287,8 @@ class EarlierProcesses:
             ended = [
                 each for each in process.logins if not each.hold_in(self._plane, self._fingerprints)
             ]
-            if ended and process.line.is_flushed:
-                process.line.put("dismiss", logins=ended)
+            if ended and process.channel.is_flushed:
+                process.channel.put("dismiss", logins=ended)
         self._count()  # Backends may have been discovered.
         for backend in self._entered:
             if backend.is_cut_off:  # A process may have missed the order, or was still connecting.
@@ -302,10 +302,10 @@ class EarlierProcesses:
             log.error("earlier process hangs and cannot be killed", reason=reason, **fields)
         else:
             log.warning("earlier process did not exit in time; killing it", **fields)
-            # The id is still its own, because its line would have closed with its exit.
+            # The id is still its own, because its channel would have closed with its exit.
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.kill(process.pid, signal.SIGKILL)
-        process.line.close()
+        process.channel.close()
 
     # Counting
 
@@ -356,7 +356,7 @@ class EarlierProcesses:
 
     def _review(self) -> None:
         for process in self.all:
-            process.line.put("review")
+            process.channel.put("review")
 
     def close_surplus(
         self, process: EarlierProcessRecord, count: int, kind: ConnectionKind
@@ -364,31 +364,31 @@ class EarlierProcesses:
         """Make `process` close tunnels; it does not know itself which backends still serve."""
         found = ((place, place.find(self._plane)) for place in process.backends)
         serving = [place for place, backend in found if backend and backend.accepts_pinned]
-        if process.line.is_flushed:
-            process.line.put("surplus", websockets=count, kind=kind.value, backends=serving)
+        if process.channel.is_flushed:
+            process.channel.put("surplus", websockets=count, kind=kind.value, backends=serving)
 
     def close_tunnels(
         self, backend: BackendPlace, upto: int, keys: tuple[SessionKey, ...] = ()
     ) -> None:
         """Make earlier processes close tunnels to a backend; see `BackendClosing`."""
         for process in self.all:
-            if process.line.is_flushed:
-                process.line.put("close", backend=backend, upto=upto, keys=keys)
+            if process.channel.is_flushed:
+                process.channel.put("close", backend=backend, upto=upto, keys=keys)
 
     def _cut_off(self, server: CutOffServer, *, is_repeated: bool = False) -> None:
         """Make earlier processes reset their connections to `server`."""
         place = server.pool, server.name, server.address
         for process in self.all:
-            if process.line.is_flushed or not is_repeated:
-                process.line.put("cut_off", backend=place, ips=server.ips)
+            if process.channel.is_flushed or not is_repeated:
+                process.channel.put("cut_off", backend=place, ips=server.ips)
                 if server.ips == ALL_ADDRESSES:  # Releases up to 0.3.2 know only this order.
-                    process.line.put("close", backend=place, upto=POSITIONS)
+                    process.channel.put("close", backend=place, upto=POSITIONS)
 
     async def ask(self, what: str, *, timeout_s: float, **payload: Any) -> bool:
         """Send the question `what` to all earlier processes; return whether any reports busy."""
         number, asked = next(self._numbers), list(self.all)
         for process in asked:
-            process.line.put(what, number=number, **payload)
+            process.channel.put(what, number=number, **payload)
         await _until(
             lambda: all(number in each.answers or each not in self.all for each in asked),
             timeout_s=timeout_s + ANSWER_S_MAX,
@@ -403,22 +403,22 @@ class EarlierProcesses:
         for process in self.all:
             self._kill(process)
 
-    async def next_lines(self) -> list[socket.socket]:
-        """Return a new line to each earlier process, for the successor; used after `release`."""
-        lines = []
+    async def next_control_sockets(self) -> list[socket.socket]:
+        """Return a new channel to each earlier process, for the successor; used after `release`."""
+        sockets = []
         for process in list(self.all):
             ours, theirs = socket.socketpair()
             await process.introduce(theirs)
-            process.line.put("next", theirs)
-            lines.append(ours)
-        await _until(lambda: all(p.line.is_flushed for p in self.all), timeout_s=ANSWER_S_MAX)
-        return lines
+            process.channel.put("next", theirs)
+            sockets.append(ours)
+        await _until(lambda: all(p.channel.is_flushed for p in self.all), timeout_s=ANSWER_S_MAX)
+        return sockets
 
     async def release(self) -> None:
-        """Close all lines, as another process has taken over the node."""
+        """Close all channels, as another process has taken over the node."""
         self.on_connections = lambda connections: None
         for process in self.all:
-            process.line.close()
+            process.channel.close()
         await _until(lambda: not self.all, timeout_s=ANSWER_S_MAX)
 
 

@@ -4,8 +4,7 @@
     if that fails      `attach_table` and `resume`
     the new process    `receive_connections`
 
-A *line* is a Unix socket between an old and a new process. An *earlier process* is an old one that
-lingers to serve connections which could not move.
+An *earlier process* is an old one that lingers to serve connections which could not move.
 """
 
 import gc
@@ -56,12 +55,12 @@ class ServingHandover:
         self._next_table: tuple[StickTable, Callable[[], float]] | None = None
         """The stick table and its clock, from `attach_table` until `resume`."""
 
-    async def pause(self, lines: Sequence[socket]) -> None:
+    async def pause(self, sockets: Sequence[socket]) -> None:
         """Accept no clients; the stick table and its store are not used once this returns.
 
         Args:
-            lines: sockets to the next process, one for each of `Serving.processes`; none for a
-                release that has no `earlier_line`.
+            sockets: lead to the next process, one for each of `Serving.processes`; none for a
+                release that has no `control_channel`.
         """
         assert self.nursery is not None
         of_ended_workers = self._workers.ended_counters()
@@ -76,9 +75,9 @@ class ServingHandover:
                 ]
             )
 
-        own_line = lines[0] if lines else None
-        self._as_earlier = pause(self._plane, own_line, counters, self.nursery)
-        await self._workers.pause(lines[1:])
+        own_socket = sockets[0] if sockets else None
+        self._as_earlier = pause(self._plane, own_socket, counters, self.nursery)
+        await self._workers.pause(sockets[1:])
 
     def detach_table(self) -> None:
         """Ignore workers that still query the stick table, as its store is about to be closed."""
@@ -105,26 +104,28 @@ class ServingHandover:
             self._rooms.review_all()
 
     async def send_connections(
-        self, lines: Sequence[socket], *, timeout_s: float, lingers: bool = False
+        self, sockets: Sequence[socket], *, timeout_s: float, lingers: bool = False
     ) -> list[str]:
         """Hand over all connections after `pause`, and return the errors.
 
         Args:
-            lines: sockets to the processes that receive them; at least as many as this node has
+            sockets: lead to the processes that receive them; at least as many as this node has
                 processes that accept clients.
             timeout_s: how long exchanges may take to end.
             lingers: whether `linger` follows, for the connections that cannot move.
         """
         if self._workers.size:
-            return await self._workers.send_connections(lines, timeout_s=timeout_s, lingers=lingers)
-        channels = [FdChannel(line) for line in lines]
+            return await self._workers.send_connections(
+                sockets, timeout_s=timeout_s, lingers=lingers
+            )
+        channels = [FdChannel(sock) for sock in sockets]
         error = await carry_out(
-            self._plane, SendConnections(len(lines), timeout_s, lingers), channels
+            self._plane, SendConnections(len(sockets), timeout_s, lingers), channels
         )
         return [error] if error else []
 
     async def linger(self) -> EarlierProcess | None:
-        """Keep the old processes for connections that could not move; `pause` must have had lines.
+        """Keep the old processes for connections that could not move, after `pause` with sockets.
 
         Returns:
             This process as an `EarlierProcess`, whose `linger` the caller has to await; None if
@@ -142,9 +143,9 @@ class ServingHandover:
         gc.unfreeze()  # Not in workers, where a collection would copy the pages that they share.
         return self._as_earlier
 
-    async def receive_connections(self, number: int, line: socket) -> None:
-        """Take over the connections from `line`; processes take turns by `number`."""
+    async def receive_connections(self, number: int, sock: socket) -> None:
+        """Take over the connections from `sock`; processes take turns by `number`."""
         if self._workers.size:
-            self._workers.receive_connections(number, line)
+            self._workers.receive_connections(number, sock)
         else:
-            await handover.receive_connections(self._plane, FdChannel(line))
+            await handover.receive_connections(self._plane, FdChannel(sock))

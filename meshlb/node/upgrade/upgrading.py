@@ -1,13 +1,13 @@
 """An upgrade: a new process continues as this node, with its sockets and its connections.
 
-A *line* is a socket pair between two processes. The old and the new one send these messages:
+The old and the new process send these messages:
 
     new   hello     it runs, has a valid configuration, and is the same node
                     (or `faults` if not)
     old             accepts no clients, tells its cluster all that it knows, closes its store
     old   sockets   those that it listens on, and the state of the node, see `handoff`
-    old   earlier   a line to each of its processes, see `earlier_line`; only if `hello`
-                    names the version of these lines
+    old   earlier   a `control_channel` to each of its processes; only if `hello`
+                    names the version of these channels
     old   watched   which process the node's supervisor watches, see `supervision.signals`
     old   redis     its Redis clients, see `redis.upgrade.client_handover`
     old   flows …   its UDP flows, see `proxy.upgrade.flow_handover`; only if `hello` asks for them
@@ -16,7 +16,7 @@ A *line* is a socket pair between two processes. The old and the new one send th
     old   line …    sockets that connect each process that serves here with one there, and each of
                     those with at least one here; connections move over them, see
                     `proxy.upgrade.handover`
-    old   earlier   lines to the processes that former upgrades have left
+    old   earlier   control channels to the processes that former upgrades have left
     old   done      once nothing is left that could move
     new   goodbye   it owns everything now
                     (or `faults`, at any time: why it cannot continue)
@@ -60,7 +60,7 @@ from meshlb.node.upgrade.handoff import NodeState
 from meshlb.node.upgrade.new_program import NewProgram, upgrade_command
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from meshlb.store.directory import StoreDirectory
-from meshlb.workers.upgrade import earlier_line
+from meshlb.workers.upgrade import control_channel
 
 if TYPE_CHECKING:
     from meshlb.redis.upgrade.client_handover import ParkedClient
@@ -81,9 +81,9 @@ READY_S_MAX: Final = 60.0
 GOODBYE_S_MAX: Final = 20.0
 """The time limit from `done` to `goodbye`."""
 
-LINES_MAX: Final = 128
-"""The number of lines to one process. If more processes take over connections, some of them get
-only new clients."""
+HANDOVER_SOCKETS_MAX: Final = 128
+"""The number of handover sockets to one process. If more processes take over connections, some of
+them get only new clients."""
 
 REDIS_S_MAX: Final = 3.0
 """How long the commands of Redis clients that are in progress may take before the pause."""
@@ -193,7 +193,7 @@ async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
         if hello.what == "hello":
             successor.admin = hello.payload.get("admin")
             successor.redis_abilities = {each for each in ABILITIES if hello.payload.get(each)}
-            successor.knows_earlier = earlier_line.VERSION in hello.payload.get("earlier", ())
+            successor.knows_earlier = control_channel.VERSION in hello.payload.get("earlier", ())
             successor.takes_flows = successor.knows_earlier and "flows" in hello.payload
             successor.keeps_watchdog = "watchdog" in hello.payload
         if hello.what == "faults":
@@ -243,17 +243,17 @@ class Successor:
         self.admin: str | None = None
         self.redis_abilities: set[str] = set()
         self.knows_earlier = self.takes_flows = self.keeps_watchdog = False
-        self._its_lines: list[socket.socket] = []
+        self._its_control_sockets: list[socket.socket] = []
 
     @property
     def pid(self) -> int:
         """The process id."""
         return self.program.pid
 
-    def open_lines(self, count: int) -> list[socket.socket]:
+    def open_control_sockets(self, count: int) -> list[socket.socket]:
         """Return `count` sockets to the new process; none if `knows_earlier` is false."""
         pairs = [socket.socketpair() for _ in range(count if self.knows_earlier else 0)]
-        self._its_lines = [theirs for _, theirs in pairs]
+        self._its_control_sockets = [theirs for _, theirs in pairs]
         return [ours for ours, _ in pairs]
 
     async def take_over(
@@ -286,13 +286,15 @@ class Successor:
             ready = await self._make_ready(serving, sockets, others)
             log.info("upgrade: the new process is serving", pid=self.pid)
             deadline = trio.current_time() + timeout_s
-            lines = await self._connect(serving.accepting_processes, ready.payload["hands"])
+            handover_sockets = await self._connect(
+                serving.accepting_processes, ready.payload["hands"]
+            )
             lingers = self.knows_earlier
             hindered = await serving.handover.send_connections(
-                lines, timeout_s=timeout_s, lingers=lingers
+                handover_sockets, timeout_s=timeout_s, lingers=lingers
             )
             if lingers:
-                await self._send_lines(await serving.earlier.next_lines())
+                await self._send_control_sockets(await serving.earlier.next_control_sockets())
             await self._channel.send(FdMessage("done"))
             with trio.fail_after(GOODBYE_S_MAX):
                 await self._hear("goodbye")
@@ -326,7 +328,7 @@ class Successor:
             with trio.fail_after(READY_S_MAX):
                 await self._channel.send(sockets)
                 if self.knows_earlier:
-                    await self._send_lines(self._its_lines)
+                    await self._send_control_sockets(self._its_control_sockets)
                 for message in (*others, *flows):
                     await self._channel.send(message)
                 ready = await self._hear("ready")
@@ -337,9 +339,9 @@ class Successor:
             message.close()
         return ready
 
-    async def _send_lines(self, lines: Sequence[socket.socket]) -> None:
-        """Send the other ends of `earlier_line`s, and close them here."""
-        message = FdMessage("earlier", None, lines)
+    async def _send_control_sockets(self, sockets: Sequence[socket.socket]) -> None:
+        """Send the other ends of `control_channel`s, and close them here."""
+        message = FdMessage("earlier", None, sockets)
         try:
             await self._channel.send(message)
         finally:
@@ -355,25 +357,25 @@ class Successor:
         return message
 
     async def _connect(self, here: int, there: int) -> list[socket.socket]:
-        """Create the lines for moving connections; `here` and `there` count the processes."""
-        lines: list[socket.socket] = []
+        """Create the sockets for moving connections; `here` and `there` count the processes."""
+        sockets: list[socket.socket] = []
         try:
-            for number in range(max(here, min(there, LINES_MAX))):
+            for number in range(max(here, min(there, HANDOVER_SOCKETS_MAX))):
                 ours, theirs = socket.socketpair()
-                lines.append(ours)
+                sockets.append(ours)
                 with theirs:
                     await self._channel.send(FdMessage("line", number, [theirs]))
         except BaseException:
-            for line in lines:
-                line.close()
+            for sock in sockets:
+                sock.close()
             raise
-        return lines
+        return sockets
 
     async def give_up(self) -> int:
         """Kill the process unless it has ended, and return its exit status."""
         self._channel.close()
-        while self._its_lines:
-            self._its_lines.pop().close()
+        while self._its_control_sockets:
+            self._its_control_sockets.pop().close()
         with trio.CancelScope(shield=True):
             status = await self.program.end()
         return status
@@ -406,15 +408,15 @@ class NodeHandoff:
     """The handover, from the point of view of the new process.
 
     Attributes:
-        earlier_lines: after `claim`, the lines to the previous process and its workers; releases
-            up to 0.2.0.dev0 send them later.
+        control_sockets: after `claim`, the sockets to the previous process and its workers;
+            releases up to 0.2.0.dev0 send them later.
         redis_clients: after `claim`, the clients that move; those of releases up to 0.2.0.dev0 are
             read later.
     """
 
     def __init__(self, channel: FdChannel) -> None:
         self._channel = channel
-        self.earlier_lines: Sequence[socket.socket] = ()
+        self.control_sockets: Sequence[socket.socket] = ()
         self.redis_clients: Sequence[ParkedClient] = ()
         self._flows: list[FdMessage] = []
         self._watched: FdMessage | None = None
@@ -453,14 +455,14 @@ class NodeHandoff:
             "named": True,
             "flows": True,
             "watchdog": True,
-            "earlier": [earlier_line.VERSION],
+            "earlier": [control_channel.VERSION],
         }
         await self._channel.send(FdMessage("hello", hello))
         sockets = await self._channel.expect("sockets")
         self._will_be_named = sockets.payload.get("names", False)
         self._could_merge_names = sockets.payload.get("room_names", False)
         if sockets.payload.get("earlier"):
-            self.earlier_lines = (await self._channel.expect("earlier")).sockets
+            self.control_sockets = (await self._channel.expect("earlier")).sockets
             self._watched = await self._channel.expect("watched")
             # Subscribers have to be here before any client can publish.
             self.redis_clients = _clients_in(await self._channel.expect("redis"))
@@ -470,8 +472,8 @@ class NodeHandoff:
 
     def equip(self, serving: Serving) -> None:
         """Give `serving`, which accepts no clients yet, the earlier processes and the UDP flows."""
-        for line in self.earlier_lines:
-            serving.earlier.adopt(line)
+        for sock in self.control_sockets:
+            serving.earlier.adopt(sock)
         flows, self._flows = self._flows, []
         adopt_flows(serving.plane, flows)
         if not self._could_merge_names:
@@ -516,8 +518,8 @@ class NodeHandoff:
                     elif message.what == "redis":
                         redis.adopt(_clients_in(message))
                     elif message.what == "earlier":
-                        for line in message.sockets:
-                            serving.earlier.adopt(line)
+                        for sock in message.sockets:
+                            serving.earlier.adopt(sock)
                 await is_known.wait()
                 await self._channel.send(FdMessage("goodbye"))
             except HandOverError as error:

@@ -3,7 +3,7 @@
 Suppose a login is in progress when the old process leaves the cluster and closes its stick table.
 The session in the response still has to be pinned. So pools use this wrapper, which normally just
 calls the real table. While *paused*, it queues each claim and look-up as a `PinQuestion`. The new
-process answers these (see `meshlb.workers.upgrade.earlier_line`), or this process does after
+process answers these (see `meshlb.workers.upgrade.control_channel`), or this process does after
 rejoining, if the upgrade fails. An unanswered question is asked again, which is safe: a second
 claim of a key finds the pin of the first.
 

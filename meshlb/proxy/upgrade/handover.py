@@ -5,16 +5,16 @@ without that confirmation, it continues here. A client moves between two request
 received of the next one. A tunnel moves with the bytes read and not yet forwarded, so none is lost
 or reordered. TLS connections stay, since their keys are in this process; see `staying_connections`.
 
-The old process (giver) and the new one (taker) exchange these messages over a socket, the *line*:
+The old process (giver) and the new one (taker) exchange these messages over an `FdChannel`:
 
     giver   keep              the sockmaps that tunnels of releases up to 0.5.0 are in
             load, load …      some connections; each once the one before has been taken
     taker   taken, taken …
     giver   done
 
-Each giver may have lines to several takers, and each taker from several givers. If a line breaks,
-nothing is lost: the unconfirmed connections continue in the giver, and move over another line. The
-code that exchanges these messages must not depend on the content of a load.
+Each giver may have channels to several takers, and each taker from several givers. If a channel
+breaks, nothing is lost: the unconfirmed connections continue in the giver, and move over another
+channel. The code that exchanges these messages must not depend on the content of a load.
 
 The giver calls `pause` and `send_connections`, and `resume` if the upgrade fails. The taker calls
 `receive_connections`. Each message is an `FdMessage`. A *load* is a batch of connections: their
@@ -352,20 +352,20 @@ log = structlog.get_logger()
 
 
 async def send_connections(
-    plane: DataPlane, lines: Iterable[FdChannel], *, timeout_s: float, lingers: bool = False
+    plane: DataPlane, channels: Iterable[FdChannel], *, timeout_s: float, lingers: bool = False
 ) -> None:
     """Hand over every connection of `plane`, which is paused, as soon as it can move.
 
     Args:
         plane: clients that are left in it at the end may be closed with it.
-        lines: lead to the takers, which get one load each in turn; closed at the end.
+        channels: lead to the takers, which get one load each in turn; closed at the end.
         timeout_s: how long to wait for exchanges to end.
         lingers: this process goes on serving the rest; otherwise WebSockets get a Close frame.
 
     Raises:
-        HandOverError: no line is left; connections that have not moved are still here.
+        HandOverError: no channel is left; connections that have not moved are still here.
     """
-    giver = _Giver(plane, lines)
+    giver = _Giver(plane, channels)
     goodbye = WebSocketClosing(CloseCode.SERVICE_RESTART)
     deadline = trio.current_time() + (min(timeout_s, MOVE_S_MAX) if lingers else timeout_s)
     try:
@@ -388,71 +388,71 @@ async def send_connections(
 
 
 class _Giver:
-    def __init__(self, plane: DataPlane, lines: Iterable[FdChannel]) -> None:
+    def __init__(self, plane: DataPlane, channels: Iterable[FdChannel]) -> None:
         self._plane = plane
-        self._lines = deque(lines)
-        share = math.ceil(count(plane) / max(len(self._lines), 1))
+        self._channels = deque(channels)
+        share = math.ceil(count(plane) / max(len(self._channels), 1))
         self.load_size = min(max(share, 1), MOVES_PER_MESSAGE_MAX)
         """The connections per message, few enough that every taker gets some."""
         self.moved = 0
 
     async def prepare(self) -> None:
         sockmaps = dict(self._plane.tunnels.sockmaps)  # Their last tunnels may end meanwhile.
-        for line in list(self._lines):
+        for channel in list(self._channels):
             try:
-                await line.send(_packed_sockmaps(sockmaps))
+                await channel.send(_packed_sockmaps(sockmaps))
             except HandOverError as error:
-                self._drop(line, error)
+                self._drop(channel, error)
 
     async def send(self, load: HandoverLoad) -> None:
-        """Send `load` over the line whose turn it is. Put it back if the line fails."""
-        line = self._lines[0]
+        """Send `load` over the channel whose turn it is. Put it back if the channel fails."""
+        channel = self._channels[0]
         try:
             with trio.fail_after(TAKE_S_MAX):
-                await line.send(FdMessage("load", load.states, load.sockets))
-                await line.expect("taken")
+                await channel.send(FdMessage("load", load.states, load.sockets))
+                await channel.expect("taken")
         except (HandOverError, trio.TooSlowError) as error:
             load.put_back()
-            self._drop(line, error)
+            self._drop(channel, error)
             return
         except BaseException:
             load.put_back()
             raise
         load.left()
         self.moved += len(load.states)
-        self._lines.rotate(-1)
+        self._channels.rotate(-1)
 
     async def finish(self) -> None:
-        for line in self._lines:
+        for channel in self._channels:
             with contextlib.suppress(HandOverError):  # The taker has everything that it was given.
-                await line.send(FdMessage("done"))
+                await channel.send(FdMessage("done"))
 
-    def _drop(self, line: FdChannel, error: Exception) -> None:
+    def _drop(self, channel: FdChannel, error: Exception) -> None:
         reason = str(error) or "it took too long"
         log.warning("lost contact with a process that was taking over connections", reason=reason)
-        line.close()
-        self._lines.remove(line)
-        if not self._lines:
+        channel.close()
+        self._channels.remove(channel)
+        if not self._channels:
             raise HandOverError(
                 f"no process is left to take over the connections: {reason}"
             ) from error
 
     def close(self) -> None:
-        for line in self._lines:
-            line.close()
+        for channel in self._channels:
+            channel.close()
 
 
-async def receive_connections(plane: DataPlane, line: FdChannel) -> None:
-    """Continue in `plane` with all connections that arrive. Close the line at the end."""
+async def receive_connections(plane: DataPlane, channel: FdChannel) -> None:
+    """Continue in `plane` with all connections that arrive. Close the channel at the end."""
     sockmaps: list[Sockmap] = []
     try:
-        while (message := await line.receive()).what != "done":
+        while (message := await channel.receive()).what != "done":
             if message.what == "keep":
                 sockmaps += _adopt_sockmaps(plane, message)
             elif message.what == "load":
                 unpack(plane, message.payload, message.sockets)
-                await line.send(FdMessage("taken"))
+                await channel.send(FdMessage("taken"))
     except HandOverError as error:
         log.warning("a process ended while handing over its connections", reason=str(error))
     finally:
-        line.close()
+        channel.close()

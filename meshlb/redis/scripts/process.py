@@ -68,23 +68,23 @@ class _GoneError(Exception):
     """The node has ended."""
 
 
-class _Line:
+class _Channel:
     """The connection to the node."""
 
-    def __init__(self, line: socket.socket) -> None:
-        self._line = line
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
         self._unpacker = msgpack.Unpacker(max_buffer_size=2**31 - 1, unicode_errors="replace")
         self._pack = msgpack.Packer(unicode_errors="replace").pack
 
     def send(self, message: Any) -> None:
-        self._line.sendall(self._pack(message))
+        self._sock.sendall(self._pack(message))
 
     def receive(self) -> Any:
         """Return the next message from the node."""
         while True:
             for message in self._unpacker:
                 return message
-            chunk = self._line.recv(CHUNK_BYTES)
+            chunk = self._sock.recv(CHUNK_BYTES)
             if not chunk:
                 raise _GoneError
             self._unpacker.feed(chunk)
@@ -93,8 +93,8 @@ class _Line:
 class _Runner:
     """Runs one script after the other."""
 
-    def __init__(self, line: _Line) -> None:
-        self._line = line
+    def __init__(self, channel: _Channel) -> None:
+        self._channel = channel
         self._lua = Interpreter()
         self._posted: list[list[bytes]] = []
         self._posted_bytes = 0
@@ -102,7 +102,7 @@ class _Runner:
     def serve(self) -> None:
         """Run the scripts that the node sends, until the node ends."""
         while True:
-            job = self._line.receive()
+            job = self._channel.receive()
             if job is None:
                 continue
             signal.setitimer(signal.ITIMER_PROF, CPU_S_MAX)
@@ -114,7 +114,7 @@ class _Runner:
             signal.setitimer(signal.ITIMER_REAL, 0)
             if self._posted:
                 message["posted"] = self._take_posted()
-            self._line.send(message)
+            self._channel.send(message)
             if self._lua.memory_bytes > LUA_BYTES_MAX:
                 self._lua = Interpreter()
                 gc.collect()
@@ -122,8 +122,8 @@ class _Runner:
     def _run(self, name: bytes, *job: Any) -> Answer:
         """Run a script, or only compile it if `job` is empty."""
         if not self._lua.knows(name):
-            self._line.send(None)
-            text = self._line.receive()
+            self._channel.send(None)
+            text = self._channel.receive()
             if text is None:
                 raise ScriptAbortedError
             self._lua.load(name, text)
@@ -143,8 +143,8 @@ class _Runner:
         return posted
 
     def _call(self, request: list[bytes] | None) -> Answer:
-        self._line.send([*self._take_posted(), request])
-        answer = self._line.receive()
+        self._channel.send([*self._take_posted(), request])
+        answer = self._channel.receive()
         if answer is None:
             raise ScriptAbortedError
         return answer[0]
@@ -156,8 +156,8 @@ def main() -> None:
     # Unlike 0, a limit of 1 also keeps the kernel from piping a core to a handler.
     with suppress(ValueError):  # A hard limit of 0 cannot be raised.
         resource.setrlimit(resource.RLIMIT_CORE, (1, 1))
-    with socket.socket(fileno=0) as line, suppress(_GoneError, OSError):
-        _Runner(_Line(line)).serve()
+    with socket.socket(fileno=0) as sock, suppress(_GoneError, OSError):
+        _Runner(_Channel(sock)).serve()
 
 
 if __name__ == "__main__":

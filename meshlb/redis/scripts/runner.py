@@ -169,16 +169,16 @@ _BUDGET: Final = _Budget()
 class _Readable(Pending):
     """Waits for the next message of a process, for at most `timeout_s`."""
 
-    def __init__(self, line: socket.socket, timeout_s: float = math.inf) -> None:
-        self._line, self._timeout_s = line, timeout_s
+    def __init__(self, sock: socket.socket, timeout_s: float = math.inf) -> None:
+        self._sock, self._timeout_s = sock, timeout_s
 
     async def wait(self) -> None:
         with trio.move_on_after(self._timeout_s):
-            await trio.lowlevel.wait_readable(self._line)
+            await trio.lowlevel.wait_readable(self._sock)
 
     def block(self) -> None:
         poll = select.poll()
-        poll.register(self._line, select.POLLIN)
+        poll.register(self._sock, select.POLLIN)
         poll.poll(None if math.isinf(self._timeout_s) else self._timeout_s * 1_000)
 
 
@@ -198,7 +198,7 @@ class _Process:
             OSError: the machine cannot start a process at present.
         """
         self.has_ended = self.is_left = self._has_started = False
-        self._line, theirs = socket.socketpair()
+        self._sock, theirs = socket.socketpair()
         paths = [str(Path(meshlb.__file__).parents[1]), *filter(None, sys.path)]
         python, kept = child_python("-P", "-S", "-B")
         null = os.open(os.devnull, os.O_RDWR)
@@ -219,15 +219,15 @@ class _Process:
                 setsigdef=[signal.SIGALRM, signal.SIGPROF],
             )
         except BaseException:
-            self._line.close()
+            self._sock.close()
             raise
         finally:
             theirs.close()
             os.close(null)
         # The kernel keeps the time limits: a poll before each read would double its cost.
-        self._line.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _timeval(TURN_S))
-        self._line.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _timeval(SEND_S_MAX))
-        self.readable = _Readable(self._line)
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _timeval(TURN_S))
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _timeval(SEND_S_MAX))
+        self.readable = _Readable(self._sock)
         self._pack = msgpack.Packer(unicode_errors="replace").pack
         self._unpacker = msgpack.Unpacker(
             max_buffer_size=MESSAGE_BYTES_MAX, unicode_errors="replace", strict_map_key=False
@@ -236,7 +236,7 @@ class _Process:
     def send(self, message: Any) -> None:
         """Send a message; raises `_EndedError`, as `receive` does."""
         try:
-            self._line.sendall(self._pack(message))
+            self._sock.sendall(self._pack(message))
         except OSError as error:
             raise _EndedError from error
 
@@ -247,7 +247,7 @@ class _Process:
                 for message in self._unpacker:
                     self._has_started = True
                     return message
-                chunk = self._line.recv(CHUNK_BYTES)
+                chunk = self._sock.recv(CHUNK_BYTES)
                 if not chunk:
                     raise _EndedError
                 self._unpacker.feed(chunk)
@@ -277,20 +277,20 @@ class _Process:
                 yield self.readable
                 until = time.perf_counter() + SETTLE_S_MAX
             elif (left_s := until - time.perf_counter()) > 0:
-                yield _Readable(self._line, left_s)
+                yield _Readable(self._sock, left_s)
             else:
                 raise _EndedError
 
     def disconnect(self) -> None:
         """Close the socket to the process, which then exits."""
-        self._line.close()
+        self._sock.close()
 
     def end(self) -> int:
         """Kill the process if it still runs; return its exit code (negative for a signal)."""
         if self.has_ended:
             return 0
         self.has_ended = True
-        self._line.close()
+        self._sock.close()
         os.kill(self._pid, signal.SIGKILL)
         return os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
 

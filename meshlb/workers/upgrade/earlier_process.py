@@ -2,13 +2,12 @@
 
 For example, a WebSocket over TLS cannot move. Its worker (or the node, if it had no workers) stays
 as an *earlier process*, without listening sockets, store or membership. It reports its connections
-to the node's current process, and asks that for pins and access decisions (`earlier_line`). The
+to the node's current process, and asks that for pins and access decisions (`control_channel`). The
 reports begin when it stops accepting clients, while the upgrade may still fail.
 
 `pause` starts `run`, which reports during the handover. Then the caller either calls `give_up`, or
-`linger`, after which `_serve_rest` runs until the last connection has ended. The *line* is the
-socket to the current process; `earlier_line` lists its messages. An *admission* is what access
-rules know about a client, and a *verdict* is the current process's decision on it.
+`linger`, after which `_serve_rest` runs until the last connection has ended. An *admission* is what
+access rules know about a client, and a *verdict* is the current process's decision on it.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -39,7 +38,7 @@ from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade.staying_connections import BackendPlace, LoginTerms, StayingConnections
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
 from meshlb.tunnel.room_register import RoomPlace
-from meshlb.workers.upgrade.earlier_line import PART, EarlierLine
+from meshlb.workers.upgrade.control_channel import PART, ControlChannel
 from meshlb.workers.upgrade.pin_questions import note_answers, pack_questions
 
 REPORT_EVERY_S: Final = 0.25
@@ -69,7 +68,7 @@ log = structlog.get_logger()
 
 def pause(
     plane: DataPlane,
-    line: socket.socket | None,
+    control_socket: socket.socket | None,
     counters: Callable[[], WorkerCounters],
     nursery: trio.Nursery,
 ) -> "EarlierProcess | None":
@@ -77,15 +76,16 @@ def pause(
 
     Args:
         plane: the data plane of this process.
-        line: the socket to the next process; None if its release (up to 0.2.0.dev0) offers none.
+        control_socket: the socket to the next process; None if its release (up to 0.2.0.dev0)
+            offers none.
         counters: returns what this process has counted since its start.
         nursery: runs the reports.
     """
     handover.pause(plane)
-    if line is None:
+    if control_socket is None:
         plane.table.ask_again(is_unheard=True)
         return None
-    earlier = EarlierProcess(plane, line, counters)
+    earlier = EarlierProcess(plane, control_socket, counters)
     nursery.start_soon(earlier.run)
     return earlier
 
@@ -94,14 +94,17 @@ class EarlierProcess:
     """Serves and reports the connections that remain in a data plane paused for an upgrade."""
 
     def __init__(
-        self, plane: DataPlane, line: socket.socket, counters: Callable[[], WorkerCounters]
+        self,
+        plane: DataPlane,
+        control_socket: socket.socket,
+        counters: Callable[[], WorkerCounters],
     ) -> None:
-        """Own `line`; see `pause`. The caller runs `plane`."""
+        """Own `control_socket`; see `pause`. The caller runs `plane`."""
         self._plane, self._counters = plane, counters
         self._lingering = StayingConnections(plane)
-        self._line = EarlierLine(line)
+        self._channel = ControlChannel(control_socket)
         self._next: socket.socket | None = None
-        """The line to use once this one closes, after a further upgrade."""
+        """The channel to use once this one closes, after a further upgrade."""
         self._is_replaced, self._has_ended = trio.Event(), trio.Event()
         self._since, self._paused_at = math.inf, time.monotonic()
         self._counts: dict[str, Any] | None = None
@@ -125,7 +128,7 @@ class EarlierProcess:
 
     def give_up(self) -> None:
         """Stop reporting, as the upgrade has failed."""
-        self._line.close()
+        self._channel.close()
         self._scope.cancel()
 
     async def linger(self) -> None:
@@ -142,7 +145,7 @@ class EarlierProcess:
                 await self._report_handover()
                 if handover.is_empty(self._plane):
                     await self._report_last()
-                    self._line.close()
+                    self._channel.close()
                 else:
                     await self._serve_rest()
                 self._scope.cancel()
@@ -154,7 +157,7 @@ class EarlierProcess:
         """Report the connections that have not moved yet, until the handover is complete."""
         self._report_counters()
         while not self._is_replaced.is_set():
-            if self._line.is_flushed or self._holding is None:
+            if self._channel.is_flushed or self._holding is None:
                 with Contained(PART):
                     self._report_holding(logins=[])
             with trio.move_on_after(handover.SWEEP_S):
@@ -186,16 +189,16 @@ class EarlierProcess:
         with trio.move_on_after(FLUSH_S_MAX):
             while True:
                 await trio.sleep(handover.SWEEP_S)
-                if self._line.is_flushed:
+                if self._channel.is_flushed:
                     return
 
     async def _pass_questions(self) -> None:
         """Send the claims and look-ups of requests to the node, many at a time if it is slow."""
         while True:
             questions = await self._plane.table.take_questions()
-            self._line.put("questions", questions=pack_questions(questions))
+            self._channel.put("questions", questions=pack_questions(questions))
             await trio.lowlevel.checkpoint()
-            while not self._line.is_flushed:  # noqa: ASYNC110 - the line has no event for it
+            while not self._channel.is_flushed:  # noqa: ASYNC110 - the channel has no event for it
                 await trio.sleep(FLUSH_POLL_S)
 
     async def _drain_when_told(self) -> None:
@@ -206,11 +209,11 @@ class EarlierProcess:
         """Handle messages from the node's current process, switching sockets at each upgrade."""
         while True:
             # A stopping node waits for this socket to close; then systemd kills whatever is left.
-            await self._line.run(self._handle, until_exit=True)
+            await self._channel.run(self._handle, until_exit=True)
             await self._is_replaced.wait()
             if self._next is None:
                 break
-            self._line, self._next = EarlierLine(self._next), None
+            self._channel, self._next = ControlChannel(self._next), None
             self._is_reviewed = False
             self._greet()
             self._plane.table.ask_again()
@@ -222,14 +225,14 @@ class EarlierProcess:
 
     def _greet(self) -> None:
         age_s = trio.current_time() - self._since
-        self._line.put("hello", pid=os.getpid(), version=__version__, age_s=age_s)
+        self._channel.put("hello", pid=os.getpid(), version=__version__, age_s=age_s)
         self._holding, self._renew_at = None, -math.inf
         self._asked.clear()
         self._plane.tunnels.rooms.start_over()
         self._report()
 
     def _report(self) -> None:
-        if self._line.is_flushed or self._holding is None:  # Reports must not pile up.
+        if self._channel.is_flushed or self._holding is None:  # Reports must not pile up.
             # Access depends on this and on `_ask`, so their failure ends the process.
             self._report_holding(logins=list(self._lingering.logins()))
             self._report_counters()
@@ -242,7 +245,7 @@ class EarlierProcess:
     def _report_bugs(self) -> None:
         for part, error, frames, times, last_at in bugs.take():
             if last_at >= self._paused_at:  # The upgrade has ended the older ones.
-                self._line.put("bug", part=part, error=error, frames=frames, times=times)
+                self._channel.put("bug", part=part, error=error, frames=frames, times=times)
 
     def _report_holding(self, *, logins: list[LoginTerms]) -> None:
         listeners, backends = self._lingering.connections(), self._lingering.backends()
@@ -253,20 +256,20 @@ class EarlierProcess:
         holding["tunnels"] = self._plane.tunnels.counts(self._plane.pools.values())
         if holding != self._holding:
             self._holding = holding
-            self._line.put("holding", **holding)
+            self._channel.put("holding", **holding)
         for report in self._plane.tunnels.rooms.take_reports():
-            self._line.put("rooms", **report._asdict())
+            self._channel.put("rooms", **report._asdict())
 
     def _report_counters(self) -> None:
         with Contained(PART):
             before, self._counts = self._counts, self._counters().pack()
             if before != self._counts:
-                self._line.put("counted", counts=growth(before, self._counts))
+                self._channel.put("counted", counts=growth(before, self._counts))
 
     def _report_sessions(self) -> None:
         keys = list(self._lingering.sessions().items())
         for start in range(0, len(keys), SESSIONS_AT_A_TIME_MAX):
-            self._line.put("sessions", keys=keys[start : start + SESSIONS_AT_A_TIME_MAX])
+            self._channel.put("sessions", keys=keys[start : start + SESSIONS_AT_A_TIME_MAX])
         pause_s = min([RENEW_S_MAX, *(ttl_s / RENEWALS_PER_TTL for _, ttl_s in keys)])
         self._renew_at = trio.current_time() + pause_s
 
@@ -276,7 +279,7 @@ class EarlierProcess:
             return
         if questions := self._lingering.take_questions():
             self._asked.append(questions)
-            self._line.put("judge", admissions=[(name, each.pack()) for name, each in questions])
+            self._channel.put("judge", admissions=[(name, each.pack()) for name, each in questions])
         elif self._has_refusals:
             self._has_refusals = False
             self._lingering.review()
@@ -287,7 +290,7 @@ class EarlierProcess:
         payload = message.payload
         match message.what:
             case "review":
-                # The first review on a line says whether its process answers questions about pins.
+                # The first review on a channel says whether questions about pins get answers.
                 if not (self._is_reviewed or payload.get("answers_questions")):
                     self._plane.table.ask_again(is_unheard=True)
                 self._is_reviewed = True
@@ -355,7 +358,7 @@ class EarlierProcess:
         answer = {"number": payload["number"], "is_busy": is_busy}
         if payload.get("counts"):
             answer["lasting"] = dict(await clients.count_lasting(payload["for_s"]))
-        self._line.put("answer", **answer)
+        self._channel.put("answer", **answer)
 
     async def _leave(self, payload: dict[str, Any]) -> None:
         hosts, within_s = payload["hosts"], payload["within_s"]
@@ -363,7 +366,7 @@ class EarlierProcess:
             await address_draining.cut_addresses(self._plane, hosts, delivery_s=within_s)
         else:
             await address_draining.drain_addresses(self._plane, hosts, timeout_s=within_s)
-        self._line.put("answer", number=payload["number"], is_busy=False)
+        self._channel.put("answer", number=payload["number"], is_busy=False)
 
 
 async def _give_memory_back() -> None:

@@ -1,6 +1,6 @@
 """Encodes the pin look-ups and claims that an old process sends to the new one in an upgrade.
 
-The old process has given up the store. These lists are a part of the `earlier_line` protocol:
+The old process has given up the store. These lists are a part of the `control_channel` protocol:
 
     question   [number, verb, key, proposal or nil, epoch or nil]
     proposal   [pool, backend, rule, ttl_s, max_age_s or nil, moved_from, moved_from_epoch,

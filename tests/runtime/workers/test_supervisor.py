@@ -452,11 +452,11 @@ async def test_connections_that_nobody_takes_stay_where_they_are(tmp_path, nurse
         await answer(team, nursery)
         clients = await clients_at_every_worker(team)
         await team.serving.handover.pause(())
-        lines = [socket.socketpair() for _ in range(3)]
-        for _, theirs in lines:
+        pairs = [socket.socketpair() for _ in range(3)]
+        for _, theirs in pairs:
             theirs.close()
         hindered = await team.serving.handover.send_connections(
-            [ours for ours, _ in lines], timeout_s=5
+            [ours for ours, _ in pairs], timeout_s=5
         )
         assert len(hindered) == 2
         assert "no process is left" in hindered[0]

@@ -88,7 +88,7 @@ def test_another_process_takes_the_place_of_one_that_is_gone(member):
     will.write([], b"first", [place_of(member)])
     os.kill(will._pid, signal.SIGKILL)
     deadline = time.monotonic() + 60.0
-    while time.monotonic() < deadline and will._line is not None:
+    while time.monotonic() < deadline and will._sock is not None:
         will.write([], b"next", [place_of(member)])
         time.sleep(0.01)
     will.write([], b"last", [place_of(member)])

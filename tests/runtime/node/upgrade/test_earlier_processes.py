@@ -31,49 +31,49 @@ async def running(directory: Path) -> AsyncIterator[tuple[EarlierProcesses, Data
 
 
 async def greeted(earlier: EarlierProcesses, *, age_s: float = 0.0) -> FdChannel:
-    line, there = FdChannel.pair()
+    channel, there = FdChannel.pair()
     earlier.adopt(there)
-    await line.send(FdMessage("hello", {"pid": 7, "version": "0.2.0", "age_s": age_s}))
-    await line.expect("review")
-    return line
+    await channel.send(FdMessage("hello", {"pid": 7, "version": "0.2.0", "age_s": age_s}))
+    await channel.expect("review")
+    return channel
 
 
 @pytest.mark.plants_bug
 async def test_reports_count_until_one_is_malformed_and_unknown_parts_are_ignored(tmp_path):
     async with running(tmp_path) as (earlier, plane):
         backend = plane.pools["app"].backends["s1"]
-        line = await greeted(earlier)
+        channel = await greeted(earlier)
         backends = [[["app", "s1", str(backend.address)], 3], [["app", "s1", "10.0.0.1:1"], 5]]
         holding = {"listeners": {"web": [1, 2]}, "backends": backends, "logins": [], "more": 1}
         counts = {"proxy": {"relayed_up_bytes": 9, "unknown": 1, "retries": "of another form"}}
-        await line.send(FdMessage("unknown"))
-        await line.send(FdMessage("counted", {"counts": counts}))
-        await line.send(FdMessage("holding", holding))
+        await channel.send(FdMessage("unknown"))
+        await channel.send(FdMessage("counted", {"counts": counts}))
+        await channel.send(FdMessage("holding", holding))
         await eventually(lambda: backend.in_use == 3)
         assert earlier.counters().tunnels == 2
-        await line.send(FdMessage("holding", {"listeners": 1}))
+        await channel.send(FdMessage("holding", {"listeners": 1}))
         await eventually(lambda: not earlier.all)
         counters = earlier.counters()
         assert (backend.in_use, counters.tunnels, counters.proxy.relayed_up_bytes) == (0, 0, 9)
-        line.close()
+        channel.close()
 
 
 @pytest.mark.skipif(not allow_descriptors(4 * PROCESSES_MAX), reason="`ulimit -Hn` is too low")
 async def test_the_oldest_of_too_many_processes_is_stopped(tmp_path):
     async with running(tmp_path) as (earlier, _):
-        lines = [await greeted(earlier, age_s=3_600)]
-        lines += [await greeted(earlier) for _ in range(PROCESSES_MAX)]
-        assert (await lines[0].expect("stop")).payload == {"within_s": 10}
+        channels = [await greeted(earlier, age_s=3_600)]
+        channels += [await greeted(earlier) for _ in range(PROCESSES_MAX)]
+        assert (await channels[0].expect("stop")).payload == {"within_s": 10}
         assert sum(each.is_stopping for each in earlier.all) == 1
-        for line in lines:
-            line.close()
+        for channel in channels:
+            channel.close()
 
 
 async def test_a_process_that_never_answers_holds_up_neither_a_question_nor_a_stop(
     tmp_path, mock_clock
 ):
     async with running(tmp_path) as (earlier, _):
-        line, there = FdChannel.pair()
+        channel, there = FdChannel.pair()
         earlier.adopt(there)  # Without a `hello` it has no process id that could be killed.
         (process,) = earlier.all
         mock_clock.autojump_threshold = 0
@@ -81,30 +81,30 @@ async def test_a_process_that_never_answers_holds_up_neither_a_question_nor_a_st
             assert not await earlier.ask("long", timeout_s=0)
             await earlier.stop(timeout_s=0)
         assert process.gone_by <= time.monotonic() + EXIT_S_MAX
-        line.close()
+        channel.close()
 
 
 async def test_a_process_that_does_not_read_does_not_hold_up_the_next_upgrade(tmp_path, mock_clock):
     async with running(tmp_path) as (earlier, _):
-        line, there = FdChannel.pair()
+        channel, there = FdChannel.pair()
         earlier.adopt(there)
         for _ in range(100):
-            earlier.all[0].line.put("unknown", filling=bytes(30_000))
+            earlier.all[0].channel.put("unknown", filling=bytes(30_000))
         mock_clock.autojump_threshold = 0
         with trio.fail_after(ANSWER_S_MAX + 1):
-            (following,) = await earlier.next_lines()
+            (following,) = await earlier.next_control_sockets()
         mock_clock.autojump_threshold = float("inf")
-        while (message := await line.receive()).what != "next":
+        while (message := await channel.receive()).what != "next":
             pass
         message.close()
         following.close()
-        line.close()
+        channel.close()
 
 
 async def test_a_process_stays_for_a_day_by_default(tmp_path):
     async with running(tmp_path) as (earlier, _):
-        lines = [await greeted(earlier, age_s=age_s) for age_s in (86_000, 86_400)]
-        await lines[1].expect("stop")
+        channels = [await greeted(earlier, age_s=age_s) for age_s in (86_000, 86_400)]
+        await channels[1].expect("stop")
         assert sum(each.is_stopping for each in earlier.all) == 1
-        for line in lines:
-            line.close()
+        for channel in channels:
+            channel.close()

@@ -19,7 +19,7 @@ from meshlb.node.upgrade.upgrading import (
     CONVERSATION,
     ENVIRONMENT,
     GOODBYE_S_MAX,
-    LINES_MAX,
+    HANDOVER_SOCKETS_MAX,
     READY_S_MAX,
     START_S_MAX,
     NodeHandoff,
@@ -223,15 +223,15 @@ async def test_a_program_that_says_nothing_is_given_up(tmp_path: Path, mock_cloc
 
 @pytest.mark.parametrize("is_ready", [False, True])
 async def test_a_successor_that_falls_silent_is_ended(autojump_clock, is_ready: bool) -> None:
-    """It also gets no more lines than the limit, however many it asks for."""
-    says = [FdMessage("ready", {"hands": LINES_MAX + 1})] if is_ready else []
+    """It also gets no more sockets than the limit, however many it asks for."""
+    says = [FdMessage("ready", {"hands": HANDOVER_SOCKETS_MAX + 1})] if is_ready else []
     closed = []
 
     async def receive() -> FdMessage:
         return says.pop() if says else await trio.sleep_forever()
 
-    async def send_connections(lines: list[socket.socket], **_: object) -> None:
-        closed.extend(line.close() for line in lines)
+    async def send_connections(sockets: list[socket.socket], **_: object) -> None:
+        closed.extend(sock.close() for sock in sockets)
 
     program = MagicMock(pid=0, end=AsyncMock())
     successor = Successor(program, MagicMock(send=AsyncMock(), receive=receive))
@@ -243,4 +243,4 @@ async def test_a_successor_that_falls_silent_is_ended(autojump_clock, is_ready: 
             serving, MagicMock(), MagicMock(), [], state=MagicMock(pack=dict), timeout_s=1
         )
     program.end.assert_awaited_once()
-    assert len(closed) == (LINES_MAX if is_ready else 0)
+    assert len(closed) == (HANDOVER_SOCKETS_MAX if is_ready else 0)

@@ -251,11 +251,11 @@ async def test_tunnels_over_tls_are_closed_with_1012_between_two_frames(tmp_path
         async with successor_of(rig) as successor:
             assert move(rig, successor) == 0
             await client.pass_to(backend, b"last")
-            line, there = FdChannel.pair()
+            channel, there = FdChannel.pair()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(migration.receive_connections, successor.plane, FdChannel(there))
                 nursery.start_soon(
-                    partial(migration.send_connections, rig.plane, [line], timeout_s=NEVER_S)
+                    partial(migration.send_connections, rig.plane, [channel], timeout_s=NEVER_S)
                 )
                 await client.hear(b"\x88\x02\x03\xf4")
                 await client.pass_to(backend, b"its answer")
@@ -340,11 +340,11 @@ async def test_a_crowd_is_handed_over_in_several_loads(rig: Rig):
 async def test_a_lingering_process_does_not_wait_long_to_move_a_busy_client(rig: Rig, unhurried):
     client, backend = await rig.asked()
     async with successor_of(rig) as successor, trio.open_nursery() as nursery:
-        line, there = FdChannel.pair()
+        channel, there = FdChannel.pair()
         nursery.start_soon(handover.receive_connections, successor.plane, FdChannel(there))
         unhurried.autojump_threshold, still_s = 0.001, unhurried.autojump_threshold
         with trio.fail_after(2 * handover.MOVE_S_MAX):
-            await handover.send_connections(rig.plane, [line], timeout_s=NEVER_S, lingers=True)
+            await handover.send_connections(rig.plane, [channel], timeout_s=NEVER_S, lingers=True)
         unhurried.autojump_threshold = still_s
         await backend.answer(client)
     rig.plane.use_table(rig.table, rig.table.now)

@@ -24,7 +24,7 @@ ROWS = struct.Struct("=8xQ80x")
 
 async def send_tunnels(rig: Rig, successor: Rig, rows: Path, *, sockmap: str = "old") -> None:
     """Send the sockmap `old` as 0.5.0 does, and then tunnels whose clients are in `sockmap`."""
-    line, other_end = FdChannel.pair()
+    channel, other_end = FdChannel.pair()
     load = handover.next_load(rig.plane)
     for state in load.states:
         state["tunnel"][0][-1] = [sockmap, 0, 0]
@@ -32,15 +32,15 @@ async def send_tunnels(rig: Rig, successor: Rig, rows: Path, *, sockmap: str = "
         nursery.start_soon(handover.receive_connections, successor.plane, FdChannel(other_end))
         with FileIO(rows, "r+") as file:
             kept = {"name": "old", "pairs_max": 1, "is_shared": False, "files": 4}
-            await line.send(FdMessage("keep", [kept], [], [file] * 4))
+            await channel.send(FdMessage("keep", [kept], [], [file] * 4))
         try:
-            await line.send(FdMessage("load", load.states, load.sockets))
-            await line.expect("taken")
+            await channel.send(FdMessage("load", load.states, load.sockets))
+            await channel.expect("taken")
             load.left()
-            await line.send(FdMessage("done"))
+            await channel.send(FdMessage("done"))
         except HandOverError:
             load.put_back()
-    line.close()
+    channel.close()
 
 
 @pytest.mark.parametrize("upgrade_fails", [False, True])

@@ -1,4 +1,4 @@
-"""An earlier process and the line to its node, with the messages of version 1 spelled out.
+"""An earlier process and the channel to its node, with the messages of version 1 spelled out.
 
 Later releases get these messages from earlier ones, so none of them may change.
 """
@@ -14,7 +14,7 @@ import trio
 from meshlb.counters import WorkerCounters
 from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.proxy.upgrade import handover
-from meshlb.workers.upgrade import earlier_line
+from meshlb.workers.upgrade import control_channel
 from meshlb.workers.upgrade.earlier_process import EarlierProcess, pause
 from tests.runtime.proxy.messages import get, head
 from tests.runtime.proxy.rig import PATIENCE_S, Rig, scripted
@@ -27,15 +27,15 @@ BY_APP_COOKIE = '[[pool.app.sticky]]\nby = "app-cookie"\nname = "SID"\nttl = "4s
 LOGGED_IN = head(b"HTTP/1.1 200 OK", b"Set-Cookie: SID=7", b"Content-Length: 0")
 
 
-def paused(rig: Rig, line: socket.socket, nursery: trio.Nursery) -> EarlierProcess:
-    earlier = pause(rig.plane, line, lambda: WorkerCounters(rig.plane.stats.counters), nursery)
+def paused(rig: Rig, sock: socket.socket, nursery: trio.Nursery) -> EarlierProcess:
+    earlier = pause(rig.plane, sock, lambda: WorkerCounters(rig.plane.stats.counters), nursery)
     assert earlier is not None
     return earlier
 
 
 @asynccontextmanager
 async def during_pause(rig: Rig) -> AsyncIterator[FdChannel]:
-    """The next process's end of the line, in an upgrade that fails afterwards."""
+    """The next process's end of the channel, in an upgrade that fails afterwards."""
     node, there = FdChannel.pair()
     async with trio.open_nursery() as nursery:
         earlier = paused(rig, there, nursery)
@@ -48,7 +48,7 @@ async def during_pause(rig: Rig) -> AsyncIterator[FdChannel]:
 
 @asynccontextmanager
 async def with_websocket(directory: Path) -> AsyncIterator[tuple[FdChannel, Wire, Wire]]:
-    """The node's end of the line, the client and its backend; waits for the process to end."""
+    """The node's end of the channel, the client and its backend; waits for the process to end."""
     site = TlsSite(directory)
     async with scripted(directory, listener=site.listener, sticky=BY_HEADER_4S) as rig:
         client = await site.client(rig)
@@ -70,7 +70,7 @@ async def heard(node: FdChannel, what: str) -> Any:
 
 
 async def test_it_reports_what_it_holds_and_obeys_a_verdict(tmp_path):
-    assert earlier_line.VERSION == 1
+    assert control_channel.VERSION == 1
     async with with_websocket(tmp_path) as (node, client, backend):
         assert (await heard(node, "hello")).keys() == {"pid", "version", "age_s"}
         holding = await heard(node, "holding")

@@ -18,7 +18,7 @@ class Node:
     """The other end of the process."""
 
     def __init__(self, *arguments: str) -> None:
-        self.line, theirs = socket.socketpair()
+        self.sock, theirs = socket.socketpair()
         with theirs:
             self.process = subprocess.Popen([sys.executable, *arguments], stdin=theirs)
         self._unpacker = msgpack.Unpacker()
@@ -26,19 +26,19 @@ class Node:
     def say(self, *messages: Any) -> Any:
         """Send `messages`; returns what the process answers."""
         for message in messages:
-            self.line.sendall(msgpack.packb(message))
+            self.sock.sendall(msgpack.packb(message))
         while True:
             try:
                 return self._unpacker.unpack()
             except msgpack.OutOfData:
-                self._unpacker.feed(self.line.recv(65_536))
+                self._unpacker.feed(self.sock.recv(65_536))
 
 
 @pytest.fixture
 def node() -> Iterator[Node]:
     node = Node("-m", "meshlb.redis.scripts.process")
     yield node
-    node.line.close()
+    node.sock.close()
     assert node.process.wait(60) == 0, "it ends with the node"
 
 
@@ -75,9 +75,9 @@ def test_the_kernel_ends_a_script_at_its_limit_of_cpu_time() -> None:
     """Lua does not count its instructions within a search."""
     hasty = "from meshlb.redis.scripts import process; process.CPU_S_MAX = 0.2; process.main()"
     node = Node("-c", hasty)
-    with node.line:
+    with node.sock:
         for message in ([b"name", [], [], 0], b"return {('a'):rep(1e5):find('.-.-.-.-b')}"):
-            node.line.sendall(msgpack.packb(message))
+            node.sock.sendall(msgpack.packb(message))
         try:
             assert node.process.wait(60) == -signal.SIGPROF
         finally:

@@ -1,9 +1,9 @@
 """The protocol between an old process that still has clients and its node's current process.
 
-The *line* is the Unix socket between the two; `earlier_process` says why they need it. They may run
-different releases. A message is an `FdMessage`: a name (first column below) and a map (keys in the
-second column). A receiver ignores messages and keys that it does not know, so both may be added
-freely; any other change needs another `VERSION`.
+The control channel is a Unix socket between the two; `earlier_process` says why they need it. They
+may run different releases. A message is an `FdMessage`: a name (first column below) and a map (keys
+in the second column). A receiver ignores messages and keys that it does not know, so both may be
+added freely; any other change needs another `VERSION`.
 
 From the earlier process:
 
@@ -45,13 +45,13 @@ From the current process:
     cut_off    backend, ips           reset all connections to it; ignored up to 0.3.2
     close_rooms  places               end the connections at these places of `rooms`
     stop       within_s               end all connections in good order, and exit
-    next                              carries a socket: the line to the process of the next upgrade,
-                                      to be used once this line closes
+    next                              carries a socket: the channel to the next upgrade's process,
+                                      to be used once this channel closes
 
-The line begins when the old process pauses, so that the new one counts its connections from the
-start. An earlier process exits when it has no connection left, or no line. On a line for `next`,
-the current process sends a `hello` on the earlier one's behalf, so that the next process knows of
-it even if it hangs.
+The channel begins when the old process pauses, so that the new one counts its connections from the
+start. An earlier process exits when it has no connection left, or no channel. On a channel for
+`next`, the current process sends a `hello` on the earlier one's behalf, so that the next process
+knows of it even if it hangs.
 """
 
 import os
@@ -70,7 +70,7 @@ VERSION: Final = 1
 """The version of the protocol. The next program lists those that it speaks when it starts."""
 
 UNSENT_MAX: Final = 1_024
-"""The most messages that wait to be sent, which is minutes of them; then the line is closed."""
+"""The most messages that wait to be sent, which is minutes of them; then the channel is closed."""
 
 DISPENSABLE: Final = frozenset(
     (
@@ -88,14 +88,14 @@ DISPENSABLE: Final = frozenset(
         "surplus",
     )
 )
-"""The messages whose failure leaves the line open. Others may decide about access, so their failure
-closes the line, which ends the earlier process."""
+"""The messages whose failure leaves the channel open. Others may decide about access, so their
+failure closes the channel, which ends the earlier process."""
 
 PART: Final = "earlier processes"
 
 
-class EarlierLine:
-    """One end of the line."""
+class ControlChannel:
+    """One end of the channel."""
 
     def __init__(self, sock: socket.socket) -> None:
         """Own `sock`; nothing is sent or received before `run`."""
@@ -131,9 +131,9 @@ class EarlierLine:
     async def run(
         self, handle: Callable[[FdMessage], Awaitable[None]], *, until_exit: bool = False
     ) -> None:
-        """Pass each message to `handle`, until the line is closed or an essential message fails.
+        """Pass each message to `handle`, until the channel is closed or an essential message fails.
 
-        With `until_exit`, a cancellation leaves the line open for as long as this process lives.
+        With `until_exit`, a cancellation leaves the channel open for as long as this process lives.
         """
         try:
             with self._scope:
@@ -149,7 +149,7 @@ class EarlierLine:
                     self.close()
         finally:
             if until_exit and not self._scope.cancel_called:
-                # Leak a descriptor on purpose, so that the line closes only when this process
+                # Leak a descriptor on purpose, so that the channel closes only when this process
                 # exits. A stopping node waits for that, and then systemd kills what is left.
                 os.dup(self._sock.fileno())
             self._channel.close()

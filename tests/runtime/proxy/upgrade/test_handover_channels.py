@@ -1,4 +1,4 @@
-"""Lines over which connections move, and which may break."""
+"""Channels over which connections move, and which may break."""
 
 import socket
 from collections.abc import AsyncIterator
@@ -19,7 +19,7 @@ from tests.runtime.proxy.upgrade.successor import successor_of
 from tests.runtime.proxy.wire import Wire
 
 
-def lines(count: int) -> tuple[list[FdChannel], list[socket.socket]]:
+def channels(count: int) -> tuple[list[FdChannel], list[socket.socket]]:
     pairs = [FdChannel.pair() for _ in range(count)]
     return [ours for ours, _ in pairs], [theirs for _, theirs in pairs]
 
@@ -48,8 +48,8 @@ async def test_loads_go_to_the_takers_in_turn_even_if_one_message_would_hold_all
 ):
     monkeypatch.setattr(handover, "MOVES_PER_MESSAGE_MAX", per_message)
     async with connected(tmp_path, 8) as (rig, successor, clients):
-        ours, theirs = lines(2)
-        takers = [FdChannel(line) for line in theirs]
+        ours, theirs = channels(2)
+        takers = [FdChannel(sock) for sock in theirs]
         taken = [0, 0]
 
         async def count(number: int) -> None:
@@ -72,10 +72,10 @@ async def test_loads_go_to_the_takers_in_turn_even_if_one_message_would_hold_all
         await all_answered(successor, clients)
 
 
-async def test_connections_move_by_another_line_if_one_is_broken(tmp_path, monkeypatch):
+async def test_connections_move_by_another_channel_if_one_is_broken(tmp_path, monkeypatch):
     monkeypatch.setattr(handover, "MOVES_PER_MESSAGE_MAX", 2)
     async with connected(tmp_path, 6) as (rig, successor, clients):
-        ours, (broken, sound) = lines(2)
+        ours, (broken, sound) = channels(2)
 
         async def hang_up() -> None:
             taker = FdChannel(broken)
@@ -91,11 +91,11 @@ async def test_connections_move_by_another_line_if_one_is_broken(tmp_path, monke
         await all_answered(successor, clients)
 
 
-async def test_without_a_line_everybody_stays(tmp_path):
+async def test_without_a_channel_everybody_stays(tmp_path):
     async with connected(tmp_path, 3) as (rig, _, clients):
-        ours, theirs = lines(2)
-        for line in theirs:
-            line.close()
+        ours, theirs = channels(2)
+        for sock in theirs:
+            sock.close()
         with pytest.raises(HandOverError, match="no process is left"):
             await migration.send_connections(rig.plane, ours, timeout_s=NEVER_S)
         handover.resume(rig.plane)
@@ -105,7 +105,7 @@ async def test_without_a_line_everybody_stays(tmp_path):
 async def test_a_taker_that_hangs_is_given_up(tmp_path, monkeypatch):
     monkeypatch.setattr(migration, "TAKE_S_MAX", 0.05)
     async with connected(tmp_path, 1) as (rig, _, _clients):
-        ours, theirs = lines(1)
+        ours, theirs = channels(1)
         with pytest.raises(HandOverError, match="took too long"):
             await migration.send_connections(rig.plane, ours, timeout_s=NEVER_S)
         theirs[0].close()
