@@ -243,9 +243,9 @@ class WorkerCounters:
     idle_upstreams: int = 0
     """Idle connections to backends."""
     claims_refused: int = 0
-    """Claims refused without asking the member, because too many were waiting."""
+    """Claims refused without asking the main process, because too many were waiting."""
     messages_dropped: int = 0
-    """Pins, and uses of pins, that were not reported to the member, because too many were
+    """Pins, and uses of pins, that were not reported to the main process, because too many were
     waiting."""
 
     def retire(self, ended: "WorkerCounters") -> None:

@@ -1,4 +1,4 @@
-"""The worker program; a member runs `python -m meshlb.workers FD PID LEVEL FORMAT`."""
+"""The worker program; the main process runs `python -m meshlb.workers FD PID LEVEL FORMAT`."""
 
 import gc
 import sys

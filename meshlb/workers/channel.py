@@ -1,4 +1,4 @@
-"""A Unix socket between a member and a worker: messages in batches, and file descriptors.
+"""A Unix socket between the main process and a worker: messages in batches, and file descriptors.
 
 Messages are sent in the next pass of the event loop, so that all messages of one pass cost one
 frame and one system call.

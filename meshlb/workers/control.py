@@ -1,4 +1,4 @@
-"""Applies the member's control messages to a data plane: a worker's, or the member's own.
+"""Applies the main process's control messages to a worker's data plane, or to its own.
 
 So a node behaves the same with and without workers, for example when its secrets change.
 """

@@ -1,8 +1,9 @@
-"""Keeps the workers' backend states in step with the member, which alone runs health checks.
+"""Keeps the workers' backend states in step with the main process, which alone runs health checks.
 
-Suppose a worker cannot connect to web1. Its `ReportedHealth` tells the member, which probes web1
-and marks it down. The member's `HealthFeed` then sends that state to all workers. Each update has a
-serial number that workers acknowledge, so the member can wait until all have applied it.
+Suppose a worker cannot connect to web1. Its `ReportedHealth` tells the main process, which probes
+web1 and marks it down. The main process's `HealthFeed` then sends that state to all workers. Each
+update has a serial number that workers acknowledge, so the main process can wait until all have
+applied it.
 
 `obey` sends a command to all workers, and kills any that does not carry it out in time.
 """
@@ -45,7 +46,7 @@ class HealthFeed:
         self._dirty = trio.Event()
 
     def follow(self, plane: DataPlane) -> None:
-        """Use the states of the backends of `plane`, the member's data plane."""
+        """Use the states of the backends of `plane`, the main process's data plane."""
         self._plane = plane
 
     def notice_change(self, pool: PoolName) -> None:
@@ -147,25 +148,25 @@ REPORT_EVERY_S: Final = 0.1
 
 
 class ReportedHealth:
-    """A worker's `HealthSource`: it reports failures to the member, which probes."""
+    """A worker's `HealthSource`: it reports failures to the main process, which probes."""
 
     def __init__(self, pools: Iterable[Pool], put: Callable[[Message], None]) -> None:
-        """Store the backends of `pools`; `put` sends a message to the member."""
+        """Store the backends of `pools`; `put` sends a message to the main process."""
         self._put = put
         self._pools: dict[Backend, PoolName] = {}
         self._reported_at: dict[Backend, float] = {}
         self.follow(pools)
 
     async def run(self) -> None:
-        """Do nothing, as the member runs the health checks."""
+        """Do nothing, as the main process runs the health checks."""
         await trio.sleep_forever()
 
     async def wait_first_round(self) -> None:
-        """Return at once: the member accepts no clients before it has checked all backends."""
+        """Return at once: the main process accepts no clients before all backends are checked."""
         await trio.lowlevel.checkpoint()
 
     def report_failure(self, backend: Backend) -> None:
-        """Report a failure to the member, which checks the backend at once, or pauses it."""
+        """Report a failure to the main process, which checks the backend at once, or pauses it."""
         now, pool = trio.current_time(), self._pools.get(backend.configured_backend)
         is_known = now < self._reported_at.get(backend, -math.inf) + REPORT_EVERY_S
         if pool is None or (is_known and not backend.is_exhausting):
@@ -175,7 +176,7 @@ class ReportedHealth:
             ip = backend.ip if isinstance(backend, Endpoint) else ""
             self._put(ConnectFailed(pool, backend.name, ip, backend.failures))
         except WorkerError:
-            return  # The member checks the backend anyway, a little later.
+            return  # The main process checks the backend anyway, a little later.
 
     async def probe_new(self, pools: Iterable[Pool]) -> None:
         """Do nothing, as the states of new backends come with the settings."""

@@ -1,12 +1,12 @@
-"""The messages between a member and its workers, and their encoding.
+"""The messages between the main process and its workers, and their encoding.
 
 Both ends run the same version of the program, so there is no negotiation. But a worker reads
 untrusted input from clients: each field of its messages is checked for its type, and none is
-unpickled. Settings are pickled, and only go from the member to its workers.
+unpickled. Settings are pickled, and only go from the main process to its workers.
 
 A batch is a sequence of messages; a message is an array of its number and its fields.
 
-The *member* is the node's main process; `worker` shows the order of the main messages. The
+`worker` shows the order of the main messages. The
 *scoreboard* is memory that all these processes share. A *claim* asks the cluster to agree on a pin.
 A *room* is a session key that many clients share. An *earlier process* is left from before an
 upgrade, and still serves connections.
@@ -28,7 +28,7 @@ from meshlb.upstream.backend import EndpointState
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import PayloadCodec, pack
 
-# From the member -----------------------------------------------------------------------------
+# From the main process -----------------------------------------------------------------------
 
 
 class Setup(NamedTuple):
@@ -45,7 +45,7 @@ class Setup(NamedTuple):
     listeners: tuple[str, ...]
     """The names of the listeners, in the order of their sockets."""
     directory: str
-    """The directory of the member's store."""
+    """The directory of the main process's store."""
     clock_ahead_s: float
     """How far the stick table's clock ("table time") is ahead of the monotonic clock."""
     is_strict: bool
@@ -64,7 +64,7 @@ class ClaimResult(NamedTuple):
 
 
 class BackendSeen(NamedTuple):
-    """The state of a backend at the member."""
+    """The state of a backend at the main process."""
 
     id: BackendId
     healthy: bool
@@ -207,7 +207,7 @@ class SampleMore(NamedTuple):
 class Linger(NamedTuple):
     """A command to keep serving the clients that an upgrade could not hand over.
 
-    The worker closes its socket to the member, and no longer ends with it.
+    The worker closes its socket to the main process, and no longer ends with it.
     """
 
 
@@ -237,7 +237,7 @@ class Resume(NamedTuple):
     """A command to continue after `Pause` with the remaining clients, as nobody took over."""
 
     directory: str
-    """The directory of the member's store."""
+    """The directory of the main process's store."""
     clock_ahead_s: float
     """How far table time is ahead of the monotonic clock."""
 
@@ -356,7 +356,8 @@ class Applied(NamedTuple):
 class CommandNumber(NamedTuple):
     """The number of the next command, which its answer repeats.
 
-    The member may stop waiting for a command, and must not take the late answer for another one's.
+    The main process may stop waiting for a command, and must not take the late answer for another
+    one's.
     """
 
     number: int
@@ -402,7 +403,7 @@ class BugReport(NamedTuple):
 
 
 class SampleReport(NamedTuple):
-    """A sample of an exchange with a sticky pool; the member judges those of all workers."""
+    """A sample of an exchange with a sticky pool; the main process judges those of all workers."""
 
     sample: SessionSample
 
@@ -471,7 +472,7 @@ Essential = (
     | Accepting
 )
 """The messages whose failure ends the worker. Otherwise it would serve with outdated access rules
-or secrets, or disagree with the member about descriptors or about who accepts clients."""
+or secrets, or disagree with the main process about descriptors or about who accepts clients."""
 
 PART: Final = "messages of workers"
 """The part under which the failure of any other message is reported. That makes the supervisor

@@ -1,23 +1,23 @@
-"""The scoreboard: a few numbers in memory that a member and its workers share.
+"""The scoreboard: a few numbers in memory that the main process and its workers share.
 
 Each number is written by one process and read by all of them, at once, without a message or a lock;
 it is aligned and written as a whole. The numbers are
 
-- how often the member has written its store, and whether the store can be written, so that a worker
-  knows when its cached records may be outdated; and how often pins have moved;
-- the reader table that the member uses, see `meshlb.store.lock_file`;
+- how often the main process has written its store, and whether the store can be written, so that a
+  worker knows when its cached records may be outdated; and how often pins have moved;
+- the reader table that the main process uses, see `meshlb.store.lock_file`;
 - the number of clients of each worker: the worker with the fewest accepts the next client, see
   `AcceptShare`;
 - the connections of each worker, and of the other nodes, to each backend: every process balances by
   their sum;
 - the memory and the disk that the buffered bodies of each worker take.
 
-Only the numbers about the store depend on each other. The member writes the store, then the count
-of writes, then the counts of moved pins by key, then their overall count; a worker reads them in
-the opposite order. So it never caches an old pin under a new count, which would keep a session at
-its former backend. `meshlb.net.memory_order` enforces that order. `moves` itself has no barriers: a
-look-up begins with one, and a count that is too old only discards a cached routing decision early.
-All other numbers stand alone, or are read only after a message from their writer.
+Only the numbers about the store depend on each other. The main process writes the store, then the
+count of writes, then the counts of moved pins by key, then their overall count; a worker reads them
+in the opposite order. So it never caches an old pin under a new count, which would keep a session
+at its former backend. `meshlb.net.memory_order` enforces that order. `moves` itself has no
+barriers: a look-up begins with one, and a count that is too old only discards a cached routing
+decision early. All other numbers stand alone, or are read only after a message from their writer.
 """
 
 import mmap
@@ -41,7 +41,7 @@ worker separately."""
 
 ELSEWHERE: Final = 0
 """The row for the connections of other nodes. Each worker has the row of its number, from 1; the
-member, which serves datagrams, has the one after them."""
+main process, which serves datagrams, has the one after them."""
 
 _ROWS: Final = WORKERS_MAX + 2
 _HEADER_BYTES: Final = 4_096
@@ -63,7 +63,7 @@ VACANT: Final = 1 << 62
 
 
 class Scoreboard:
-    """One process's view of the scoreboard, which the member creates for its workers."""
+    """One process's view of the scoreboard, which the main process creates for its workers."""
 
     def __init__(self, fd: int) -> None:
         """Map the scoreboard behind `fd`, which the caller still owns."""
@@ -119,21 +119,21 @@ class Scoreboard:
         return self._moves[:]
 
     def is_degraded(self) -> bool:
-        """Return whether some pins are only in the member's memory, not in the store."""
+        """Return whether some pins are only in the main process's memory, not in the store."""
         return self._ordered_numbers[_DEGRADED] != 0
 
     def set_degraded(self, degraded: bool) -> None:
-        """Set whether some pins are only in the member's memory."""
+        """Set whether some pins are only in the main process's memory."""
         self._ordered_numbers[_DEGRADED] = degraded
         if degraded:
             self._ordered_moves[0] = 0
 
     def readers(self) -> int:
-        """Return the id of the member's LMDB reader table (`store.lock_file`); 0 if unknown."""
+        """Return the id of the LMDB reader table in use (`store.lock_file`); 0 if unknown."""
         return self._numbers[_READERS]
 
     def set_readers(self, table: int) -> None:
-        """Set the reader table of the store that the member has opened."""
+        """Set the reader table of the store that the main process has opened."""
         self._numbers[_READERS] = table
 
     # Clients -----------------------------------------------------------------------------
@@ -159,7 +159,7 @@ class Scoreboard:
     def occupancy(self, place: int, *, worker: int, workers: int) -> "SharedOccupancy":
         """Return a view of one backend's connection counts, which writes the cell of `worker`.
 
-        The member's number is `workers + 1`.
+        The main process's number is `workers + 1`.
         """
         assert 0 <= place < BACKENDS_MAX
         assert workers <= WORKERS_MAX

@@ -1,14 +1,14 @@
-"""Starts the workers, replaces those that exit, and sends them the member's settings and states.
+"""Starts the workers, replaces those that exit, and sends them settings and backend states.
 
 Each worker runs in a numbered *slot*. Its exit is noticed at once, because its socket closes. Its
 own clients lose their connections, but none is refused: the listening sockets stay open here and in
 the other workers. A worker that repeatedly ends soon after its start is replaced after a growing
 pause. A worker that sends nothing for too long is killed.
 
-The data plane of the member holds the sockets and runs the health checks. If there are workers, it
-accepts no TCP clients.
+The data plane of the main process holds the sockets and runs the health checks. If there are
+workers, it accepts no TCP clients.
 
-The *member* is the node's main process. It shares counters with its workers in the *scoreboard*,
+The main process shares counters with its workers in the *scoreboard*,
 where a backend's *place* is its index. `run` starts `_keep_filled` for each slot, and `open` lets
 the workers accept clients. An upgrade calls `pause` and `send_connections`, and then `release` if
 workers keep some clients, or `resume` if it has failed.
@@ -73,12 +73,12 @@ log = structlog.get_logger()
 
 
 class Supervisor:
-    """The workers of one member; there are none if the member serves all clients itself.
+    """The workers of one node; there are none if the main process serves all clients itself.
 
     Attributes:
         ready: set once every worker is set up, or has failed.
         accepting: set once all of these accept clients.
-        role: the role of the member's own data plane.
+        role: the role of the main process's own data plane.
         size: the number of workers.
         slots: the workers, by number.
         on_admitted: called with the requests that a worker has admitted, for other nodes.
@@ -98,7 +98,8 @@ class Supervisor:
         """Create the scoreboard; `run` starts the workers.
 
         Args:
-            count: the number of workers; 0 if the member's own data plane accepts the clients.
+            count: the number of workers; 0 if the main process's own data plane accepts the
+                clients.
             store: the pins that workers read.
             table: the stick table, which handles the workers' requests.
             table_now: reads the stick table's clock ("table time").
@@ -267,12 +268,12 @@ class Supervisor:
 
     @property
     def _running(self) -> DataPlane:
-        """The member's data plane, set by `run`; no worker sends anything before that."""
+        """The main process's data plane, set by `run`; no worker sends anything before that."""
         assert self._plane is not None
         return self._plane
 
     async def run(self, plane: DataPlane) -> None:
-        """Keep all slots filled until cancelled; `plane` is the member's, with bound addresses."""
+        """Keep all slots filled until cancelled; `plane` is this process's, with bound addresses."""
         if not self.slots:
             self._scoreboard.close()
             self.ready.set()
@@ -325,7 +326,7 @@ class Supervisor:
             slot.kill()
 
     def reload(self, change: SitesChange | None = None) -> None:
-        """Apply the settings of the member's data plane in all workers, or only this change.
+        """Apply the settings of the main process's data plane in all workers, or only this change.
 
         If this raises, some workers may have the change, so undo it or call `finish_reload`.
         """
@@ -350,7 +351,7 @@ class Supervisor:
         self._is_reload_unfinished = self._is_reload_due = False
 
     def finish_reload(self) -> None:
-        """Send the member's settings again soon, if the last `reload` has raised."""
+        """Send the main process's settings again soon, if the last `reload` has raised."""
         self._is_reload_due, self._reload_fault = self._is_reload_unfinished, None
 
     def _repair(self) -> float:
@@ -558,7 +559,7 @@ class Supervisor:
 
     @property
     def _streams(self) -> tuple[ListenerSettings, ...]:
-        """The listeners of workers; the member has those for UDP, as a flow needs one process."""
+        """The listeners of workers; UDP stays in the main process, as a flow needs one process."""
         return tuple(each for each in self._running.settings.listeners if each.protocol != "udp")
 
     def _sockets(self, change: SitesChange | None = None) -> tuple[tuple[str, ...], list[int]]:

@@ -1,15 +1,15 @@
-"""The stick table of a worker: reads the member's store directly, and asks for everything else.
+"""The stick table of a worker: reads the store directly, and asks the main process for the rest.
 
-A known session costs only a read. For a new one, the worker sends the member a *claim*: a request
-to agree on the pin with the cluster. Implements `meshlb.core.affinity.table.StickTable`.
+A known session costs only a read. For a new one, the worker sends the main process a *claim*: a
+request to agree on the pin with the cluster. Implements `meshlb.core.affinity.table.StickTable`.
 
-Why this table is as accurate as the member's own:
+Why this table is as accurate as the main process's own:
 
-- The member commits before it answers. So a pin that one worker was told of is in the store by
-  then, and the next look-up of every worker finds it.
-- A pin that the member uses for routing but does not store, a local pin, ends here by the same rule
-  as there (`core.pins.local_pins`), and after `LOCAL_PIN_S` at the latest.
-- While the member cannot write its store, it is asked about every key.
+- The main process commits before it answers. So a pin that one worker was told of is in the store
+  by then, and the next look-up of every worker finds it.
+- A pin that the main process uses for routing but does not store, a local pin, ends here by the
+  same rule as there (`core.pins.local_pins`), and after `LOCAL_PIN_S` at the latest.
+- While the main process cannot write its store, it is asked about every key.
 - Pins beyond the room on the disk (`core.pins.room`) cannot be read here. A claim fetches one, and
   `touch_unseen` keeps it alive.
 - A worker's own new pins are in its clients' cookies before they are in the store.
@@ -43,10 +43,10 @@ TOUCHED_KEYS_MAX: Final = 16_384
 """The most keys remembered as just touched; one more clears them, so touches may be repeated."""
 
 TOUCH_AGAIN_S: Final = 1.0
-"""The minimum time between two touches of a key; by then the first is in the member's store."""
+"""The minimum time between two touches of a key; by then the first is in the store."""
 
 UNSENT_BYTES_MAX: Final = 256 << 10
-"""While this many bytes are queued for the member, only claims are sent. Other messages would
+"""While this many bytes are queued for the main process, only claims are sent. Other messages would
 arrive late and delay the claims, and they may be lost: see `WorkerTable._send`."""
 
 OnDone = Callable[[Pin | NoQuorumError], None]
@@ -70,11 +70,11 @@ class WorkerTable:
         """Store the dependencies.
 
         Args:
-            read: returns the record of a key in the member's store, even an expired one.
-            put: sends a message to the member, or raises `WorkerError`.
+            read: returns the record of a key in the main process's store, even an expired one.
+            put: sends a message to the main process, or raises `WorkerError`.
             waiting_bytes: returns the size of the unsent messages.
             now: reads the stick table's clock.
-            is_degraded: returns whether the member cannot write its store.
+            is_degraded: returns whether the main process cannot write its store.
             moves: see `StickTable`.
             is_strict: see `StickTable`.
             counters: counts refused claims and dropped messages.
@@ -93,7 +93,7 @@ class WorkerTable:
         self.is_strict = is_strict
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
-        """Return the pin of `key` that is live at `now`, without asking the member."""
+        """Return the pin of `key` that is live at `now`, without asking the main process."""
         if self._is_degraded():
             return None
         pin = self._read(key)
@@ -106,7 +106,7 @@ class WorkerTable:
         return pin
 
     def claim_soon(self, proposal: Proposal, on_done: OnDone) -> None:
-        """Make the member agree on a pin with the cluster, and pass it to `on_done`."""
+        """Make the main process agree on a pin with the cluster, and pass it to `on_done`."""
         if len(self._waiting) >= CLAIMS_WAITING_MAX:
             self._counters.claims_refused += 1
             on_done(NoQuorumError("too many new sessions at once"))
@@ -125,9 +125,9 @@ class WorkerTable:
         return await answer_of(lambda take: self.claim_soon(proposal, take))
 
     def receive_answer(self, answer: ClaimResult) -> None:
-        """Handle the member's answer to a claim."""
+        """Handle the main process's answer to a claim."""
         if answer.token not in self._waiting:
-            return  # The member has refused the claim before, after an internal error.
+            return  # The main process has refused the claim before, after an internal error.
         key, on_done = self._waiting.pop(answer.token)
         try:
             if answer.pin is None:
@@ -141,7 +141,7 @@ class WorkerTable:
             end_owner(on_done)
 
     def _note_local_pin(self, key: SessionKey, pin: Pin) -> None:
-        """Keep a pin that the member does not store, to avoid asking for it with each request."""
+        """Keep a pin that the main process does not store, to avoid asking with each request."""
         if self._is_degraded():
             return
         stored = self._read(key)
@@ -149,14 +149,14 @@ class WorkerTable:
             self._local_pins.add(key, pin, stored, until=self._now() + LOCAL_PIN_S)
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
-        """Pin a key that nobody else can be claiming; the member stores and replicates the pin."""
+        """Pin a key that nobody else can be claiming; the main process stores and replicates it."""
         assert epoch is not None or not self.is_strict
         now = self._now()
         known = self._read(proposal.key)
         if known is not None and known.has_reached(epoch or 0, now):
             return known
         self._send(CreateUnclaimed(proposal, epoch))
-        # The member decides who made the pin and its rank; here it is only used for routing.
+        # The main process decides who made the pin and its rank; here it is only used for routing.
         return new_pin(
             proposal,
             epoch=epoch or 0,
@@ -167,7 +167,7 @@ class WorkerTable:
         )
 
     def touch(self, key: SessionKey, pin: Pin, ttl_s: float) -> None:
-        """Tell the member that `pin` was used; repeats within `TOUCH_AGAIN_S` are skipped."""
+        """Tell the main process that `pin` was used; repeats within `TOUCH_AGAIN_S` are skipped."""
         now = self._now()
         if touched(pin, ttl_s, now) is None or now < self._touched.get(key, 0.0):
             return
@@ -175,7 +175,7 @@ class WorkerTable:
         self._send(Touch(key, pin.backend, pin.epoch, ttl_s))
 
     def touch_unseen(self, key: SessionKey, ttl_s: float) -> None:
-        """Ask the member to renew this session's pins, which this worker cannot read."""
+        """Ask the main process to renew this session's pins, which this worker cannot read."""
         if (now := self._now()) >= self._touched.get(key, 0.0):
             self._touched.keep(key, now + TOUCH_AGAIN_S, TOUCHED_KEYS_MAX)
             for each in (key, endpoint_key(key)):

@@ -1,4 +1,4 @@
-"""The member's end of a worker's stick table: carries out that worker's claims, pins and uses.
+"""The main process's end of a worker's stick table: carries out its claims, pins and uses.
 
 Every message is checked. Nothing of a malformed one is used, and its worker is killed. A pin is
 committed before the worker is told of it, see `meshlb.cluster.member_loop`.
@@ -22,7 +22,7 @@ class TableServer:
         """Store the dependencies.
 
         Args:
-            table: the member's stick table.
+            table: the main process's stick table.
             now: reads the stick table's clock.
             answer: sends an answer to the worker; must not raise.
         """

@@ -1,10 +1,10 @@
-"""The process from which a member's workers are forked.
+"""The process from which a node's workers are forked.
 
 It does not itself become a worker. It imports everything, and is forked for each socket that the
-member sends: the new process is the worker on that socket. So the cost of importing is paid once,
-and workers share the memory of the imported modules. Before a fork the process has no thread, no
-event loop, no store, no secret, and no client connection; its copies of other workers' sockets are
-closed at once.
+main process sends: the new process is the worker on that socket. So the cost of importing is paid
+once, and workers share the memory of the imported modules. Before a fork the process has no thread,
+no event loop, no store, no secret, and no client connection; its copies of other workers' sockets
+are closed at once.
 """
 
 import gc
@@ -27,11 +27,11 @@ from meshlb.workers.worker_process import end_with_parent
 _LOOK_S: Final = 0.0002
 
 
-def main(fd: str, member: str, level: str, form: str) -> None:
-    """Fork workers until the process `member` ends, or its end of the socket `fd` closes."""
+def main(fd: str, main_pid: str, level: str, form: str) -> None:
+    """Fork workers until the process `main_pid` ends, or its end of the socket `fd` closes."""
     for name in ("SIGTERM", "SIGINT", "SIGHUP", "SIGUSR1", "SIGUSR2"):
         signal.signal(getattr(signal, name), signal.SIG_IGN)
-    _die_with(int(member))
+    _die_with(int(main_pid))
     for _ in constructors():
         pass
     trio.run(warm_up)
@@ -41,11 +41,11 @@ def main(fd: str, member: str, level: str, form: str) -> None:
     with socket.socket(fileno=int(fd)) as orders:
         sock = _next_worker(orders)
     if sock is not None:
-        _work(sock, int(member), level, form)
+        _work(sock, int(main_pid), level, form)
 
 
 def _next_worker(orders: socket.socket) -> socket.socket | None:
-    """Fork for each received socket, and return it in the child; None once the member hangs up."""
+    """Fork for each received socket, and return it in the child; None at the end of file."""
     try:
         orders.send(b"loaded")
         while True:
@@ -60,11 +60,11 @@ def _next_worker(orders: socket.socket) -> socket.socket | None:
 
 
 def _fork() -> bool:
-    """Fork twice, so that the member adopts the grandchild; return True only in that process."""
+    """Fork twice, so that the main process adopts the grandchild; return True only there."""
     try:
         between = os.fork()
     except OSError:
-        return False  # The member notices that the socket has closed.
+        return False  # The main process notices that the socket has closed.
     if between:
         os.waitpid(between, 0)
         return False
@@ -79,16 +79,16 @@ def _fork() -> bool:
     return True
 
 
-def _work(sock: socket.socket, member: int, level: str, form: str) -> None:
-    _die_with(member)
+def _work(sock: socket.socket, main_pid: int, level: str, form: str) -> None:
+    _die_with(main_pid)
     sock.send(struct.pack("=i", os.getpid()))
     log_output.unblock()
     log_output.configure(level=level, form=form)
     trio.run(serve, sock)
 
 
-def _die_with(member: int) -> None:
-    """Make the kernel kill this process when `member` ends, even if it is stopped."""
+def _die_with(main_pid: int) -> None:
+    """Make the kernel kill this process when `main_pid` ends, even if it is stopped."""
     end_with_parent(True)
-    if os.getppid() != member:
-        sys.exit(1)  # The member had already ended.
+    if os.getppid() != main_pid:
+        sys.exit(1)  # The main process had already ended.

@@ -1,8 +1,8 @@
-"""A worker: a data plane that gets everything from its member, and ends when the member ends.
+"""A worker: a data plane that gets everything from the main process, and ends with it.
 
-The member is the node's main process. It sends these messages; the worker's answers are indented:
+The main process sends these messages; the worker's answers are indented:
 
-    Setup         opens the member's store, and builds the data plane with the member's sockets
+    Setup         opens the store, and builds the data plane with the main process's sockets
       Ready       the worker waits: the table may not be in sync yet
     Open          accepts clients
       Accepting
@@ -13,11 +13,11 @@ The member is the node's main process. It sends these messages; the worker's ans
     Resume        no other process has taken over: the worker continues
     Linger        another one has: the worker keeps its last clients, see `upgrade.earlier_process`
     Drain         disconnects its clients and ends
-    end of file   the member is gone, and the worker ends at once
+    end of file   the main process is gone, and the worker ends at once
 
-Health, admin states, settings and secrets come from the member. Claims, failed connections and
-counters go to the member. Only the member handles signals, as a terminal sends them to all
-processes.
+Health, admin states, settings and secrets come from the main process. Claims, failed connections
+and counters go to the main process. Only the main process handles signals, as a terminal sends them
+to all processes.
 """
 
 import os
@@ -67,7 +67,7 @@ from meshlb.workers.upgrade.earlier_process import EarlierProcess, pause
 from meshlb.workers.worker_process import end_with_parent
 
 REPORT_EVERY_S: Final = 0.1
-"""How often counters are sent to the member; connections to backends are always exact, see
+"""How often counters are sent to the main process; connections to backends are always exact, see
 `scoreboard`."""
 
 REPORT_ANYWAY_S: Final = 1.0
@@ -81,7 +81,7 @@ log = structlog.get_logger()
 
 
 async def serve(sock: socket.socket) -> None:
-    """Run a worker for the member at the other end of `sock`, until told to end or disconnected."""
+    """Run a worker for the main process behind `sock`, until told to end or disconnected."""
     use_own_threads()
     channel = Channel(sock, takes_fds=True)
     attached = trio.CancelScope()
@@ -105,7 +105,7 @@ async def serve(sock: socket.socket) -> None:
                 worker.close()
             nursery.cancel_scope.cancel()
     except* WorkerGoneError:
-        pass  # The member has ended, and has logged the reason.
+        pass  # The main process has ended, and has logged the reason.
     except* (WorkerError, OSError):
         raise
     except* Exception:
@@ -127,7 +127,7 @@ class Worker:
         self._setup = setup
         self._scoreboard = Scoreboard(scoreboard_fd)
         self._given = dict(zip(setup.listeners, map(_socket_of, fds), strict=True))
-        """The listening sockets from the member that the data plane has not taken yet."""
+        """The listening sockets from the main process that the data plane has not taken yet."""
         self._places = setup.places
         """The index of each backend on the scoreboard, the memory that all processes share."""
         self._counters = WorkerCounters()
@@ -170,10 +170,10 @@ class Worker:
         self._lingers = False
         self._command_number = 0
         self._is_to_open = False
-        """True from `Open` until all messages from the member are read, when accepting begins."""
+        """True from `Open` until all waiting messages are read, when accepting begins."""
 
     def _open_table(self, directory: str, clock_ahead_s: float) -> WorkerTable:
-        """Return a stick table that reads the member's store, and sends writes to the member."""
+        """Return a stick table that reads the store, and sends writes to the main process."""
         self._ahead_s = clock_ahead_s + time.perf_counter() - trio.current_time()
         self._reader = self._open_reader(Path(directory))
         return WorkerTable(
@@ -188,7 +188,7 @@ class Worker:
         )
 
     def _open_reader(self, directory: Path) -> PinReader | None:
-        """Open the member's store for reading; None if that fails, so that the member is asked."""
+        """Open the store for reading; None if that fails, so that the main process is asked."""
         changes, readers = self._scoreboard.changes, self._scoreboard.readers()
         try:
             return PinReader(directory, changes=changes, readers=readers)
@@ -237,17 +237,17 @@ class Worker:
         return Backend(settings, occupancy=occupancy)
 
     def _identify(self, pool: Pool, unknown: UnknownBackend) -> None:
-        """Ask the member, which resolves names, for a backend that other nodes may know."""
+        """Ask the main process, which resolves names, for a backend that other nodes may know."""
         try:
             self._channel.put(messages.IdentifyBackend(pool.name, unknown.name, unknown.made_at))
         except WorkerError:
             pool.unknown.decide(unknown.name, gone_before=None)
 
     async def run(self, early: list[messages.Message], *, detach: Callable[[], None]) -> None:
-        """Serve until told to end; `detach` closes the socket to the member.
+        """Serve until told to end; `detach` closes the socket to the main process.
 
         Raises:
-            WorkerError: the member is gone, or has sent a malformed message.
+            WorkerError: the main process is gone, or has sent a malformed message.
         """
 
         async def serve_clients(*, task_status: trio.TaskStatus[None]) -> None:
@@ -481,7 +481,7 @@ class Worker:
             nursery.cancel_scope.cancel()
 
     async def _linger(self, detach: Callable[[], None]) -> None:
-        """Serve the remaining clients without the member and its store, until they have gone."""
+        """Serve the remaining clients without the main process and its store, until they leave."""
         assert self._earlier is not None, "`Pause` comes first"
         self._lingers = True
         end_with_parent(False)

@@ -1,8 +1,8 @@
-"""Worker processes as their member sees them: how one is started, and how it ends.
+"""Worker processes as the main process sees them: how one is started, and how it ends.
 
-A worker and its member each notice the other's exit because their socket closes. Importing the
-program takes up to a second on a busy machine, so only a `template` process does that. Workers are
-forked from it (`Standby`), so a crashed one is replaced at once.
+A worker and the main process each notice the other's exit because their socket closes. Importing
+the program takes up to a second on a busy machine, so only a `template` process does that. Workers
+are forked from it (`Standby`), so a crashed one is replaced at once.
 """
 
 import contextlib
@@ -102,7 +102,7 @@ FORK_S_MAX: Final = 10.0
 """How long a fork may take."""
 
 TEMPLATE_CHECK_S: Final = 0.5
-"""How often a member checks that the process from which workers are forked is running."""
+"""How often the main process checks that the process from which workers are forked is running."""
 
 AGAIN_S: Final = 1.0
 """The delay before the template is replaced, so that the new worker gets the CPU first."""
@@ -229,7 +229,7 @@ async def _hear(
 
 
 class Standby:
-    """Starts the workers of one member, from a process that has imported the program.
+    """Starts the workers of one node, from a process that has imported the program.
 
     One worker is started before it is needed, as each step of a fork is slow on a busy machine.
     """

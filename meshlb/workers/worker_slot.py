@@ -1,4 +1,4 @@
-"""The member's side of one worker: its messages, counters and liveness.
+"""The main process's side of one worker: its messages, counters and liveness.
 
 A *slot* keeps its number when its worker is replaced. A worker whose messages are malformed, or
 that sends none for too long, is killed.

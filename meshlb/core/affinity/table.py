@@ -109,7 +109,7 @@ class StickTable(Protocol):
     def touch_unseen(self, key: SessionKey, ttl_s: float) -> None:
         """Record a use of a session for which `look_up` has found no pin.
 
-        A worker cannot read the pins that its member has only in memory.
+        A worker cannot read the pins that the main process has only in memory.
         """
 
 

@@ -6,7 +6,8 @@ place of the record in the table, and that is not replicated.
 
 A local pin ends when it expires, or when the table has a higher epoch (version) of the key, because
 the cluster has moved the pin or an operator has removed it. That applies to the member and to its
-worker processes. `replica` decides when to make one, and a worker learns of it from its member.
+worker processes. `replica` decides when to make one, and a worker learns of it from the main
+process.
 
 Spec: protocol/spec/pins.md, "Without agreement".
 """

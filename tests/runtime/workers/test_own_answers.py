@@ -10,7 +10,7 @@ routes = [{ path = "/static", files = "static", strip_prefix = "/static" }]
 """
 
 
-async def test_workers_have_the_pages_that_their_member_has_read(tmp_path) -> None:
+async def test_workers_have_the_pages_that_the_main_process_has_read(tmp_path) -> None:
     (tmp_path / "lost.html").write_text("lost")
     (tmp_path / "later.html").write_text("later")
     (tmp_path / "static").mkdir()

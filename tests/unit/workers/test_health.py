@@ -43,8 +43,8 @@ class Pool:
     name: str = "app"
 
 
-class Member:
-    """A member's data plane with two backends, and what its workers are told of them."""
+class MainProcess:
+    """The main process's data plane with two backends, and what its workers are told of them."""
 
     def __init__(self, *workers: Worker) -> None:
         self.s1, self.s2 = Backend("s1"), Backend("s2")
@@ -57,24 +57,24 @@ class Member:
 
 async def test_only_changed_states_are_sent_to_every_worker() -> None:
     workers = Worker(), Worker()
-    member = Member(*workers)
-    member.health_feed.restart()
-    member.s2.healthy = False
-    await member.health_feed.caught_up()
+    main_process = MainProcess(*workers)
+    main_process.health_feed.restart()
+    main_process.s2.healthy = False
+    await main_process.health_feed.caught_up()
     for worker in workers:
         (states,) = worker.told
         assert states.backends == (BackendSeen(("app", "s2"), False, BackendState.UP, ()),)
-    await member.health_feed.caught_up()
+    await main_process.health_feed.caught_up()
     assert len(workers[0].told) == 1, "nothing has changed since"
 
 
 async def test_a_change_is_sent_automatically(nursery: trio.Nursery) -> None:
     worker = Worker()
-    member = Member(worker)
-    member.health_feed.restart()
-    nursery.start_soon(member.health_feed.run)
-    member.s1.admin_state = BackendState.DRAINING
-    member.health_feed.notice_change(PoolName("app"))
+    main_process = MainProcess(worker)
+    main_process.health_feed.restart()
+    nursery.start_soon(main_process.health_feed.run)
+    main_process.s1.admin_state = BackendState.DRAINING
+    main_process.health_feed.notice_change(PoolName("app"))
     await trio.testing.wait_all_tasks_blocked()
     (states,) = worker.told
     assert states.backends == (BackendSeen(("app", "s1"), True, BackendState.DRAINING, ()),)
@@ -82,29 +82,29 @@ async def test_a_change_is_sent_automatically(nursery: trio.Nursery) -> None:
 
 async def test_a_late_worker_gets_all_states_with_the_current_serial() -> None:
     worker = Worker()
-    member = Member(worker)
-    serial, states = member.health_feed.restart()
-    assert member.health_feed.all() == States(serial, states)
-    member.s1.healthy = False
-    await member.health_feed.caught_up()
-    assert member.health_feed.all().serial == worker.seen == serial + 1
+    main_process = MainProcess(worker)
+    serial, states = main_process.health_feed.restart()
+    assert main_process.health_feed.all() == States(serial, states)
+    main_process.s1.healthy = False
+    await main_process.health_feed.caught_up()
+    assert main_process.health_feed.all().serial == worker.seen == serial + 1
 
 
 async def test_waiting_for_a_stuck_worker_times_out(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    member = Member(Worker(), Worker(is_stuck=True))
-    member.s1.healthy = False
+    main_process = MainProcess(Worker(), Worker(is_stuck=True))
+    main_process.s1.healthy = False
     began_at = trio.current_time()
-    await member.health_feed.caught_up()
+    await main_process.health_feed.caught_up()
     assert trio.current_time() - began_at == feed_module.CAUGHT_UP_S_MAX
 
 
 async def test_a_worker_that_is_not_set_up_yet_is_not_waited_for(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    member = Member(Worker(), Worker(is_ready=False, is_stuck=True))
-    member.s1.healthy = False
+    main_process = MainProcess(Worker(), Worker(is_ready=False, is_stuck=True))
+    main_process.s1.healthy = False
     began_at = trio.current_time()
-    await member.health_feed.caught_up()
+    await main_process.health_feed.caught_up()
     assert trio.current_time() == began_at

@@ -21,7 +21,7 @@ def a_backend(name: str) -> Backend:
     return Backend(settings)
 
 
-async def test_failure_reports_to_the_member_are_throttled(autojump_clock) -> None:
+async def test_failure_reports_to_the_main_process_are_throttled(autojump_clock) -> None:
     said: list[Message] = []
     s1, s2 = a_backend("s1"), a_backend("s2")
     health = ReportedHealth([OnePool(s1, s2)], said.append)
@@ -45,7 +45,7 @@ async def test_a_backend_that_a_reload_replaced_is_not_reported() -> None:
     assert said == [ConnectFailed("app", "s1", "", 0)]
 
 
-async def test_a_report_to_a_member_that_does_not_read_is_dropped() -> None:
+async def test_a_report_to_a_main_process_that_does_not_read_is_dropped() -> None:
     def refuse(message: Message) -> None:
         raise WorkerError("the other process is not reading its messages")
 

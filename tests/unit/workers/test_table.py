@@ -1,4 +1,4 @@
-"""A worker's stick table against a store that is a dict and a member that is a list."""
+"""A worker's stick table against a store that is a dict and the main process that is a list."""
 
 from array import array
 
@@ -16,7 +16,7 @@ from meshlb.workers import table as table_module
 from meshlb.workers.messages import Claim, ClaimResult, CreateUnclaimed, Message, Touch
 from meshlb.workers.table import TOUCH_AGAIN_S, WorkerTable
 from tests.fakes.pins import NOW, TTL_S, a_key, a_pin, a_proposal
-from tests.unit.workers.member_side import MemberSide
+from tests.unit.workers.main_process_side import MainProcessSide
 
 
 class WorkerSide:
@@ -67,7 +67,7 @@ def test_a_stored_pin_is_found_until_it_expires() -> None:
     assert worker.said == []
 
 
-def test_a_claim_is_sent_to_the_member_and_waits_for_its_answer() -> None:
+def test_a_claim_is_sent_to_the_main_process_and_waits_for_its_answer() -> None:
     worker = WorkerSide()
     token = worker.claim(moved_from="s3", moved_from_epoch=2)
     claim = worker.said[-1]
@@ -118,7 +118,7 @@ def test_too_many_claims_are_refused_at_once(monkeypatch) -> None:
     assert worker.counters.claims_refused == 1
 
 
-def test_a_stuck_member_means_refused_claims_and_dropped_updates() -> None:
+def test_a_stuck_main_process_means_refused_claims_and_dropped_updates() -> None:
     worker = WorkerSide()
     worker.is_stuck = True
     worker.table.claim_soon(a_proposal(a_key()), worker.outcomes.append)
@@ -138,7 +138,7 @@ def test_with_a_large_backlog_only_claims_are_sent() -> None:
     assert len(worker.said) == 1
 
 
-def test_a_pin_that_the_member_does_not_keep_is_followed_for_a_while() -> None:
+def test_a_pin_that_the_main_process_does_not_keep_is_followed_for_a_while() -> None:
     worker = WorkerSide()
     worker.stored[a_key()] = a_pin("down")
     token = worker.claim()
@@ -148,7 +148,7 @@ def test_a_pin_that_the_member_does_not_keep_is_followed_for_a_while() -> None:
     assert worker.look_up() == a_pin("down")
 
 
-def test_a_local_pin_outlasts_a_touch_of_the_stored_pin_as_it_does_in_the_member() -> None:
+def test_a_local_pin_outlasts_a_touch_of_the_stored_pin_as_it_does_in_the_main_process() -> None:
     worker = WorkerSide()
     worker.stored[a_key()] = a_pin("down")
     worker.table.receive_answer(ClaimResult(worker.claim(), a_pin("s2"), ""))
@@ -175,7 +175,7 @@ def test_local_pins_are_bounded(monkeypatch) -> None:
     assert len(worker.table._local_pins) <= 2
 
 
-def test_while_the_store_cannot_be_written_the_member_is_asked() -> None:
+def test_while_the_store_cannot_be_written_the_main_process_is_asked() -> None:
     worker = WorkerSide()
     worker.stored[a_key()] = a_pin()
     worker.is_degraded = True
@@ -185,7 +185,7 @@ def test_while_the_store_cannot_be_written_the_member_is_asked() -> None:
     assert worker.look_up() == a_pin()
 
 
-def test_a_minted_pin_is_sent_to_the_member_and_used_at_once() -> None:
+def test_a_minted_pin_is_sent_to_the_main_process_and_used_at_once() -> None:
     worker = WorkerSide()
     pin = worker.table.create_unclaimed(a_proposal(a_key(), max_age_s=60.0))
     assert (pin.backend, pin.epoch, pin.expires_at) == ("s1", 0, NOW + 60)
@@ -233,11 +233,11 @@ def test_strict_mode_ignores_provisional_pins() -> None:
         worker.table.create_unclaimed(a_proposal(a_key()))
 
 
-def test_a_session_that_only_the_member_can_see_is_kept_alive_there() -> None:
-    worker, member = WorkerSide(), MemberSide()
-    member.table.pins = {a_key(): a_pin(epoch=2), endpoint_key(a_key()): a_pin()}
+def test_a_session_that_only_the_main_process_can_see_is_kept_alive_there() -> None:
+    worker, main_process = WorkerSide(), MainProcessSide()
+    main_process.table.pins = {a_key(): a_pin(epoch=2), endpoint_key(a_key()): a_pin()}
     for _ in range(2):
         worker.table.touch_unseen(a_key(), 60.0)
     for message in worker.said:
-        member.table_server.handle(message)
-    assert member.table.touched == [(key, 60.0) for key in member.table.pins]
+        main_process.table_server.handle(message)
+    assert main_process.table.touched == [(key, 60.0) for key in main_process.table.pins]

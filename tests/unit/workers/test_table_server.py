@@ -6,11 +6,11 @@ from meshlb.core.pins.pin import LIFETIME_S_MAX
 from meshlb.errors import NoQuorumError, WorkerError
 from meshlb.workers.messages import Claim, ClaimResult, CreateUnclaimed, Message, Touch
 from tests.fakes.pins import NOW, TTL_S, a_key, a_pin, a_proposal
-from tests.unit.workers.member_side import MemberSide, Table
+from tests.unit.workers.main_process_side import MainProcessSide, Table
 
 
 def test_a_claim_is_answered_once_it_has_ended() -> None:
-    scene = MemberSide()
+    scene = MainProcessSide()
     scene.table_server.handle(Claim(7, a_proposal(a_key())))
     assert scene.answers == []
     ((proposal, on_done),) = scene.table.claims
@@ -20,14 +20,14 @@ def test_a_claim_is_answered_once_it_has_ended() -> None:
 
 
 def test_a_refusal_says_why() -> None:
-    scene = MemberSide()
+    scene = MainProcessSide()
     scene.table_server.handle(Claim(7, a_proposal(a_key())))
     scene.table.claims[0][1](NoQuorumError("a minority"))
     assert scene.answers == [ClaimResult(7, None, "a minority")]
 
 
 def test_a_closed_server_sends_no_answers() -> None:
-    scene = MemberSide()
+    scene = MainProcessSide()
     scene.table_server.handle(Claim(7, a_proposal(a_key())))
     scene.table_server.close()
     scene.table.claims[0][1](a_pin())
@@ -35,7 +35,7 @@ def test_a_closed_server_sends_no_answers() -> None:
 
 
 def test_a_late_answer_from_the_previous_table_is_dropped_after_reopening() -> None:
-    scene = MemberSide()
+    scene = MainProcessSide()
     scene.table_server.handle(Claim(7, a_proposal(a_key())))
     scene.table_server.close()
     scene.table_server.handle(CreateUnclaimed(a_proposal(a_key()), None))
@@ -50,14 +50,14 @@ def test_a_late_answer_from_the_previous_table_is_dropped_after_reopening() -> N
 
 
 def test_a_workers_unclaimed_pin_is_stored() -> None:
-    scene = MemberSide()
+    scene = MainProcessSide()
     scene.table_server.handle(CreateUnclaimed(a_proposal(a_key()), None))
     scene.table_server.handle(CreateUnclaimed(a_proposal(a_key(2)), 3))
     assert scene.table.planted == [(a_proposal(a_key()), None), (a_proposal(a_key(2)), 3)]
 
 
 def test_in_strict_mode_nothing_is_pinned_without_agreement() -> None:
-    scene = MemberSide()
+    scene = MainProcessSide()
     scene.table.is_strict = True
     scene.table_server.handle(CreateUnclaimed(a_proposal(a_key()), None))
     scene.table_server.handle(CreateUnclaimed(a_proposal(a_key(2)), 3))
@@ -70,7 +70,7 @@ def test_in_strict_mode_nothing_is_pinned_without_agreement() -> None:
 def test_a_touch_applies_only_if_backend_and_epoch_match(
     backend: str, epoch: int, counts: bool
 ) -> None:
-    scene = MemberSide()
+    scene = MainProcessSide()
     scene.table.pins[a_key()] = a_pin("s1")
     scene.table_server.handle(Touch(a_key(), backend, epoch, TTL_S))
     assert scene.table.touched == ([(a_key(), TTL_S)] if counts else [])
@@ -88,7 +88,7 @@ def test_a_touch_applies_only_if_backend_and_epoch_match(
     ],
 )
 def test_a_pin_that_no_store_has_room_for_is_refused(message: Message) -> None:
-    scene = MemberSide()
+    scene = MainProcessSide()
     scene.table.pins[a_key()] = a_pin("s1")
     with pytest.raises(WorkerError):
         scene.table_server.handle(message)
@@ -96,7 +96,7 @@ def test_a_pin_that_no_store_has_room_for_is_refused(message: Message) -> None:
 
 
 def test_the_longest_lifetime_is_accepted_and_a_second_more_is_not() -> None:
-    server = MemberSide().table_server
+    server = MainProcessSide().table_server
     server.handle(Claim(7, a_proposal(a_key(), ttl_s=LIFETIME_S_MAX)))
     with pytest.raises(WorkerError, match="out of range"):
         server.handle(Claim(8, a_proposal(a_key(), ttl_s=LIFETIME_S_MAX + 1)))

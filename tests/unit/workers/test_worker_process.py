@@ -20,7 +20,7 @@ from tests.tasks import running_tasks
 
 @pytest.fixture(autouse=True)
 def _patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a busy machine a worker may need longer to exit than a member would wait."""
+    """On a busy machine a worker may need longer to exit than the main process would wait."""
     monkeypatch.setattr(process_module, "REAP_S", 60.0)
 
 
@@ -46,7 +46,7 @@ async def standing_by() -> AsyncIterator[Standby]:
             await standby.reap()
 
 
-async def test_workers_are_children_of_their_member_and_end_with_their_sockets() -> None:
+async def test_workers_are_children_of_the_main_process_and_end_with_their_sockets() -> None:
     async with standing_by() as standby:
         processes = [await standby.worker() for _ in range(3)]
         assert len({process.pid for process in processes}) == 3

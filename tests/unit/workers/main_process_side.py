@@ -11,7 +11,7 @@ from tests.fakes.pins import NOW, a_pin
 
 
 class Table:
-    """A member's stick table that notes what it is asked."""
+    """The main process's stick table that notes what it is asked."""
 
     is_strict = False
 
@@ -38,7 +38,7 @@ class Table:
         self.touched.append((key, ttl_s))
 
 
-class MemberSide:
+class MainProcessSide:
     def __init__(self) -> None:
         self.table = Table()
         self.answers: list[ClaimResult] = []
