@@ -95,9 +95,9 @@ class Wan(Lan):
         until = min(self._written_off.get((name, other), 0.0), self.now + KERNEL_S + 0.5)
         self._written_off[name, other] = float("inf") if is_out else until
 
-    def _asked(self, machine: Machine, sender: str, question: Any) -> None:
+    def _asked(self, machine: Machine, sender: str, request: Any) -> None:
         self._heard_at[machine.name, sender] = self.now
-        super()._asked(machine, sender, question)
+        super()._asked(machine, sender, request)
 
     def _lends_by(self, machine: Machine, sender: str) -> VotersList | None:
         is_at_site = self._terms[machine.name].rivals and sender not in self.older

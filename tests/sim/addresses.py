@@ -187,9 +187,9 @@ class Lan(World):
             machine.kernel.pop(address, None)
         machine.left = machine.lender.snapshot(now)
         for other in self.machines.values():
-            self._send(machine, other, self._asked, machine.name, step.question)
+            self._send(machine, other, self._asked, machine.name, step.request)
         for address in step.probed:
-            self._probe(machine, address, step.question.number)
+            self._probe(machine, address, step.request.number)
         self._survey(machine, now)
 
     def _site(self, machine: Machine, now: float) -> Site:
@@ -284,13 +284,13 @@ class Lan(World):
             )
             self.call_in(delay_s, to, do, *said)
 
-    def _asked(self, machine: Machine, sender: str, question: Any) -> None:
+    def _asked(self, machine: Machine, sender: str, request: Any) -> None:
         now = self._clock(machine)
         if sender != machine.name:
-            machine.holder.receive(sender, question, now)
+            machine.holder.receive(sender, request, now)
         if voters := self._lends_by(machine, sender):
             granted = machine.lender.granted
-            leased = machine.lender.answer(question, voters, now)
+            leased = machine.lender.answer(request, voters, now)
             if machine.lender.granted > granted:
                 machine.left = machine.lender.snapshot(now)
             self._send(
@@ -298,7 +298,7 @@ class Lan(World):
                 self.machines[sender],
                 self._answered,
                 machine.name,
-                question.number,
+                request.number,
                 leased,
             )
 

@@ -8,7 +8,7 @@ address may come straight back, so its connections are closed only once another 
 `meshlb.core.addresses` decides which member holds which address, also at a site that is cut off.
 No member holds or removes a listed address that a machine needs (`permanent_addresses`).
 
-In each *step*, a member broadcasts a `LeaseRequest` (its *question*). The keys of `Holder.history`
+In each *step*, a member broadcasts a `LeaseRequest`. The keys of `Holder.history`
 are the addresses that it holds now. Connections are *stranded* if another member has their address.
 In an upgrade, the old process first renews more often, and then *rests*: it stops
 renewing, and leaves the addresses on the interfaces. The new process *inherits* them.
@@ -235,7 +235,7 @@ class FloatingAddresses:
         self.addresses = {str(address.ip): address for address in addresses}
         self._ahead_s = time.monotonic() - trio.current_time()
         self._lender = AddressLeases(place, read_snapshot(will.found), now=self._now())
-        self._question: LeaseRequest | None = None
+        self._request: LeaseRequest | None = None
         """The latest request of this member; None while no clean-up is prepared."""
         self._places: dict[str, int] = {}
         """Maps each floating address to the index of the interface in whose network it lies."""
@@ -272,7 +272,7 @@ class FloatingAddresses:
         """Whether the next process is about to take over; see `prepare_rest`."""
 
     def _join(self, mesh: Mesh) -> None:
-        mesh.broadcasts.handle(ADDRESSES, self.receive_question)
+        mesh.broadcasts.handle(ADDRESSES, self.receive_request)
         mesh.broadcasts.handle(LEASED, self.receive_answer)
         mesh.broadcasts.handle(TAKEN, self._receive_history)
         mesh.best_effort.watch(opened=self._ask_new_peer)
@@ -398,25 +398,25 @@ class FloatingAddresses:
 
     # Requests and leases -----------------------------------------------------------------
 
-    def receive_question(self, sender: NodeName, question: LeaseRequest) -> None:
+    def receive_request(self, sender: NodeName, request: LeaseRequest) -> None:
         """Handle the request of a member, which reports its addresses and asks for leases."""
-        if max(map(len, (question.held, question.sought, question.able))) > NAMED_MAX:
+        if max(map(len, (request.held, request.sought, request.able))) > NAMED_MAX:
             raise ValueError("the lease request lists too many addresses")
         now = self._now()
-        if self._holder.receive(sender, question, now):
+        if self._holder.receive(sender, request, now):
             self._is_free.set()
         voters = self._voters()
         is_at_site = self._sites.site.rivals and sender in self._sites.sites.reports
         if self._mesh.name in voters.names or is_at_site:
-            leased = self._lease(question, voters, now)
+            leased = self._lease(request, voters, now)
             if leased:
-                self._mesh.best_effort.post(LEASED, LeaseReply(question.number, leased), to=sender)
+                self._mesh.best_effort.post(LEASED, LeaseReply(request.number, leased), to=sender)
 
-    def _lease(self, question: LeaseRequest, voters: VotersList, now: float) -> tuple[str, ...]:
+    def _lease(self, request: LeaseRequest, voters: VotersList, now: float) -> tuple[str, ...]:
         """Grant the leases that are possible; save each new one before it is used."""
         if self._mesh.name not in voters.names:  # Only the members of its site count this lease.
             voters = voters._replace(may_lease=True)
-        leased = self._lender.answer(question, voters, now)
+        leased = self._lender.answer(request, voters, now)
         if self._lender.granted > self._saved_grants:
             self._prepare_cleanup()
             self._saved_grants = self._lender.granted
@@ -607,9 +607,7 @@ class FloatingAddresses:
                 nursery.start_soon(run_once, _PART, self._clients.close_stranded, stranded)
             for index in {self._places[address] for address in step.probed}:
                 probed = [address for address in step.probed if self._places[address] == index]
-                nursery.start_soon(
-                    run_once, _PART, self._probe, probed, index, step.question.number
-                )
+                nursery.start_soon(run_once, _PART, self._probe, probed, index, step.request.number)
             if self._is_calm():
                 nursery.start_soon(run_once, _PART, self._look_around)
             self._is_free = trio.Event()
@@ -787,15 +785,15 @@ class FloatingAddresses:
         self._warnings.forget_all_but(step.probed)
         self._announce_again(now, self._announcing.keys() - {*step.probed})
         if not self._inherited:  # If an upgrade fails, the previous process needs the addresses.
-            self._question = step.question
+            self._request = step.request
         self._prepare_cleanup()
         # Releases up to 0.8.0 leave an address alone only while another member names it as held.
-        question = step.question._replace(held=(*step.question.held, *self._permanent.here))
-        self._mesh.best_effort.post(ADDRESSES, question)
+        request = step.request._replace(held=(*step.request.held, *self._permanent.here))
+        self._mesh.best_effort.post(ADDRESSES, request)
         self._announce_history()
         if self._mesh.name in voters.names or site.rivals:
-            leased = self._lease(question, voters, now)
-            self.receive_answer(self._mesh.name, LeaseReply(step.question.number, leased))
+            leased = self._lease(request, voters, now)
+            self.receive_answer(self._mesh.name, LeaseReply(step.request.number, leased))
         return step
 
     def _why_given_up(self, address: str, *, may_serve: bool) -> str:
@@ -809,10 +807,10 @@ class FloatingAddresses:
 
     def _prepare_cleanup(self) -> None:
         """Prepare the clean-up, with a farewell to all members, in case this process is killed."""
-        question = self._question
-        if question is not None:
-            named = [a for a in (*question.held, *question.sought) if a in self._places]
-            farewell = question._replace(number=question.number + 1, held=(), sought=(), able=())
+        request = self._request
+        if request is not None:
+            named = [a for a in (*request.held, *request.sought) if a in self._places]
+            farewell = request._replace(number=request.number + 1, held=(), sought=(), able=())
             self._will.write(
                 [(self.addresses[address], self._places[address]) for address in named],
                 farewell,
@@ -820,7 +818,7 @@ class FloatingAddresses:
             )
 
     def _revoke_cleanup(self) -> None:
-        self._question = None
+        self._request = None
         self._will.revoke()
 
     def _find_interfaces(self, now: float) -> dict[str, int]:

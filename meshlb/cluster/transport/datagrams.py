@@ -30,7 +30,7 @@ import structlog
 import trio
 
 from meshlb.bounded import keep_newest
-from meshlb.core.membership.majority import FIRST_QUESTION
+from meshlb.core.membership.majority import FIRST_LEASE_SEQ
 from meshlb.counters import MeshCounters
 from meshlb.errors import ListenError, WireError
 from meshlb.logs.bugs import report_bug
@@ -298,7 +298,7 @@ class Reachability:
     ) -> None:
         """Note `messages` that came over the stream; `address` is what `peer` advertises."""
         for message in messages:
-            if isinstance(message, (Ping, Ack)) and message.seq >= FIRST_QUESTION:
+            if isinstance(message, (Ping, Ack)) and message.seq >= FIRST_LEASE_SEQ:
                 continue  # These are only sent by stream, even if datagrams pass.
             if isinstance(message, Ping):
                 # One warning is enough, whichever peer it is about.

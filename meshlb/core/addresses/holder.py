@@ -78,7 +78,7 @@ STAND_IN_S_MAX: Final = 3_600.0
 """The longest time for which a member keeps such an orphaned address from fitter members. The time
 begins with `MOVE_EVERY_S`, and doubles whenever a release leaves the address without a holder."""
 
-QUESTIONS_MAX: Final = 8
+REQUESTS_MAX: Final = 8
 """The most requests that are remembered; answers to older ones come too late."""
 
 PARTS_MAX: Final = 4
@@ -137,7 +137,7 @@ class Step(NamedTuple):
 
     given_up: tuple[str, ...]
     """Addresses to remove from their interfaces before the request is sent."""
-    question: LeaseRequest
+    request: LeaseRequest
     surplus: tuple[str, ...]
     """Addresses of which another member should have one; release it once its clients have gone."""
     probed: tuple[str, ...]
@@ -294,7 +294,7 @@ class Holder:
         for earlier in self._asked.values():
             earlier.named &= named
         probed = self._probed(voters, now)
-        keep_newest(self._asked, number, _Asked(now, voters, named, probed), QUESTIONS_MAX)
+        keep_newest(self._asked, number, _Asked(now, voters, named, probed), REQUESTS_MAX)
         return Step(
             given_up,
             LeaseRequest(

@@ -24,7 +24,7 @@ from meshlb.core.membership.gossip import Outbox
 from meshlb.model import NodeName
 from meshlb.wire.messages import Ping
 
-FIRST_QUESTION: Final = 1 << 31
+FIRST_LEASE_SEQ: Final = 1 << 31
 """The first sequence number of the lease's pings; probes count from 1, and never get this far.
 
 So a peer can tell them from a probe that is repeated on the stream because its datagram was lost.
@@ -57,10 +57,10 @@ class Majority:
         """Start without voters; others must wait at least `lease_s` to act without this node."""
         self._me = me
         self._outbox = outbox
-        self._sequence = itertools.count(FIRST_QUESTION)
+        self._sequence = itertools.count(FIRST_LEASE_SEQ)
         self._lease_s = lease_s
         self._proven: frozenset[NodeName] = frozenset()
-        self._questions: dict[int, float] = {}
+        self._asked_at: dict[int, float] = {}
         """When each of the latest requests was sent, by the sequence number of its ping."""
         self._until: dict[NodeName, float] = {}
         self.ask_at = math.inf
@@ -116,7 +116,7 @@ class Majority:
 
     def disregard_answers(self) -> None:
         """Leave the answers to all requests so far out of `confirmed`."""
-        self._outdated_until = max(self._questions.values(), default=-math.inf) + self._lease_s
+        self._outdated_until = max(self._asked_at.values(), default=-math.inf) + self._lease_s
 
     def silent(self, now: float) -> set[NodeName]:
         """Return the voters that owe an answer, which is the first sign of a partition."""
@@ -154,7 +154,7 @@ class Majority:
 
     def acked(self, seq: int, peer: NodeName, now: float) -> bool:
         """Handle an Ack; return whether it answers one of these requests."""
-        asked_at = self._questions.get(seq)
+        asked_at = self._asked_at.get(seq)
         if asked_at is None:
             return False
         if seq == self._latest and peer in self.awaited:
@@ -180,7 +180,7 @@ class Majority:
         self.ask_at = next_tick(now, self._lease_s / RENEWALS) if others else math.inf
         if others:
             self._latest = seq = next(self._sequence)
-            keep_newest(self._questions, seq, now, 2 * RENEWALS)
+            keep_newest(self._asked_at, seq, now, 2 * RENEWALS)
             for voter in others:
                 self._outbox.stream(voter, Ping(seq, voter))
         self._update(now)

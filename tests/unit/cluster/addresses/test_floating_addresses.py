@@ -227,7 +227,7 @@ async def test_an_unfit_member_hands_its_address_over_once_another_could_have_it
     nursery.start_soon(member.floating.run)
     await trio.sleep(2 * LEASE_S)
     assert member.floating.holders() == {VIP: "a"}
-    member.floating.receive_question("b", peer_request(able=(VIP,)))
+    member.floating.receive_request("b", peer_request(able=(VIP,)))
     await trio.sleep(1.5)
     assert member.kinds().index("drain clients") < member.kinds().index("remove")
     assert member.floating.holders() == {VIP: None}
@@ -262,7 +262,7 @@ async def test_a_voter_records_a_lease_in_its_snapshot_before_answering(autojump
     member.serves = False
     async with running_tasks(member.floating.run):
         await trio.sleep(2 * LEASE_S)
-        member.floating.receive_question("b", peer_request(sought=(VIP,), able=(VIP,)))
+        member.floating.receive_request("b", peer_request(sought=(VIP,), able=(VIP,)))
         assert heard == [((VIP,), {VIP: 2})]
     member.floating.close()
     assert read_snapshot(member.cleanup.found).leases == {VIP: 2}, (
@@ -303,7 +303,7 @@ async def test_an_upgrade_renews_its_address_before_it_serves_but_not_for_ever(
     member.serves = False
     member.floating.recall({VIP: (0.0, "no node held it")})
     for rival in "bc":
-        member.floating.receive_question(rival, peer_request(able=(VIP,)))
+        member.floating.receive_request(rival, peer_request(able=(VIP,)))
     nursery.start_soon(member.floating.run)
 
     async def lease_for(seconds):
@@ -330,7 +330,7 @@ async def test_connections_outlast_a_lapsed_lease_until_another_member_has_the_a
     assert member.floating.holders() == {VIP: None}
     assert member.clients.stranded == []
     member.clients.are_changing_process = True
-    member.floating.receive_question("b", peer_request(held=(VIP,)))
+    member.floating.receive_request("b", peer_request(held=(VIP,)))
     await trio.sleep(2 * ASK_S)
     assert member.clients.stranded == []
     member.clients.are_changing_process = False
@@ -343,7 +343,7 @@ async def test_the_next_process_closes_the_connections_of_a_lapsed_lease(autojum
     await trio.sleep(2 * LEASE_S)
     later = LeasingMember("a", "b", "c")
     later.floating.recall(member.floating.kept(), member.floating.used())
-    later.floating.receive_question("b", peer_request(held=(VIP,)))
+    later.floating.receive_request("b", peer_request(held=(VIP,)))
     async with running_tasks(later.floating.run):
         await trio.sleep(ASK_S)
     assert later.clients.stranded == [VIP]
@@ -360,7 +360,7 @@ async def test_a_new_process_that_ends_before_it_serves_leaves_the_addresses(aut
 
 async def begin_move(member):
     member.mesh.fitness.duties["a"] = Duty.ADDRESS
-    member.floating.receive_question("b", peer_request(able=(VIP,)))
+    member.floating.receive_request("b", peer_request(able=(VIP,)))
     await trio.sleep(ASK_S + 0.1)
 
 
@@ -400,7 +400,7 @@ async def test_an_upgrade_waits_for_the_drain_of_an_operator(
 
 async def test_a_move_cuts_nothing_if_its_receiver_has_gone(autojump_clock, member):
     await begin_move(member)
-    member.floating.receive_question("b", peer_request(6))
+    member.floating.receive_request("b", peer_request(6))
     await trio.sleep(2.0)
     assert "admit clients" in member.kinds()
     assert not {"cut clients", "remove"}.intersection(member.kinds())
@@ -433,7 +433,7 @@ async def test_a_returning_member_gets_the_least_used_address(autojump_clock, nu
     nursery.start_soon(member.floating.run)
     await trio.sleep(2 * LEASE_S)
     for number in range(round(STEADY_S) + 3):
-        member.floating.receive_question("b", peer_request(number, able=(VIP, "10.0.0.102")))
+        member.floating.receive_request("b", peer_request(number, able=(VIP, "10.0.0.102")))
         await trio.sleep(1)
     assert member.floating.holders() == {VIP: "a", "10.0.0.102": None}
 
@@ -466,7 +466,7 @@ async def test_an_address_that_another_member_gives_back_is_sought_at_once(autoj
     member = LeasingMember()
 
     def say(number, *held):
-        member.floating.receive_question("b", peer_request(number, held=held, able=held))
+        member.floating.receive_request("b", peer_request(number, held=held, able=held))
 
     say(1, VIP)
     nursery.start_soon(member.floating.run)
@@ -505,7 +505,7 @@ async def test_a_malformed_lease_message_changes_nothing(autojump_clock):
 async def test_a_voter_without_addresses_of_its_own_answers_others(autojump_clock):
     member = LeasingMember(addresses=())
     for number in (1, 2):
-        member.floating.receive_question("b", peer_request(number, sought=(VIP,), able=(VIP,)))
+        member.floating.receive_request("b", peer_request(number, sought=(VIP,), able=(VIP,)))
         await trio.sleep(LEASE_S)
     assert member.actions == [(REPLY, (2, (VIP,)), "b")]
 
@@ -580,7 +580,7 @@ async def test_a_copy_added_by_hand_is_removed_once_another_member_holds_the_add
     member = LeasingMember("a", "b", "c")
     nursery.start_soon(member.floating.run)
     for number in range(30):
-        member.floating.receive_question("b", peer_request(number, held=held, able=(VIP,)))
+        member.floating.receive_request("b", peer_request(number, held=held, able=(VIP,)))
         await trio.sleep(ASK_S)
     assert member.kinds().count("remove") == is_removed
 
@@ -783,7 +783,7 @@ async def test_on_a_conflict_the_address_is_removed_and_no_longer_reported_as_he
 async def test_a_lease_request_with_too_many_addresses_is_refused() -> None:
     request = peer_request(able=("x",) * (NAMED_MAX + 1))
     with pytest.raises(ValueError, match="too many addresses"):
-        LeasingMember().floating.receive_question("b", request)
+        LeasingMember().floating.receive_request("b", request)
 
 
 async def test_an_address_may_be_at_a_member_that_only_the_others_hear(autojump_clock, nursery):
@@ -793,7 +793,7 @@ async def test_an_address_may_be_at_a_member_that_only_the_others_hear(autojump_
     assert not member.floating.is_held_unheard(VIP), (
         "without a majority, it may just as well be free"
     )
-    member.floating.receive_question("c", idle)
+    member.floating.receive_request("c", idle)
     assert member.floating.is_held_unheard(VIP)
     member.serves = False
     assert not member.floating.is_held_unheard(VIP), "this member would not take a free address"
@@ -827,7 +827,7 @@ async def test_a_joining_process_follows_the_rules_of_its_site_but_reports_no_pa
         member.floating.receive_answer(voter, LeaseReply(request.number, (VIP,)))
     assert "add" not in member.kinds(), "b may rely on a lease of the previous process"
     await trio.sleep(LEASE_S + 0.5)
-    member.floating.receive_question("b", peer_request(held=("10.0.0.102",)))
+    member.floating.receive_request("b", peer_request(held=("10.0.0.102",)))
     assert member.actions[-1] == (REPLY, (5, ("10.0.0.102",)), "b")
     assert SITE not in member.kinds()
 
@@ -839,7 +839,7 @@ async def test_a_member_without_a_vote_leases_to_its_site(autojump_clock, nurser
     member.mesh.hear("c", SITE, msgpack.packb([[], False, False]))
     nursery.start_soon(member.floating.run)
     await trio.sleep(2 * LEASE_S)
-    member.floating.receive_question("b", peer_request(held=(VIP,), able=(VIP,)))
+    member.floating.receive_request("b", peer_request(held=(VIP,), able=(VIP,)))
     assert member.actions[-1] == (REPLY, (5, (VIP,)), "b")
 
 
@@ -865,7 +865,7 @@ async def test_no_lease_is_used_or_granted_while_saving_it_raises(autojump_clock
     member.cleanup.write = None
     for number in (5, 6):
         with pytest.raises(TypeError):
-            member.floating.receive_question("b", peer_request(number, sought=(VIP,), able=(VIP,)))
+            member.floating.receive_request("b", peer_request(number, sought=(VIP,), able=(VIP,)))
     member.serves = True
     await trio.sleep(2 * LEASE_S)
     assert not {REPLY, "add"} & {*member.kinds()}

@@ -6,7 +6,7 @@ from meshlb.core.addresses.holder import (
     GATHER_S,
     HEARD_S,
     MOVE_EVERY_S,
-    QUESTIONS_MAX,
+    REQUESTS_MAX,
     STEADY_S,
     USE_S,
     Acquired,
@@ -28,44 +28,44 @@ def holder(**options: object) -> Holder:
 
 
 def ask(member: Holder, now: float, *able: str) -> LeaseRequest:
-    return member.step(now, able=able, alive=EVERYBODY, voters=VOTERS).question
+    return member.step(now, able=able, alive=EVERYBODY, voters=VOTERS).request
 
 
 def test_an_address_is_held_once_most_voters_have_leased_it():
     member = holder()
-    question = ask(member, 10.0, X)
-    assert question.sought == (X,)
-    assert member.answered("a", question.number, [X], 10.0) == ()
-    assert member.answered("x", question.number, [X], 10.0) == (), "no voter"
-    assert member.answered("b", question.number, [X], 10.1) == (X,)
-    assert member.answered("c", question.number, [X], 10.1) == (), "it was renewed already"
+    request = ask(member, 10.0, X)
+    assert request.sought == (X,)
+    assert member.answered("a", request.number, [X], 10.0) == ()
+    assert member.answered("x", request.number, [X], 10.0) == (), "no voter"
+    assert member.answered("b", request.number, [X], 10.1) == (X,)
+    assert member.answered("c", request.number, [X], 10.1) == (), "it was renewed already"
     assert ask(member, 10.3, X).held == (X,)
 
 
 def test_a_lease_runs_from_the_time_of_its_request():
     member = holder()
-    question = ask(member, 10.0, X)
-    member.answered("a", question.number, [X], 10.0)
-    assert member.answered("b", question.number, [X], 10.01 + USE_S) == ()
-    assert not member.may_use(question.number, 10.01 + USE_S)
+    request = ask(member, 10.0, X)
+    member.answered("a", request.number, [X], 10.0)
+    assert member.answered("b", request.number, [X], 10.01 + USE_S) == ()
+    assert not member.may_use(request.number, 10.01 + USE_S)
 
 
 def test_a_late_answer_does_not_acquire_an_address_that_is_no_longer_sought():
     member = holder()
-    question = ask(member, 10.0, X)
+    request = ask(member, 10.0, X)
     ask(member, 10.1)
-    member.answered("a", question.number, [X], 10.2)
-    assert member.answered("b", question.number, [X], 10.2) == ()
+    member.answered("a", request.number, [X], 10.2)
+    assert member.answered("b", request.number, [X], 10.2) == ()
 
 
 def test_a_member_that_may_serve_no_longer_gives_up_what_it_has():
     member = holder()
-    question = ask(member, 10.0, X)
-    member.answered("a", question.number, [X], 10.0)
-    member.answered("b", question.number, [X], 10.0)
+    request = ask(member, 10.0, X)
+    member.answered("a", request.number, [X], 10.0)
+    member.answered("b", request.number, [X], 10.0)
     step = member.step(10.1, able=(), alive=EVERYBODY, voters=VOTERS)
     assert step.given_up == (X,)
-    assert step.question.held == ()
+    assert step.request.held == ()
 
 
 def test_a_new_process_goes_on_with_the_addresses_that_it_finds():
@@ -110,18 +110,18 @@ def test_a_member_knows_why_an_address_was_free():
     for now, held in ((10.0, (X, Y)), (11.0, (Y,))):
         member.receive("b", LeaseRequest(round(now), (1, 7), 2, held, (), (X, Y)), now)
     for now in (11.1, 11.1 + HEARD_S):
-        question = ask(member, now, X, Y)
+        request = ask(member, now, X, Y)
         for voter in "ac":
-            member.answered(voter, question.number, question.sought, now)
+            member.answered(voter, request.number, request.sought, now)
     whys = {address: taken.why for address, taken in member.history.items()}
     assert whys == {X: "b released it", Y: "b failed"}
 
 
 def test_a_member_that_is_back_gets_an_address_after_a_while():
     member = holder()
-    question = ask(member, 10.0, X, Y)
+    request = ask(member, 10.0, X, Y)
     for voter in "ab":
-        member.answered(voter, question.number, [X, Y], 10.0)
+        member.answered(voter, request.number, [X, Y], 10.0)
     now, surplus = 10.0, None
     while surplus is None and now < 1_000.0:
         now += 0.3
@@ -129,21 +129,21 @@ def test_a_member_that_is_back_gets_an_address_after_a_while():
         step = member.step(now, able=[X, Y], alive=EVERYBODY, voters=VOTERS)
         surplus = min(step.surplus, default=None)
         for voter in "ab":
-            member.answered(voter, step.question.number, step.question.held, now)
+            member.answered(voter, step.request.number, step.request.held, now)
     assert now >= 10.0 + max(STEADY_S, MOVE_EVERY_S)
     assert surplus in member.history, "it keeps the address until its clients have gone"
     member.release([surplus], now)
     step = member.step(now, able=[X, Y], alive=EVERYBODY, voters=VOTERS)
-    assert surplus not in (*step.question.held, *step.question.sought)
+    assert surplus not in (*step.request.held, *step.request.sought)
 
 
 def test_two_members_that_seek_one_address_do_not_keep_it_from_each_other():
     member = holder()
     rounds = []
     for number in range(12):
-        question = ask(member, 10.0 + 0.1 * number, X)
-        member.answered("a", question.number, question.sought, 10.0 + 0.1 * number)
-        rounds.append(bool(question.sought))
+        request = ask(member, 10.0 + 0.1 * number, X)
+        member.answered("a", request.number, request.sought, 10.0 + 0.1 * number)
+        rounds.append(bool(request.sought))
     assert False in rounds, "it pauses, so that the other one may have it"
     assert True in rounds[rounds.index(False) :], "and seeks it again"
 
@@ -163,7 +163,7 @@ def test_a_member_is_not_the_last_holder_once_another_one_has_the_address():
     assert member.had_last == set()
 
 
-@pytest.mark.parametrize(("later", "held"), [(QUESTIONS_MAX - 1, (X,)), (QUESTIONS_MAX, ())])
+@pytest.mark.parametrize(("later", "held"), [(REQUESTS_MAX - 1, (X,)), (REQUESTS_MAX, ())])
 def test_only_answers_to_the_latest_questions_give_a_lease(later, held) -> None:
     member = holder()
     first, *_ = [ask(member, 10.0 + number / 1_000, X) for number in range(1 + later)]

@@ -34,18 +34,18 @@ class Member:
         self.now += after_s
         facts = {"able": [X], "alive": ["a", "b"], "voters": self.voters}
         self.last = self.holder.step(self.now, **facts)
-        self.holder.answered("a", self.last.question.number, [X], self.now)
+        self.holder.answered("a", self.last.request.number, [X], self.now)
         return self.last
 
     def agree(self):
         """Both voters lease the address to this member."""
         self.step()
-        self.holder.answered("b", self.last.question.number, [X], self.now)
+        self.holder.answered("b", self.last.request.number, [X], self.now)
 
     def silence(self, *, is_proven=True):
         """Whether the address is renewed when no neighbour has it."""
         assert self.last.probed == (X,)
-        number = self.last.question.number
+        number = self.last.request.number
         return self.holder.silent(X, number, self.now, is_proven=is_proven) == (X,)
 
     def take(self):
@@ -54,7 +54,7 @@ class Member:
             self.step(SEEK_S)
 
     def oppose(self, *, has_it=True, is_first=False):
-        number = self.last.question.number
+        number = self.last.request.number
         return self.holder.opposed(X, number, self.now, has_it=has_it, is_first=is_first)
 
     def hear(self, *, held=(), able=(), voters=SAME):
@@ -70,7 +70,7 @@ def test_an_address_is_taken_after_several_silences_in_a_row():
         member.step(SEEK_S)
         rounds.append(member.silence())
     assert len(rounds) == SILENCES_MIN
-    assert member.step().question.held == (X,)
+    assert member.step().request.held == (X,)
 
 
 def test_silence_is_ignored_while_another_eligible_member_is_heard():
@@ -80,7 +80,7 @@ def test_silence_is_ignored_while_another_eligible_member_is_heard():
     member.step(HEARD_S)
     assert member.last.probed == (X,)
     member.hear(able=(X,))
-    number = member.last.question.number
+    number = member.last.request.number
     silences = [
         member.holder.silent(X, number, member.now, is_proven=True) for _ in range(SILENCES_MIN)
     ]
@@ -105,7 +105,7 @@ def test_a_holder_keeps_its_address_when_the_other_voter_is_silent():
     assert member.now + SILENCE_S < began_at + VALID_S, "the interface still has it"
     for _ in range(100):
         assert member.silence()
-        assert member.step().question.held == (X,)
+        assert member.step().request.held == (X,)
 
 
 def test_a_member_that_was_paused_must_acquire_its_address_again():
@@ -115,7 +115,7 @@ def test_a_member_that_was_paused_must_acquire_its_address_again():
     assert not member.silence(), "the kernel has removed it"
     assert member.oppose(), "and another machine may have it"
     member.holder.release([X], member.now)
-    assert member.step().question.sought == (), "it is left to that one for a while"
+    assert member.step().request.sought == (), "it is left to that one for a while"
 
 
 @pytest.mark.parametrize(("has_it", "is_first"), [(True, False), (True, True), (False, True)])
@@ -124,14 +124,14 @@ def test_an_address_is_left_to_another_machine(has_it, is_first):
     member.step()
     member.silence()
     assert not member.oppose(has_it=has_it, is_first=is_first)
-    assert member.step().question.sought == ()
+    assert member.step().request.sought == ()
 
 
 def test_of_two_that_seek_an_address_one_goes_on():
     member = Member()
     member.step()
     member.oppose(has_it=False, is_first=False)
-    assert member.step().question.sought == (X,)
+    assert member.step().request.sought == (X,)
 
 
 def test_a_holder_without_a_lease_yields_at_once_to_a_machine_with_the_address():
@@ -212,7 +212,7 @@ def test_a_holder_that_stayed_connected_defends_its_address():
     alone(member, True, False, False, True, True)
     for _ in range(30):
         assert not member.oppose(is_first=True)
-        number = member.last.question.number
+        number = member.last.request.number
         assert member.holder.insists(X, number, member.now, has_it=True) == (X,)
         member.step()
 
@@ -241,7 +241,7 @@ def test_a_holder_defends_its_address_against_another_machines_probe():
     alone(member)
     for _ in range(30):
         assert not member.oppose(has_it=False, is_first=True)
-        number = member.last.question.number
+        number = member.last.request.number
         assert member.holder.insists(X, number, member.now, has_it=False) == (X,)
         member.step()
 
@@ -250,7 +250,7 @@ def test_a_holder_that_was_cut_off_yields_at_once():
     member = Member()
     member.agree()
     alone(member, True, True, True, *[False] * CUT_OFF_AFTER, True, True, True)
-    number = member.last.question.number
+    number = member.last.request.number
     assert member.holder.insists(X, number, member.now, has_it=True) == ()
     assert member.oppose()
 
@@ -270,7 +270,7 @@ def test_a_connected_holder_yields_in_the_end_if_the_other_voter_does_not():
 def test_an_address_without_any_answer_is_lost():
     member = Member()
     member.agree()
-    assert member.step(LEASE_S).question.held == ()
+    assert member.step(LEASE_S).request.held == ()
 
 
 def test_an_address_that_was_taken_again_without_proof_is_yielded_until_there_is_one():

@@ -8,7 +8,7 @@ from meshlb.core.membership.events import SendStream, StreamClosed, StreamReceiv
 from meshlb.core.membership.gossip import Outbox
 from meshlb.core.membership.majority import (
     CHANGE_S,
-    FIRST_QUESTION,
+    FIRST_LEASE_SEQ,
     PARTED_S,
     RENEWALS,
     UNANSWERED,
@@ -218,7 +218,7 @@ def lease() -> Majority:
     lease = Majority("a", outbox, lease_s=LEASE_S)
     assert not lease.is_held
     lease.set_voters("abc", "abc", 0.0)
-    lease.acked(FIRST_QUESTION, "b", 0.0)
+    lease.acked(FIRST_LEASE_SEQ, "b", 0.0)
     assert lease.is_held
     return lease
 
@@ -253,13 +253,13 @@ def test_the_timer_is_due_half_a_second_after_a_needed_stream_has_closed(lease) 
 def test_a_late_answer_of_a_voter_that_has_left_is_void(lease: Majority) -> None:
     lease.left("b")
     assert lease.next_deadline() <= 0.0
-    lease.acked(FIRST_QUESTION, "b", 0.1)
+    lease.acked(FIRST_LEASE_SEQ, "b", 0.1)
     assert lease.confirmed(0.1) == {"a"}
 
 
 def test_a_voter_is_awaited_until_it_answers_the_latest_request(lease: Majority) -> None:
     lease.ask(1.0)
-    lease.acked(FIRST_QUESTION, "c", 1.0)
+    lease.acked(FIRST_LEASE_SEQ, "c", 1.0)
     for _ in range(2):
-        lease.acked(FIRST_QUESTION + 1, "b", 1.0)
+        lease.acked(FIRST_LEASE_SEQ + 1, "b", 1.0)
         assert lease.awaited == ["c"]
