@@ -35,7 +35,7 @@ IN_SCHEMAS = (
 )
 BY_POSITION = (
     r"wire/(messages|values).py:"
-    r"|.*:(LoginTerms|NodeState|OutcomeRow|Pin|PinQuestion|RuleFault|VoteState)$"
+    r"|.*:(LoginTerms|NodeState|OutcomeRow|Pin|PinQuery|RuleFault|VoteState)$"
 )
 BY_NAME = (
     r"counters.py:|cli/(drill|rollout)/report.py:\w*Report$|monitoring/.*:(Incident|Source)$"

@@ -23,7 +23,7 @@ from starlette.routing import Route
 from meshlb.admin.call import Call
 from meshlb.admin.callers import caller
 from meshlb.admin.commands import consequences
-from meshlb.admin.confirming import Change, ChangeQuestion
+from meshlb.admin.confirming import Change, ChangeQuery
 from meshlb.admin.guard import error_response, token_of
 from meshlb.admin.parts import AdminParts
 from meshlb.admin.route import EVERYTHING, AdminRoute
@@ -143,8 +143,8 @@ async def _confirmed(route: AdminRoute, call: Call, change: Change) -> dict[str,
     answer = _fields(await _logged(route, call))
     named = call.path.get("pool", call.path.get("split", ""))
     scope = consequences.EVERYTHING if change.affects_all_pools else named
-    question = call.question or ChangeQuestion(scope)
-    return {**answer, **await confirmations.of_change(question, before, answer, change)}
+    change_query = call.change_query or ChangeQuery(scope)
+    return {**answer, **await confirmations.of_change(change_query, before, answer, change)}
 
 
 async def _while_wanted(request: Request, answer: Callable[[], Awaitable[Response]]) -> Response:

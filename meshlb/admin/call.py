@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from starlette.requests import ClientDisconnect, Request
 
-from meshlb.admin.confirming import ChangeQuestion
+from meshlb.admin.confirming import ChangeQuery
 from meshlb.admin.parts import AdminParts
 from meshlb.admin.refusals import backend_named, bad_request, pool_named
 from meshlb.errors import AdminError
@@ -27,7 +27,7 @@ class Call:
         path: the parameters in the path, by name.
         parsed_body: the result of `body`, for the audit log.
         status: the HTTP status of the answer; a route may set it.
-        question: what the nodes have to confirm; a route sets it if its path does not say that.
+        change_query: what the nodes have to confirm; a route sets it if its path does not say that.
     """
 
     def __init__(self, parts: AdminParts, request: Request) -> None:
@@ -36,7 +36,7 @@ class Call:
         self.request, self.path, self.query = request, request.path_params, request.query_params
         self.parsed_body: dict[str, Any] = {}
         self.status = 200
-        self.question: ChangeQuestion | None = None
+        self.change_query: ChangeQuery | None = None
 
     def pool(self) -> Pool:
         """Return the pool that the path names."""

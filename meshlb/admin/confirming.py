@@ -51,7 +51,7 @@ class Change(NamedTuple):
 BY_ALL_NODES: Final = Change()
 
 
-class ChangeQuestion(NamedTuple):
+class ChangeQuery(NamedTuple):
     """What a node has to check, in addition to whether its workers are up to date."""
 
     scope: str = ""
@@ -63,7 +63,7 @@ class ChangeQuestion(NamedTuple):
 
 
 class ChangeReport(NamedTuple):
-    """The answer to a `ChangeQuestion`."""
+    """The answer to a `ChangeQuery`."""
 
     doubt: str
     """Why the change may not be in force at the node; empty if it is."""
@@ -71,7 +71,7 @@ class ChangeReport(NamedTuple):
     warnings: tuple[str, ...]
 
 
-class ProbeQuestion(NamedTuple):
+class ProbeQuery(NamedTuple):
     """A request to probe a backend now."""
 
     pool: PoolName
@@ -123,9 +123,9 @@ class Confirmations:
         self._mesh, self._serving = mesh, serving
         self._reloader, self._addresses = reloader, addresses
         self._changes = Inquiry(
-            mesh, "change", ChangeQuestion, ChangeReport, self._check, in_lockdown=True
+            mesh, "change", ChangeQuery, ChangeReport, self._check, in_lockdown=True
         )
-        self._probes = Inquiry(mesh, "probe", ProbeQuestion, str, self._probe, in_lockdown=True)
+        self._probes = Inquiry(mesh, "probe", ProbeQuery, str, self._probe, in_lockdown=True)
 
     async def run(self) -> None:
         """Answer the other nodes until cancelled."""
@@ -137,7 +137,7 @@ class Confirmations:
         """Have every node probe a backend now, whatever its state, and return the results."""
         timeout_s = self._serving.plane.pools[backend[0]].settings.health.timeout_s
         found = await self._probes.ask(
-            ProbeQuestion(*backend), timeout_s=2 * timeout_s + TRAVEL_S, ignored=ignored
+            ProbeQuery(*backend), timeout_s=2 * timeout_s + TRAVEL_S, ignored=ignored
         )
         missing = {name: why for name, why in found.missing.items() if name not in ignored}
         is_silent = any(m.is_live and m.name in missing for m in self._mesh.proxies())
@@ -148,11 +148,11 @@ class Confirmations:
             "older": found.older,
         }
 
-    async def _probe(self, question: ProbeQuestion) -> str:
-        plane, backend = self._serving.plane, self._serving.backend(*question)
+    async def _probe(self, query: ProbeQuery) -> str:
+        plane, backend = self._serving.plane, self._serving.backend(*query)
         if backend is None:
             return "it is not configured"
-        fault = await plane.backend_watch.probe_now(backend, plane.pools[question.pool])
+        fault = await plane.backend_watch.probe_now(backend, plane.pools[query.pool])
         return _cut(fault)
 
     def before_change(self) -> StateBefore:
@@ -162,7 +162,7 @@ class Confirmations:
 
     async def of_change(
         self,
-        question: ChangeQuestion,
+        query: ChangeQuery,
         before: StateBefore,
         answer: Mapping[str, Any],
         change: Change,
@@ -171,12 +171,12 @@ class Confirmations:
         unconfirmed: dict[NodeName, str] = {}
         carried = await self._carry_over(before.overrides) if change.affects_all_pools else []
         if change.is_local:
-            reports = {self._mesh.name: await self._check(question)}
+            reports = {self._mesh.name: await self._check(query)}
             older: Collection[NodeName] = ()
         else:
             late = answer.get("waiting_for", ())  # The command has waited for them already.
             timeout_s = TRAVEL_S + (0 if change.drains_node else CAUGHT_UP_S_MAX)
-            found = await self._changes.ask(question, timeout_s=timeout_s, ignored=late)
+            found = await self._changes.ask(query, timeout_s=timeout_s, ignored=late)
             reports, unconfirmed, older = found.answers, found.missing, found.older
             for name in (unconfirmed.keys() & late) - unreachable_nodes(self._mesh).keys():
                 unconfirmed[name] = "it is late; its disk or network may be slow"
@@ -225,23 +225,23 @@ class Confirmations:
         ]
         return _shortened(iter(dict.fromkeys(found)))
 
-    async def _check(self, question: ChangeQuestion) -> ChangeReport:
+    async def _check(self, query: ChangeQuery) -> ChangeReport:
         serving = self._serving
         with trio.move_on_after(CAUGHT_UP_S_MAX):
-            while not self._has_arrived(question):  # noqa: ASYNC110 - gossip brings it
+            while not self._has_arrived(query):  # noqa: ASYNC110 - gossip brings it
                 await trio.sleep(POLL_S)
             await serving.caught_up()
-        doubt = serving.why_behind if self._has_arrived(question) else "it has not heard of it yet"
-        closed = consequences.without_backend(serving.plane, question.scope)
+        doubt = serving.why_behind if self._has_arrived(query) else "it has not heard of it yet"
+        closed = consequences.without_backend(serving.plane, query.scope)
         return ChangeReport(doubt, self._addresses.is_away, tuple(_shortened(closed)))
 
-    def _has_arrived(self, question: ChangeQuestion) -> bool:
-        """Return whether an unpin or a `forget` has arrived; the question may overtake it."""
+    def _has_arrived(self, query: ChangeQuery) -> bool:
+        """Return whether an unpin or a `forget` has arrived; the query may overtake it."""
         mesh = self._mesh
-        if question.unpinned:
-            pin = mesh.table.look_up(question.unpinned[0], mesh.clock.now())
-            return pin is None or pin.epoch > question.epoch
-        states = {member.state for member in mesh.members() if member.name == question.forgotten}
+        if query.unpinned:
+            pin = mesh.table.look_up(query.unpinned[0], mesh.clock.now())
+            return pin is None or pin.epoch > query.epoch
+        states = {member.state for member in mesh.members() if member.name == query.forgotten}
         return states <= {MemberState.LEFT}
 
 

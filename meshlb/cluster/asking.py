@@ -1,4 +1,4 @@
-"""Collects the answers of members to this node's questions, and waits for them.
+"""Collects the answers of members to this node's queries, and waits for them.
 
 A `Survey` suits answers that are at hand, and an `Inquiry` those that need a check, such as a probe
 of a backend.
@@ -29,11 +29,11 @@ FAULT_CHARACTERS_MAX: Final = 1_000
 
 SILENT: Final = "it does not answer"
 
-QUESTIONS_MAX: Final = 64
-"""How many questions of an `Inquiry` a node works on at a time; it ignores others."""
+QUERIES_MAX: Final = 64
+"""How many queries of an `Inquiry` a node works on at a time; it ignores others."""
 
 REPEAT_S: Final = 0.25
-"""How often a question is repeated: a node that is starting, or has lost its stream, misses it."""
+"""How often a query is repeated: a node that is starting, or has lost its stream, misses it."""
 
 POLL_S: Final = 0.01
 
@@ -41,7 +41,7 @@ Q = TypeVar("Q")
 A = TypeVar("A")
 
 
-def question_number() -> int:
+def query_number() -> int:
     """Return a random number, so that a late answer to this node's previous process is ignored."""
     return random.getrandbits(62)
 
@@ -62,28 +62,28 @@ def shortened(
 
 
 class Survey(Generic[A]):
-    """Collects answers: `open` maps the id of each pending question to its answers by node."""
+    """Collects answers: `open` maps the id of each pending query to its answers by node."""
 
     def __init__(self) -> None:
         self.open: dict[Hashable, dict[NodeName, A]] = {}
 
     @contextmanager
     def collecting(self, key: Hashable) -> Iterator[dict[NodeName, A]]:
-        """Open a question, and yield the map in which its answers arrive."""
+        """Open a query, and yield the map in which its answers arrive."""
         try:
             yield self.open.setdefault(key, {})
         finally:
             del self.open[key]
 
     def answers_to(self, key: Hashable) -> dict[NodeName, A]:
-        """Return the map for the answers to a question; nobody reads it if they are late."""
+        """Return the map for the answers to a query; nobody reads it if they are late."""
         return self.open.get(key, {})
 
     async def ask(
         self, mesh: Mesh, topic: Topic[Q], numbered: Callable[[int], Q]
     ) -> dict[NodeName, A]:
-        """Broadcast a question that the other nodes answer before they acknowledge it."""
-        with self.collecting(number := question_number()) as answers:
+        """Broadcast a query that the other nodes answer before they acknowledge it."""
+        with self.collecting(number := query_number()) as answers:
             await mesh.broadcasts.broadcast(topic, numbered(number), timeout_s=ANSWER_S_MAX)
         return answers
 
@@ -136,13 +136,13 @@ class InquiryResult(NamedTuple, Generic[A]):
 
 
 class Inquiry(Generic[Q, A]):
-    """One kind of question, which each node answers by a check that begins when it is asked."""
+    """One kind of query, which each node answers by a check that begins when it is asked."""
 
     def __init__(
         self,
         mesh: Mesh,
         name: str,
-        question: type[Q],
+        query: type[Q],
         answer: type[A],
         check: Callable[[Q], Awaitable[A]],
         *,
@@ -151,7 +151,7 @@ class Inquiry(Generic[Q, A]):
         in_lockdown: bool = False,
         refusal: Callable[[], A] | None = None,
     ) -> None:
-        """Collect the questions of other members; `run` answers them with `check`.
+        """Collect the queries of other members; `run` answers them with `check`.
 
         Only members with `feature` are asked. While stolen secrets are being replaced (lockdown),
         this node asks nobody and answers with `refusal()`, unless `in_lockdown` is set.
@@ -160,20 +160,20 @@ class Inquiry(Generic[Q, A]):
         self._refusal = refusal
         self._feature, self._with_witnesses = feature, with_witnesses
         self._mesh, self._check, self._survey = mesh, check, Survey[A]()
-        self._question, self._answer = PayloadCodec(question), PayloadCodec(answer)
-        self._question_topic = Topic(f"{name}-survey", tuple[int, Payload], in_lockdown=True)
+        self._query, self._answer = PayloadCodec(query), PayloadCodec(answer)
+        self._query_topic = Topic(f"{name}-survey", tuple[int, Payload], in_lockdown=True)
         self._answer_topic = Topic(f"{name}-report", tuple[int, Payload], in_lockdown=True)
         self._checking: set[tuple[NodeName, int]] = set()
-        self._queue, self._queued = trio.open_memory_channel[tuple[NodeName, int, Q]](QUESTIONS_MAX)
-        mesh.broadcasts.handle(self._question_topic, self._receive_question)
+        self._queue, self._queued = trio.open_memory_channel[tuple[NodeName, int, Q]](QUERIES_MAX)
+        mesh.broadcasts.handle(self._query_topic, self._receive_query)
         mesh.broadcasts.handle(self._answer_topic, self._receive_answer)
 
     async def run(self) -> None:
         """Answer until cancelled."""
 
-        async def answer(sender: NodeName, number: int, question: Q) -> None:
+        async def answer(sender: NodeName, number: int, query: Q) -> None:
             with Contained("messages between members"):
-                found = self._answer.pack(await self._own_answer(question))
+                found = self._answer.pack(await self._own_answer(query))
                 self._mesh.best_effort.post(self._answer_topic, (number, found), to=sender)
             self._checking.remove((sender, number))
 
@@ -182,7 +182,7 @@ class Inquiry(Generic[Q, A]):
                 nursery.start_soon(answer, *await self._queued.receive())
 
     async def ask(
-        self, question: Q, *, timeout_s: float, ignored: Collection[str] = ()
+        self, query: Q, *, timeout_s: float, ignored: Collection[str] = ()
     ) -> InquiryResult[A]:
         """Ask all nodes. Suspect, dead, older and `ignored` ones are left out."""
         mesh, older = self._mesh, tuple(self._mesh.lacking(self._feature))
@@ -195,17 +195,17 @@ class Inquiry(Generic[Q, A]):
             return alive.difference(answers, older)
 
         async def send() -> None:
-            message = number, self._question.pack(question)
+            message = number, self._query.pack(query)
             while self._refused() is None:
                 for name in silent().difference(ignored):
-                    mesh.best_effort.post(self._question_topic, message, to=name)
+                    mesh.best_effort.post(self._query_topic, message, to=name)
                 await trio.sleep(REPEAT_S)
 
-        number = question_number()
+        number = query_number()
         with self._survey.collecting(number) as answers, own_time.move_on_after(timeout_s):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(send)
-                answers[mesh.name] = await self._own_answer(question)
+                answers[mesh.name] = await self._own_answer(query)
                 await Waiter().until(lambda: silent().issubset(ignored), poll_s=POLL_S)
                 nursery.cancel_scope.cancel()
         missing = dict.fromkeys(silent(), SILENT) | unreachable_nodes(mesh)
@@ -221,17 +221,17 @@ class Inquiry(Generic[Q, A]):
             return self._refusal()
         return None
 
-    async def _own_answer(self, question: Q) -> A:
+    async def _own_answer(self, query: Q) -> A:
         if (refusal := self._refused()) is not None:
             return refusal
-        answer = await self._check(question)
+        answer = await self._check(query)
         return answer if (refusal := self._refused()) is None else refusal
 
-    def _receive_question(self, sender: NodeName, message: tuple[int, Payload]) -> None:
-        number, question = message[0], self._question.unpack(message[1])
-        if (sender, number) not in self._checking and len(self._checking) < QUESTIONS_MAX:
+    def _receive_query(self, sender: NodeName, message: tuple[int, Payload]) -> None:
+        number, query = message[0], self._query.unpack(message[1])
+        if (sender, number) not in self._checking and len(self._checking) < QUERIES_MAX:
             self._checking.add((sender, number))
-            self._queue.send_nowait((sender, number, question))
+            self._queue.send_nowait((sender, number, query))
 
     def _receive_answer(self, sender: NodeName, message: tuple[int, Payload]) -> None:
         self._survey.answers_to(message[0])[sender] = self._answer.unpack(message[1])

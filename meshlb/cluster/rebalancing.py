@@ -66,7 +66,7 @@ class RebalanceError(MeshlbError):
         self.code = code
 
 
-class LoadQuestion(NamedTuple):
+class LoadQuery(NamedTuple):
     """A request for a `LoadReport`."""
 
     number: int
@@ -134,7 +134,7 @@ class KindProgress(NamedTuple):
     progress: RebalanceProgress
 
 
-SURVEY: Final = Topic("rebalance-survey", LoadQuestion, in_lockdown=True)
+SURVEY: Final = Topic("rebalance-survey", LoadQuery, in_lockdown=True)
 REPORT: Final = Topic("rebalance-report", LoadReport, in_lockdown=True)
 PROGRESS: Final = Topic("rebalance-progress", RebalanceProgress, in_lockdown=True)
 KINDS_REPORT: Final = Topic("rebalance-kinds-report", KindsReport, in_lockdown=True)
@@ -331,7 +331,7 @@ class Rebalancer:
 
             with self._loads.collecting(number) as reports, self._kinds.collecting(number) as rest:
                 rest[self._mesh.name], reports[self._mesh.name] = self._kinds_here(), self._here()
-                self._mesh.best_effort.post(SURVEY, LoadQuestion(number, self._settings().auto))
+                self._mesh.best_effort.post(SURVEY, LoadQuery(number, self._settings().auto))
                 await self._waiter.until(lambda: not unheard(), timeout_s=ANSWER_S_MAX)
         silent = tuple(unheard())
         loads = {name: reports[name] for name in able if name not in silent}
@@ -353,11 +353,11 @@ class Rebalancer:
         boots = {name: able[name] for name in ready}
         return ClusterLoad(kind, ready, not_ready, older, without, silent, boots)
 
-    def _answer(self, sender: NodeName, question: LoadQuestion) -> None:
-        if question.is_automatic and sender < self._mesh.name:
+    def _answer(self, sender: NodeName, query: LoadQuery) -> None:
+        if query.is_automatic and sender < self._mesh.name:
             self._automatic_leader = sender, trio.current_time()
-        self._mesh.best_effort.post(REPORT, LoadReport(question.number, self._here()), to=sender)
-        kinds = KindsReport(question.number, self._kinds_here())
+        self._mesh.best_effort.post(REPORT, LoadReport(query.number, self._here()), to=sender)
+        kinds = KindsReport(query.number, self._kinds_here())
         self._mesh.best_effort.post(KINDS_REPORT, kinds, to=sender)
 
     def _receive_report(self, sender: NodeName, report: LoadReport) -> None:

@@ -7,7 +7,7 @@ A *room*, which is all clients of a shared key, is held back for longer: for as 
 member reaches its backend, and for `STALL_S_MAX` at a backend that keeps its connections. A *roll
 call* asks about no backend, only to find out whether all members answer.
 
-The stick table calls `check_move` before it repins a session. That sends a `ReachQuestion` to other
+The stick table calls `check_move` before it repins a session. That sends a `ReachQuery` to other
 members, which probe the backend (`_answer`). `_form` turns their answers into a `_PeerHealth`,
 which all sessions of that backend share for `VALID_S`.
 
@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 import trio
 
 from meshlb.bounded import keep_newest
-from meshlb.cluster.asking import Survey, Waiter, question_number, unreachable_nodes
+from meshlb.cluster.asking import Survey, Waiter, query_number, unreachable_nodes
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.fitness.checks import Duty
 from meshlb.errors import UpstreamError
@@ -66,7 +66,7 @@ MISSED_S_MAX: Final = 600.0
 
 PRESENT_S_PER_MEMBER: Final = 0.02
 """How long a complete roll call is valid, for each member that was asked. So a node sends and
-answers at most 50 of these questions a second, in a cluster of any size."""
+answers at most 50 of these queries a second, in a cluster of any size."""
 
 ABSENT_S: Final = 2.0
 """How long an incomplete roll call is valid; by then the silent member is usually suspected."""
@@ -77,7 +77,7 @@ BACKENDS_MAX: Final = 1_024
 """How many backends are remembered, and how many are probed for other members at a time."""
 
 
-class ReachQuestion(NamedTuple):
+class ReachQuery(NamedTuple):
     """A request to probe a backend, or one address of it, now."""
 
     number: int
@@ -86,9 +86,9 @@ class ReachQuestion(NamedTuple):
     address: str
 
 
-QUESTION: Final = Topic("reach-question", ReachQuestion, in_lockdown=True)
+QUERY: Final = Topic("reach-question", ReachQuery, in_lockdown=True)
 ANSWER: Final = Topic("reach-answer", tuple[int, bool], in_lockdown=True)
-"""The number of a question, and whether the sender can use the backend."""
+"""The number of a query, and whether the sender can use the backend."""
 
 
 @dataclass(slots=True)
@@ -107,7 +107,7 @@ class _PeerHealth:
 
 
 class PeerHealthChecks:
-    """This node's questions about backends, and its answers to those of others."""
+    """This node's queries about backends, and its answers to those of others."""
 
     def __init__(
         self,
@@ -125,12 +125,12 @@ class PeerHealthChecks:
         self._is_complete, self._roll_valid_until = False, -math.inf
         self._answers, self._waiter = Survey[bool](), Waiter()
         self._nursery: trio.Nursery | None = None
-        mesh.broadcasts.handle(QUESTION, self._receive_question)
+        mesh.broadcasts.handle(QUERY, self._receive_query)
         mesh.broadcasts.handle(ANSWER, self._receive_answer)
 
     async def run(self) -> None:
         """Ask and answer until cancelled."""
-        self._health.clear()  # The questions of a run that has failed get no answers.
+        self._health.clear()  # The queries of a run that has failed get no answers.
         self._roll_waiting.clear()
         async with trio.open_nursery() as self._nursery:
             try:
@@ -178,12 +178,8 @@ class PeerHealthChecks:
             health.waiting.append(then)
         elif (asked := self._to_ask(is_room=is_room)) or is_room:
             keep_newest(self._health, (pool, name, is_room), health, BACKENDS_MAX)
-            question = ReachQuestion(
-                question_number(), pool, name, describe_address(backend.address)
-            )
-            self._nursery.start_soon(
-                self._ask, asked, question, health, backend if is_room else None
-            )
+            query = ReachQuery(query_number(), pool, name, describe_address(backend.address))
+            self._nursery.start_soon(self._ask, asked, query, health, backend if is_room else None)
             health.waiting.append(then)
         else:
             then(True)
@@ -198,10 +194,10 @@ class PeerHealthChecks:
             and (is_room or Duty.AWAITED not in self._mesh.fitness.given_up(each.name))
         ][: None if is_room else ASKED_MAX]
 
-    async def _collect(self, asked: list[NodeName], question: ReachQuestion) -> list[bool]:
-        with self._answers.collecting(question.number) as answers:
+    async def _collect(self, asked: list[NodeName], query: ReachQuery) -> list[bool]:
+        with self._answers.collecting(query.number) as answers:
             for member in asked:
-                self._mesh.best_effort.post(QUESTION, question, to=member)
+                self._mesh.best_effort.post(QUERY, query, to=member)
             await self._waiter.until(
                 lambda: any(answers.values()) or len(answers) >= len(asked), timeout_s=ANSWER_S_MAX
             )
@@ -210,13 +206,13 @@ class PeerHealthChecks:
     async def _ask(
         self,
         asked: list[NodeName],
-        question: ReachQuestion,
+        query: ReachQuery,
         health: _PeerHealth,
         of_rooms: Backend | None,
     ) -> None:
         """Bring `health` up to date, and tell those that wait; after a bug, only rooms stay."""
         with Contained(_PART) as asking:
-            await self._form(asked, question, health, of_rooms)
+            await self._form(asked, query, health, of_rooms)
         if asking.has_failed:
             health.kept_until = None if of_rooms is None else math.inf
         health.at = trio.current_time()
@@ -226,15 +222,15 @@ class PeerHealthChecks:
     async def _form(
         self,
         asked: list[NodeName],
-        question: ReachQuestion,
+        query: ReachQuery,
         health: _PeerHealth,
         of_rooms: Backend | None,
     ) -> None:
         """Ask the members, and update `health`. `of_rooms` is None unless it is about rooms."""
-        answers = await self._collect(asked, question)
+        answers = await self._collect(asked, query)
         # If probes pass here too, they do not show what is wrong with the backend.
         is_down = of_rooms is not None and not (of_rooms.healthy or self._rest_counts(of_rooms))
-        is_reached = any(answers) and (is_down or not await self._passes(question))
+        is_reached = any(answers) and (is_down or not await self._passes(query))
         if of_rooms is not None:
             await self._judge_rooms(
                 of_rooms, health, is_reached=is_reached, lacks_answer=len(answers) < len(asked)
@@ -300,47 +296,47 @@ class PeerHealthChecks:
     async def _call_roll(self, asked: list[NodeName]) -> None:
         self._is_complete = False
         with Contained(_PART):
-            question = ReachQuestion(question_number(), PoolName("@"), BackendName(""), "")
-            self._is_complete = len(await self._collect(asked, question)) >= len(asked)
+            query = ReachQuery(query_number(), PoolName("@"), BackendName(""), "")
+            self._is_complete = len(await self._collect(asked, query)) >= len(asked)
         valid_s = PRESENT_S_PER_MEMBER * len(asked) if self._is_complete else ABSENT_S
         self._roll_valid_until = trio.current_time() + valid_s
         waiting, self._roll_waiting = self._roll_waiting, []
         call_each(_PART, waiting, self._is_complete)
 
-    async def _passes(self, question: ReachQuestion) -> bool:
+    async def _passes(self, query: ReachQuery) -> bool:
         """Return whether a backend passes a probe and, unless it has rooms, has not just failed."""
-        has_rooms = self._has_rooms(question.pool)
-        backend = self._find(question.pool, question.backend, is_room=has_rooms)
-        if backend is None or describe_address(backend.address) != question.address:
+        has_rooms = self._has_rooms(query.pool)
+        backend = self._find(query.pool, query.backend, is_room=has_rooms)
+        if backend is None or describe_address(backend.address) != query.address:
             return False
         if has_rooms or not self._watch.prober.has_failed_lately(backend):
             with trio.move_on_after(ANSWER_S_MAX):
-                fault = await self._watch.probe_now(backend, self._pools()[question.pool])
+                fault = await self._watch.probe_now(backend, self._pools()[query.pool])
                 return fault in ("", ASKS_FOR_DRAIN)
         return False
 
     def _has_rooms(self, pool: PoolName) -> bool:
         return pool in self._pools() and self._pools()[pool].has_rooms
 
-    async def _serves_rooms(self, question: ReachQuestion) -> bool:
+    async def _serves_rooms(self, query: ReachQuery) -> bool:
         """Return whether this node can use the backend of that name, by whichever address."""
-        backend = self._find(question.pool, question.backend, is_room=True)
+        backend = self._find(query.pool, query.backend, is_room=True)
         if backend is None or self._watch.prober.rests(backend):
             return False
         with trio.move_on_after(ANSWER_S_MAX / 2):
-            fault = await self._watch.probe_now(backend, self._pools()[question.pool])
+            fault = await self._watch.probe_now(backend, self._pools()[query.pool])
             return fault in ("", ASKS_FOR_DRAIN)
         # A slow check is not a failed one. Answer by the last probe, and bring the next forward.
         self._watch.prober.report_failure(backend)
         return any(each.healthy and not each.reason for each in backend.endpoints or (backend,))
 
-    def _receive_question(self, sender: NodeName, question: ReachQuestion) -> None:
+    def _receive_query(self, sender: NodeName, query: ReachQuery) -> None:
         if self._nursery is not None and len(self._nursery.child_tasks) < BACKENDS_MAX:
-            self._nursery.start_soon(run_once, _PART, self._answer, sender, question)
+            self._nursery.start_soon(run_once, _PART, self._answer, sender, query)
 
-    async def _answer(self, sender: NodeName, question: ReachQuestion) -> None:
-        passes = self._serves_rooms if self._has_rooms(question.pool) else self._passes
-        self._mesh.best_effort.post(ANSWER, (question.number, await passes(question)), to=sender)
+    async def _answer(self, sender: NodeName, query: ReachQuery) -> None:
+        passes = self._serves_rooms if self._has_rooms(query.pool) else self._passes
+        self._mesh.best_effort.post(ANSWER, (query.number, await passes(query)), to=sender)
 
     def _receive_answer(self, sender: NodeName, answer: tuple[int, bool]) -> None:
         number, passes = answer

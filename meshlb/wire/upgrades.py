@@ -6,7 +6,7 @@ Spec: protocol/spec/broadcast.md, B120.
 from typing import NamedTuple
 
 
-class UpgradeQuestion(NamedTuple):
+class UpgradeQuery(NamedTuple):
     """A request for an `UpgradeReport`."""
 
     checks: bool = False

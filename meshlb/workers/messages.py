@@ -115,7 +115,7 @@ class Drain(NamedTuple):
 
 
 class FindLongRequests(NamedTuple):
-    """A question whether a request at these addresses has taken `so_long_s` or longer.
+    """A query whether a request at these addresses has taken `so_long_s` or longer.
 
     The worker answers `Done`, with a non-empty `fault` if it has such a request.
     """
@@ -143,7 +143,7 @@ class CutAddresses(NamedTuple):
 
 
 class CountLasting(NamedTuple):
-    """A question about tunnels and long requests; the worker answers `LastingClients`."""
+    """A query about tunnels and long requests; the worker answers `LastingClients`."""
 
 
 class LastingClients(NamedTuple):
@@ -339,7 +339,7 @@ class ConnectFailed(NamedTuple):
 
 
 class IdentifyBackend(NamedTuple):
-    """A question about a backend that a pin names and the worker does not know."""
+    """A query about a backend that a pin names and the worker does not know."""
 
     pool: PoolName
     backend: BackendName

@@ -597,7 +597,7 @@ class Supervisor:
         if pool is None:
             return
         found = pool.find(asked.backend, asked.made_at)
-        for _ in range(2):  # The first answer may be to an earlier question, about older pins.
+        for _ in range(2):  # The first answer may be to an earlier query, about older pins.
             if isinstance(found, UnknownBackend):
                 await found.decided.wait()
                 found = pool.find(asked.backend, asked.made_at)

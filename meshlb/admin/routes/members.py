@@ -8,7 +8,7 @@ from typing import Literal
 import trio
 
 from meshlb.admin.call import Call
-from meshlb.admin.confirming import BY_ALL_NODES, ChangeQuestion
+from meshlb.admin.confirming import BY_ALL_NODES, ChangeQuery
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import EVERYTHING, READ, Parameter, route
 from meshlb.errors import AdminError
@@ -53,7 +53,7 @@ async def _forget(call: Call) -> dict[Literal["forgotten"], str]:
     if not mesh.forget(name):
         state = known[name].name.lower()
         raise AdminError(409, "not_dead", f"{name} is {state}; only a dead member can be forgotten")
-    call.question = ChangeQuestion(forgotten=name)
+    call.change_query = ChangeQuery(forgotten=name)
     return {"forgotten": name}
 
 

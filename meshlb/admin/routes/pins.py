@@ -6,7 +6,7 @@ from typing import Final, Literal
 from urllib.parse import parse_qs
 
 from meshlb.admin.call import LIMIT_DEFAULT, Call
-from meshlb.admin.confirming import BY_ALL_NODES, ChangeQuestion
+from meshlb.admin.confirming import BY_ALL_NODES, ChangeQuery
 from meshlb.admin.refusals import backend_named, bad_request, pool_named
 from meshlb.admin.route import LIMITS, READ, STEER, Parameter, route
 from meshlb.core.affinity.address_pins import FORWARD
@@ -78,7 +78,7 @@ async def _unpin(call: Call) -> dict[Literal["unpinned"], bool]:
     pool, key = _pool_and_key(call)
     if (pin := call.parts.pins.explain(pool, key)) is not None:
         unpinned = (SessionKey(bytes.fromhex(pin.key)),)
-        call.question = ChangeQuestion(unpinned=unpinned, epoch=pin.epoch)
+        call.change_query = ChangeQuery(unpinned=unpinned, epoch=pin.epoch)
     if not await call.parts.pins.unpin(pool, key):
         raise _no_pin(pool)
     return {"unpinned": True}

@@ -12,7 +12,7 @@ from meshlb.errors import AdminError
 from meshlb.model import MemberState
 from meshlb.text.digits import whole_number
 from meshlb.views import MemberUpgradeView
-from meshlb.wire.upgrades import UpgradeQuestion, UpgradeReport
+from meshlb.wire.upgrades import UpgradeQuery, UpgradeReport
 from meshlb.wire.versions import Feature
 
 Members = dict[Literal["upgrades"], list[MemberUpgradeView]]
@@ -35,7 +35,7 @@ async def _upgrades(call: Call) -> Members:
             f"files can be checked for {', '.join(UNKNOWN_TO)}; for another release, run its own"
             " `meshlb check`"
         )
-    return await _ask(call, UpgradeQuestion(call.flag("check") or bool(release), release))
+    return await _ask(call, UpgradeQuery(call.flag("check") or bool(release), release))
 
 
 @route(
@@ -56,12 +56,12 @@ async def _upgrade_member(call: Call) -> Members:
     if Feature.UPGRADES not in features.get(name, ()):
         message = f"{name} is not a member, or its release is too old: run `meshlb upgrade` there"
         raise AdminError(409, "not_upgraded", message)
-    return await _ask(call, UpgradeQuestion(member=name, pid=pid))
+    return await _ask(call, UpgradeQuery(member=name, pid=pid))
 
 
-async def _ask(call: Call, question: UpgradeQuestion) -> Members:
+async def _ask(call: Call, upgrade_query: UpgradeQuery) -> Members:
     parts, mesh = call.parts, call.mesh
-    reports, voters = await parts.upgrades_on_request.ask(question), mesh.membership.voters
+    reports, voters = await parts.upgrades_on_request.ask(upgrade_query), mesh.membership.voters
     views = {name: MemberUpgradeView(name=name, not_ready="it is away") for name in voters}
     for member in mesh.members():
         if member.state is MemberState.LEFT:

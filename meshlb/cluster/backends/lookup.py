@@ -21,7 +21,7 @@ from meshlb.wire.topics import Topic
 
 
 class BackendAddress(NamedTuple):
-    """A question for the address of a backend."""
+    """A query for the address of a backend."""
 
     pool: PoolName
     backend: BackendName
@@ -42,14 +42,14 @@ FOUND: Final = Topic("backend-found", LookupReply, in_lockdown=True)
 
 ANSWER_S_MAX: Final = 1.0
 """How long to wait for answers, which delays a client. Members with a version that does not know
-the question never answer."""
+the query never answer."""
 
 ASKED_MAX: Final = 64
-"""The number of questions that this node may have open; any other backend is treated as gone."""
+"""The number of queries that this node may have open; any other backend is treated as gone."""
 
 
 class BackendLookup:
-    """Looks up backends in the configurations of other nodes, and answers their questions."""
+    """Looks up backends in the configurations of other nodes, and answers their queries."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class BackendLookup:
         since_ms: Callable[[], int],
         ahead_s: Callable[[NodeName], float | None] = lambda member: None,
     ) -> None:
-        """Answer questions of the other members in `mesh` from now on.
+        """Answer queries of the other members in `mesh` from now on.
 
         Args:
             mesh: the mesh of this node.
@@ -70,7 +70,7 @@ class BackendLookup:
         self._ahead_s = ahead_s
         self._mesh, self._listed, self._since_ms = mesh, listed, since_ms
         self._survey = Survey[LookupReply]()
-        mesh.broadcasts.handle(SOUGHT, self._receive_question)
+        mesh.broadcasts.handle(SOUGHT, self._receive_query)
         mesh.broadcasts.handle(FOUND, self._receive_answer)
 
     async def find(self, pool: PoolName, backend: BackendName) -> Address | None:
@@ -92,7 +92,7 @@ class BackendLookup:
             return None
         return Address.parse(found.address)
 
-    def _receive_question(self, sender: NodeName, sought: BackendAddress) -> None:
+    def _receive_query(self, sender: NodeName, sought: BackendAddress) -> None:
         """Send this node's address of the backend, before the acknowledgement."""
         address = self._listed(*sought)
         # A Unix socket exists only on this machine.

@@ -16,7 +16,7 @@ from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic
 
 
-class ResultsQuestion(NamedTuple):
+class ResultsQuery(NamedTuple):
     """A request for `ResultsReport`s."""
 
     number: int
@@ -24,7 +24,7 @@ class ResultsQuestion(NamedTuple):
 
 
 class ResultsReport(NamedTuple):
-    """A part of the answer to the question with this number."""
+    """A part of the answer to the query with this number."""
 
     number: int
     total: int
@@ -32,7 +32,7 @@ class ResultsReport(NamedTuple):
     backends: dict[str, Tally]
 
 
-QUESTION: Final = Topic("results-survey", ResultsQuestion, in_lockdown=True)
+QUERY: Final = Topic("results-survey", ResultsQuery, in_lockdown=True)
 REPORT: Final = Topic("results-report", ResultsReport, in_lockdown=True)
 
 ByNode = dict[NodeName, dict[str, Tally]]
@@ -44,20 +44,20 @@ class ResultsSurvey:
     def __init__(self, mesh: Mesh, here: Callable[[PoolName], Mapping[str, Tally]]) -> None:
         """Answer the other members from now on; `here` returns this node's counts."""
         self._mesh, self._here, self._survey = mesh, here, Survey[ResultsReport]()
-        mesh.broadcasts.handle(QUESTION, self._answer)
+        mesh.broadcasts.handle(QUERY, self._answer)
         mesh.broadcasts.handle(REPORT, self._receive)
 
     async def ask(self, pool: PoolName) -> ByNode:
         """Return the counts of the nodes that have answered in full."""
-        reports = await self._survey.ask(self._mesh, QUESTION, lambda n: ResultsQuestion(n, pool))
+        reports = await self._survey.ask(self._mesh, QUERY, lambda n: ResultsQuery(n, pool))
         complete = {name: r.backends for name, r in reports.items() if len(r.backends) == r.total}
         return complete | {self._mesh.name: dict(self._here(pool))}
 
-    def _answer(self, sender: NodeName, question: ResultsQuestion) -> None:
-        """Send the reports, which arrive before the acknowledgement of the question."""
-        rows = self._here(question.pool)
+    def _answer(self, sender: NodeName, query: ResultsQuery) -> None:
+        """Send the reports, which arrive before the acknowledgement of the query."""
+        rows = self._here(query.pool)
         for page in paginate(rows.items()):
-            report = ResultsReport(question.number, len(rows), dict(page))
+            report = ResultsReport(query.number, len(rows), dict(page))
             self._mesh.best_effort.post(REPORT, report, to=sender)
 
     def _receive(self, sender: NodeName, report: ResultsReport) -> None:

@@ -19,7 +19,7 @@ WRITING_MAX: Final = 1_024
 """The most rooms in `BackendUse.writing`, so that a report fits into one payload."""
 
 
-class BackendQuestion(NamedTuple):
+class BackendQuery(NamedTuple):
     """A request for a `BackendReport`."""
 
     number: int
@@ -45,7 +45,7 @@ class BackendUse(NamedTuple):
 
 
 class BackendReport(NamedTuple):
-    """The answer to the question with this number."""
+    """The answer to the query with this number."""
 
     number: int
     use: BackendUse
@@ -59,7 +59,7 @@ class TunnelOrder(NamedTuple):
     upto: int
 
 
-QUESTION: Final = Topic("backend-survey", BackendQuestion, in_lockdown=True)
+QUERY: Final = Topic("backend-survey", BackendQuery, in_lockdown=True)
 REPORT: Final = Topic("backend-report", BackendReport, in_lockdown=True)
 CLOSE: Final = Topic("backend-close", TunnelOrder, in_lockdown=True)
 
@@ -92,15 +92,13 @@ class BackendSurvey:
         """
         self._mesh, self._survey = mesh, Survey[BackendUse]()
         self._here, self._close = here, close
-        mesh.broadcasts.handle(QUESTION, self._answer)
+        mesh.broadcasts.handle(QUERY, self._answer)
         mesh.broadcasts.handle(REPORT, self._receive_report)
         mesh.broadcasts.handle(CLOSE, self._receive_order)
 
     async def ask(self, backend: BackendId) -> ClusterUse:
         """Return each node's requests, tunnels and pins at `backend`."""
-        reports = await self._survey.ask(
-            self._mesh, QUESTION, lambda n: BackendQuestion(n, *backend)
-        )
+        reports = await self._survey.ask(self._mesh, QUERY, lambda n: BackendQuery(n, *backend))
         reports[self._mesh.name] = self._here(backend)
         live = [member.name for member in self._mesh.proxies() if member.is_live]
         older = tuple(self._mesh.lacking(Feature.DRAIN))
@@ -115,10 +113,10 @@ class BackendSurvey:
         self._mesh.best_effort.post(CLOSE, TunnelOrder(*backend, upto))
         self._close(backend, upto)
 
-    def _answer(self, sender: NodeName, question: BackendQuestion) -> None:
-        """Send the report, which arrives before the acknowledgement of the question."""
-        use = self._here((question.pool, question.backend))
-        self._mesh.best_effort.post(REPORT, BackendReport(question.number, use), to=sender)
+    def _answer(self, sender: NodeName, query: BackendQuery) -> None:
+        """Send the report, which arrives before the acknowledgement of the query."""
+        use = self._here((query.pool, query.backend))
+        self._mesh.best_effort.post(REPORT, BackendReport(query.number, use), to=sender)
 
     def _receive_report(self, sender: NodeName, report: BackendReport) -> None:
         use = report.use

@@ -39,7 +39,7 @@ KEPT_S: Final = STEP_S / 2
 """How long the sum is cached."""
 
 DETAILS_KEPT_S: Final = 0.25
-"""How long the details are cached, so that many readers cause few questions."""
+"""How long the details are cached, so that many readers cause few queries."""
 
 HOSTS_MAX: Final = 64
 """How many of its addresses a member reports, so that they fit a payload."""
@@ -116,13 +116,13 @@ class MemberReport(NamedTuple):
     admin_url: str
 
 
-QUESTION: Final = Topic("details-survey", int)
+QUERY: Final = Topic("details-survey", int)
 REPORT: Final = Topic("details-report", tuple[int, MemberReport])
 """Refused in a lockdown, as a thief's `admin_url` could lead to a page that asks for the token."""
 
 
 class MemberDetails:
-    """Asks the other members for their reports, and answers their questions with `here()`."""
+    """Asks the other members for their reports, and answers their queries with `here()`."""
 
     def __init__(
         self, mesh: Mesh, here: Callable[[], MemberReport], findings: Callable[[], list[Finding]]
@@ -130,14 +130,14 @@ class MemberDetails:
         self._mesh, self._here, self._findings = mesh, here, findings
         self._survey, self._asking = Survey[MemberReport](), trio.Lock()
         self._latest, self._asked_at = dict[NodeName, MemberReport](), -math.inf
-        mesh.broadcasts.handle(QUESTION, self._answer)
+        mesh.broadcasts.handle(QUERY, self._answer)
         mesh.broadcasts.handle(REPORT, self._receive)
 
     async def added_to(self, members: Iterable[MemberView]) -> list[MemberView]:
         """Return `members`, with the details of those that answer."""
         async with self._asking:
             if trio.current_time() >= self._asked_at + DETAILS_KEPT_S:
-                self._latest = await self._survey.ask(self._mesh, QUESTION, lambda number: number)
+                self._latest = await self._survey.ask(self._mesh, QUERY, lambda number: number)
                 self._asked_at = trio.current_time()
         reports, findings = {**self._latest, self._mesh.name: self._here()}, self._findings()
         return [_detailed(each, reports.get(NodeName(each.name)), findings) for each in members]

@@ -56,7 +56,7 @@ class AddressConflict(NamedTuple):
 
 
 class NewAddressCheck:
-    """Asks all nodes about new floating addresses; `run` answers the questions of other nodes."""
+    """Asks all nodes about new floating addresses; `run` answers the queries of other nodes."""
 
     def __init__(self, mesh: Mesh, in_force: Collection[str]) -> None:
         """`in_force` are the floating addresses of this process."""

@@ -130,7 +130,7 @@ ROTATED: Final = Topic("rotated", tuple[bytes, ...])
 """The digests of all replaced credentials, from which a peer sees that it has missed a rotation."""
 
 
-class RotationQuestion(NamedTuple):
+class RotationQuery(NamedTuple):
     """A request to follow the shared value, and to report on one rotation."""
 
     rotation: Rotation
@@ -139,7 +139,7 @@ class RotationQuestion(NamedTuple):
 
 
 class RotationReport(NamedTuple):
-    """The answer to a `RotationQuestion`."""
+    """The answer to a `RotationQuery`."""
 
     is_shared: bool
     """False if the node has another credential, or none."""
@@ -212,7 +212,7 @@ class CredentialRotator:
         self._inquiry = Inquiry(
             mesh,
             "rotation",
-            RotationQuestion,
+            RotationQuery,
             RotationReport,
             self._report,
             feature=Feature.ROTATION,
@@ -308,8 +308,8 @@ class CredentialRotator:
         """Return the reports, the faults of live members, and the members that are away."""
         if keys := self._mesh.keys:  # A thief who learnt the new digest could forge a predecessor.
             keys.refuse_in_lockdown()
-        question = RotationQuestion(rotation, is_trial)
-        reports, missing, _ = await self._inquiry.ask(question, timeout_s=ANSWER_S_MAX)
+        query = RotationQuery(rotation, is_trial)
+        reports, missing, _ = await self._inquiry.ask(query, timeout_s=ANSWER_S_MAX)
         live = {member.name for member in self._mesh.proxies() if member.is_live}
         faults = {str(name): each.fault for name, each in reports.items() if each.fault}
         faults |= {name: why for name, why in missing.items() if name in live}
@@ -341,11 +341,11 @@ class CredentialRotator:
             self._common.may_have_missed_rotation = True
             self._common.wake()
 
-    async def _report(self, question: RotationQuestion) -> RotationReport:
+    async def _report(self, query: RotationQuery) -> RotationReport:
         try:
             with errors_as_faults():
                 await self._follow()
-                return await self._report_on(*question)
+                return await self._report_on(*query)
         except ConfigError as error:
             return RotationReport(False, str(error))
 

@@ -33,7 +33,7 @@ from meshlb.model import POSITIONS, BackendName, PoolName, SessionKey
 from meshlb.net.containment import Contained, run_once
 from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.proxy.admission.client_guards import Admission
-from meshlb.proxy.context.pins_during_upgrade import PinQuestion
+from meshlb.proxy.context.pins_during_upgrade import PinQuery
 from meshlb.proxy.data_plane.cutting_off import CutOffServer
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.logs.request_counts import still_there
@@ -42,7 +42,7 @@ from meshlb.tunnel.room_register import RoomPlace, RoomReport
 from meshlb.upstream.backend import ALL_ADDRESSES, Backend
 from meshlb.wire.topics import PayloadCodec, pack
 from meshlb.workers.upgrade.control_channel import ControlChannel
-from meshlb.workers.upgrade.pin_questions import answer_questions, unpack_questions
+from meshlb.workers.upgrade.pin_queries import answer_queries, unpack_queries
 
 PROCESSES_MAX: Final = 512
 """The most earlier processes, which is two upgrades with the most workers. Beyond it, the oldest
@@ -57,7 +57,7 @@ ANSWERS_MAX: Final = 8
 """How many answers of a process are kept; a late answer must not replace one that is awaited."""
 
 ANSWER_S_MAX: Final = 2.0
-"""How long an earlier process may take to read a message, or may exceed a question's time-out."""
+"""How long an earlier process may take to read a message, or may exceed a query's time-out."""
 
 EXIT_FRACTION: Final = 0.1
 """The part of the time for a stop that is reserved for an earlier process to exit."""
@@ -90,7 +90,7 @@ class EarlierProcessRecord:
         tunnels: the number of its tunnels, by `pool/backend`; empty if its release does not say.
         waiting: the number of its requests in the queue of each backend, by `pool/backend`.
         logins: the terms on which its logged-in clients send further requests.
-        answers: its latest answers, by the number of the question.
+        answers: its latest answers, by the number of the query.
         lasting_clients: its tunnels and long requests by local address, as of its last answer.
         needs_review: whether a slow password check has failed since its last verdicts.
         gone_by: when it has to have exited, on the same clock; infinite until it is told to end.
@@ -244,8 +244,8 @@ class EarlierProcesses:
                 self.on_rooms(process, _ROOMS.unpack(pack(report)))
             case "questions":
                 assert self._nursery is not None
-                questions = unpack_questions(payload["questions"])
-                self._nursery.start_soon(run_once, _PART, self._answer, process, questions)
+                queries = unpack_queries(payload["questions"])
+                self._nursery.start_soon(run_once, _PART, self._answer, process, queries)
             case "judge":
                 verdicts = [
                     judge(self._plane, listener, Admission.unpack(packed), process.revoke_verdicts)
@@ -257,11 +257,9 @@ class EarlierProcesses:
                 keep_newest(process.answers, number, bool(payload["is_busy"]), ANSWERS_MAX)
                 process.lasting_clients = payload.get("lasting", process.lasting_clients)
 
-    async def _answer(
-        self, process: EarlierProcessRecord, questions: dict[int, PinQuestion]
-    ) -> None:
+    async def _answer(self, process: EarlierProcessRecord, queries: dict[int, PinQuery]) -> None:
         await self._plane.accepting.wait()  # Before that, the table may not be in sync.
-        process.channel.put("pins", answers=await answer_questions(self._plane.table, questions))
+        process.channel.put("pins", answers=await answer_queries(self._plane.table, queries))
 
     def _check(self) -> None:
         node = self._plane.settings.node
@@ -385,7 +383,7 @@ class EarlierProcesses:
                     process.channel.put("close", backend=place, upto=POSITIONS)
 
     async def ask(self, what: str, *, timeout_s: float, **payload: Any) -> bool:
-        """Send the question `what` to all earlier processes; return whether any reports busy."""
+        """Send the query `what` to all earlier processes; return whether any reports busy."""
         number, asked = next(self._numbers), list(self.all)
         for process in asked:
             process.channel.put(what, number=number, **payload)

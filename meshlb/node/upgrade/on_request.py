@@ -23,7 +23,7 @@ from meshlb.net.containment import Contained
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.upgrade import obstacles
 from meshlb.node.upgrade.upgrading import INTERNAL_ERROR, Upgrader
-from meshlb.wire.upgrades import UpgradeQuestion, UpgradeReport
+from meshlb.wire.upgrades import UpgradeQuery, UpgradeReport
 from meshlb.wire.versions import Feature
 
 REPORT_S_MAX: Final = 2.0
@@ -55,7 +55,7 @@ class RequestedUpgrades:
         self._inquiry = Inquiry(
             mesh,
             "upgrade",
-            UpgradeQuestion,
+            UpgradeQuery,
             UpgradeReport,
             self._answer,
             feature=Feature.UPGRADES,
@@ -73,7 +73,7 @@ class RequestedUpgrades:
                     # This node already reports `UPGRADING`, so of two at once, one notices.
                     self._refusals = tuple(
                         f"{name} is being upgraded too; run only one upgrade at a time"
-                        for name, each in (await self.ask(UpgradeQuestion())).items()
+                        for name, each in (await self.ask(UpgradeQuery())).items()
                         if each.not_ready == UPGRADING and name != self._mesh.name
                     )
                     if not self._refusals and not self._is_locked_down():
@@ -83,25 +83,25 @@ class RequestedUpgrades:
                     self._refusals = (INTERNAL_ERROR,)
                 self._ordered = trio.Event()
 
-    async def ask(self, question: UpgradeQuestion) -> dict[NodeName, UpgradeReport]:
+    async def ask(self, query: UpgradeQuery) -> dict[NodeName, UpgradeReport]:
         """Return the reports of the members that answer in time."""
-        timeout_s = CHECK_S_MAX if question.checks else REPORT_S_MAX
-        return (await self._inquiry.ask(question, timeout_s=timeout_s)).answers
+        timeout_s = CHECK_S_MAX if query.checks else REPORT_S_MAX
+        return (await self._inquiry.ask(query, timeout_s=timeout_s)).answers
 
-    async def _answer(self, question: UpgradeQuestion) -> UpgradeReport:
+    async def _answer(self, query: UpgradeQuery) -> UpgradeReport:
         upgrader = self._upgrader
-        if (question.member, question.pid) == (self._mesh.name, os.getpid()):
+        if (query.member, query.pid) == (self._mesh.name, os.getpid()):
             self._ordered.set()
         state = self._state()
         found = obstacles.UpgradeCheck(faults=self._refusals or upgrader.faults)
-        if question.checks:
+        if query.checks:
             async with self._one_check:
-                if question.release:
-                    found = await obstacles.check_release(self._path, question.release)
+                if query.release:
+                    found = await obstacles.check_release(self._path, query.release)
                 else:
                     found = await obstacles.check_installed(self._path, self._reloader.settings)
         faults = shortened(found.faults)
-        warnings = () if faults else shortened(self._losses(question.release), "… and more")
+        warnings = () if faults else shortened(self._losses(query.release), "… and more")
         return UpgradeReport(*state, found.installed, found.has_changes, faults, warnings)
 
     def _state(self) -> tuple[int, str, bool]:

@@ -2,9 +2,9 @@
 
 Suppose a login is in progress when the old process leaves the cluster and closes its stick table.
 The session in the response still has to be pinned. So pools use this wrapper, which normally just
-calls the real table. While *paused*, it queues each claim and look-up as a `PinQuestion`. The new
+calls the real table. While *paused*, it queues each claim and look-up as a `PinQuery`. The new
 process answers these (see `meshlb.workers.upgrade.control_channel`), or this process does after
-rejoining, if the upgrade fails. An unanswered question is asked again, which is safe: a second
+rejoining, if the upgrade fails. An unanswered query is asked again, which is safe: a second
 claim of a key finds the pin of the first.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
@@ -26,8 +26,8 @@ from meshlb.model import NodeName, SessionKey
 from meshlb.net.callbacks import answer_of
 from meshlb.wire.messages import Rank
 
-QUESTIONS_MAX: Final = 65_536
-"""The most questions that wait in a paused table; a further claim is refused, and gets 503."""
+QUERIES_MAX: Final = 65_536
+"""The most queries that wait in a paused table; a further claim is refused, and gets 503."""
 
 _NEVER_SAME: Final = memoryview(array("Q", [0]))
 """A value for `StickTable.moves` that keeps routing decisions from being cached."""
@@ -46,7 +46,7 @@ class PinVerb(enum.StrEnum):
     CREATE = "create"
 
 
-class PinQuestion(NamedTuple):
+class PinQuery(NamedTuple):
     """A call of a `StickTable` method, with its arguments."""
 
     verb: PinVerb
@@ -75,7 +75,7 @@ class PinsDuringUpgrade:
         self._now = now
         self._was_strict = self.is_paused = self._is_unheard = False
         self._numbers = itertools.count()
-        self._waiting: dict[int, tuple[PinQuestion, Callable[[Any], None]]] = {}
+        self._waiting: dict[int, tuple[PinQuery, Callable[[Any], None]]] = {}
         self._unsent: list[int] = []
         self._has_unsent = trio.Event()
         self._fetched: dict[SessionKey, Pin | None] | None = None
@@ -109,7 +109,7 @@ class PinsDuringUpgrade:
     def claim_soon(
         self, proposal: Proposal, on_done: Callable[[Pin | NoQuorumError], None]
     ) -> None:
-        self.ask(PinQuestion(PinVerb.CLAIM, proposal.key, proposal), on_done)
+        self.ask(PinQuery(PinVerb.CLAIM, proposal.key, proposal), on_done)
 
     async def claim(self, proposal: Proposal) -> Pin:
         return await answer_of(partial(self.claim_soon, proposal))
@@ -117,7 +117,7 @@ class PinsDuringUpgrade:
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
         if self._table is not None:
             return self._table.create_unclaimed(proposal, epoch=epoch)
-        self.ask(PinQuestion(PinVerb.CREATE, proposal.key, proposal, epoch), lambda answer: None)
+        self.ask(PinQuery(PinVerb.CREATE, proposal.key, proposal, epoch), lambda answer: None)
         # The other table decides who made the pin and its rank; here it is only used for routing.
         return new_pin(
             proposal,
@@ -152,19 +152,19 @@ class PinsDuringUpgrade:
                 key = error.key
             finally:
                 self._fetched = None
-            question = PinQuestion(PinVerb.LOOK_UP, key)
-            fetched[key] = await answer_of(partial(self.ask, question))
+            query = PinQuery(PinVerb.LOOK_UP, key)
+            fetched[key] = await answer_of(partial(self.ask, query))
 
-    # Questions
+    # Queries
 
-    def ask(self, question: PinQuestion, on_answer: Callable[[Any], None]) -> None:
+    def ask(self, query: PinQuery, on_answer: Callable[[Any], None]) -> None:
         """Call `on_answer` once with a `PinAnswer`, perhaps before this method returns."""
         number = next(self._numbers)
-        self._waiting[number] = question, on_answer
-        self._pass_on(number, question)
+        self._waiting[number] = query, on_answer
+        self._pass_on(number, query)
 
-    def _pass_on(self, number: int, question: PinQuestion) -> None:
-        table, (verb, key, proposal, epoch) = self._table, question
+    def _pass_on(self, number: int, query: PinQuery) -> None:
+        table, (verb, key, proposal, epoch) = self._table, query
         if table is None:
             self._hold(number, verb)
         elif proposal is None:
@@ -177,7 +177,7 @@ class PinsDuringUpgrade:
             self.note_answer(number, table.create_unclaimed(proposal, epoch=epoch))
 
     def _hold(self, number: int, verb: PinVerb) -> None:
-        if not self._is_unheard and len(self._waiting) <= QUESTIONS_MAX:
+        if not self._is_unheard and len(self._waiting) <= QUERIES_MAX:
             self._unsent.append(number)
             self._has_unsent.set()
         elif verb is PinVerb.CLAIM:
@@ -187,33 +187,33 @@ class PinsDuringUpgrade:
             self.note_answer(number, None)
 
     def note_answer(self, number: int, answer: PinAnswer) -> None:
-        """Deliver the answer to question `number`, unless it has been answered already."""
+        """Deliver the answer to query `number`, unless it has been answered already."""
         if (waiting := self._waiting.pop(number, None)) is not None:
             waiting[1](answer)
 
-    async def take_questions(self) -> dict[int, PinQuestion]:
-        """Wait for questions that nobody has taken yet, and return them by their numbers."""
+    async def take_queries(self) -> dict[int, PinQuery]:
+        """Wait for queries that nobody has taken yet, and return them by their numbers."""
         await self._has_unsent.wait()
         unsent, self._unsent, self._has_unsent = self._unsent, [], trio.Event()
         return {number: self._waiting[number][0] for number in unsent if number in self._waiting}
 
     def ask_again(self, *, is_unheard: bool = False) -> None:
-        """Repeat all unanswered questions, because a new process or table answers from now on.
+        """Repeat all unanswered queries, because a new process or table answers from now on.
 
         With `is_unheard`, nobody answers: claims are refused, and look-ups find nothing.
         """
         self._is_unheard, self._unsent = is_unheard, []
-        for number, (question, _) in list(self._waiting.items()):
-            self._pass_on(number, question)
+        for number, (query, _) in list(self._waiting.items()):
+            self._pass_on(number, query)
 
     # Switching the real table
 
     def pause(self) -> None:
-        """Stop using the table, which is about to close; its open claims become questions."""
+        """Stop using the table, which is about to close; its open claims become queries."""
         self._was_strict, self._table, self.is_paused = self.is_strict, None, True
         self.ask_again()
 
     def use(self, table: StickTable, now: Callable[[], float]) -> None:
-        """Pass everything on to `table` from now on, beginning with the open questions."""
+        """Pass everything on to `table` from now on, beginning with the open queries."""
         self._table, self._now, self.is_paused = table, now, False
         self.ask_again()

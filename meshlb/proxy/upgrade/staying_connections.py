@@ -31,7 +31,7 @@ from meshlb.upstream.backend import Backend
 ARRIVING_S: Final = 0.5
 """A client that has been silent for longer is not about to send a request."""
 
-QUESTIONS_MAX: Final = 256
+QUERIES_MAX: Final = 256
 """The most admissions, each with a request head, sent to the new process at a time."""
 
 
@@ -95,13 +95,13 @@ class DelegatedGuards(Guards):
     A client is admitted until that process has judged it.
 
     Attributes:
-        questions: the admissions that have to be judged.
+        queries: the admissions that have to be judged.
         verdicts: the result of `judge` for each admission.
     """
 
     def __init__(self, listener: StreamListener) -> None:
         super().__init__(listener.context, listener.tls)
-        self.questions: set[Admission] = set()
+        self.queries: set[Admission] = set()
         self.verdicts: dict[Admission, Sequence[Any]] = {}
 
     def admit_connection(self, admission: Admission) -> bool:
@@ -120,7 +120,7 @@ class DelegatedGuards(Guards):
     def _verdict(self, admission: Admission) -> Sequence[Any]:
         verdict = self.verdicts.get(admission)
         if verdict is None:
-            self.questions.add(admission)
+            self.queries.add(admission)
         return verdict or (True, True)
 
 
@@ -245,16 +245,16 @@ class StayingConnections:
         """Disconnect the clients that are known to be refused, and note those not yet judged."""
         self._plane.access_review.review_clients(self._guards)
 
-    def take_questions(self) -> list[tuple[str, Admission]]:
+    def take_queries(self) -> list[tuple[str, Admission]]:
         """Return some admissions that have to be judged, with the names of their listeners."""
-        every = ((name, each) for name, guards in self._guards.items() for each in guards.questions)
-        taken = list(islice(every, QUESTIONS_MAX))
+        every = ((name, each) for name, guards in self._guards.items() for each in guards.queries)
+        taken = list(islice(every, QUERIES_MAX))
         for name, admission in taken:
-            self._guards[name].questions.remove(admission)
+            self._guards[name].queries.remove(admission)
         return taken
 
     def note_verdict(self, listener: str, admission: Admission, verdict: Sequence[Any]) -> None:
-        """Store the answer to a question; `review` acts on it."""
+        """Store the answer to a query; `review` acts on it."""
         guards = self._guards[listener]
         guards.verdicts[admission] = verdict
-        guards.questions.discard(admission)
+        guards.queries.discard(admission)

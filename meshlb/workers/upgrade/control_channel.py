@@ -16,7 +16,7 @@ From the earlier process:
                tunnels                pool/backend: tunnels; missing up to 0.2.0
                kinds                  kind: tunnels other than WebSockets; missing up to 0.3.2
     counted    counts                 by how much `WorkerCounters` have grown, at first from 0
-    questions  questions              claims and look-ups of pins, see `pin_questions`
+    questions  questions              claims and look-ups of pins, see `pin_queries`
     sessions   keys                   [key, ttl_s] … of pins that are in use
     rooms      is_first, rows,        a `RoomReport`; missing up to 0.5.1,
                writing                and without `writing` up to 0.6.1

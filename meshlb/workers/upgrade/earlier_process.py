@@ -39,7 +39,7 @@ from meshlb.proxy.upgrade.staying_connections import BackendPlace, LoginTerms, S
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
 from meshlb.tunnel.room_register import RoomPlace
 from meshlb.workers.upgrade.control_channel import PART, ControlChannel
-from meshlb.workers.upgrade.pin_questions import note_answers, pack_questions
+from meshlb.workers.upgrade.pin_queries import note_answers, pack_queries
 
 REPORT_EVERY_S: Final = 0.25
 """How often changes are reported."""
@@ -141,7 +141,7 @@ class EarlierProcess:
         with self._scope:
             async with trio.open_nursery() as self._nursery:
                 self._nursery.start_soon(self._listen)
-                self._nursery.start_soon(keep_running, PART, self._pass_questions)
+                self._nursery.start_soon(keep_running, PART, self._pass_queries)
                 await self._report_handover()
                 if handover.is_empty(self._plane):
                     await self._report_last()
@@ -192,11 +192,11 @@ class EarlierProcess:
                 if self._channel.is_flushed:
                     return
 
-    async def _pass_questions(self) -> None:
+    async def _pass_queries(self) -> None:
         """Send the claims and look-ups of requests to the node, many at a time if it is slow."""
         while True:
-            questions = await self._plane.table.take_questions()
-            self._channel.put("questions", questions=pack_questions(questions))
+            queries = await self._plane.table.take_queries()
+            self._channel.put("questions", questions=pack_queries(queries))
             await trio.lowlevel.checkpoint()
             while not self._channel.is_flushed:  # noqa: ASYNC110 - the channel has no event for it
                 await trio.sleep(FLUSH_POLL_S)
@@ -277,9 +277,9 @@ class EarlierProcess:
         """Have the node recheck access for more clients; at the end, disconnect refused ones."""
         if self._asked:
             return
-        if questions := self._lingering.take_questions():
-            self._asked.append(questions)
-            self._channel.put("judge", admissions=[(name, each.pack()) for name, each in questions])
+        if queries := self._lingering.take_queries():
+            self._asked.append(queries)
+            self._channel.put("judge", admissions=[(name, each.pack()) for name, each in queries])
         elif self._has_refusals:
             self._has_refusals = False
             self._lingering.review()
@@ -290,7 +290,7 @@ class EarlierProcess:
         payload = message.payload
         match message.what:
             case "review":
-                # The first review on a channel says whether questions about pins get answers.
+                # The first review on a channel says whether queries about pins get answers.
                 if not (self._is_reviewed or payload.get("answers_questions")):
                     self._plane.table.ask_again(is_unheard=True)
                 self._is_reviewed = True

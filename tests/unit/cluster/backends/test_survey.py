@@ -6,10 +6,10 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from meshlb.cluster.asking import ANSWER_S_MAX, QUESTIONS_MAX, SILENT, Inquiry
+from meshlb.cluster.asking import ANSWER_S_MAX, QUERIES_MAX, SILENT, Inquiry
 from meshlb.cluster.backends.survey import (
     CLOSE,
-    QUESTION,
+    QUERY,
     REPORT,
     BackendReport,
     BackendSurvey,
@@ -27,7 +27,7 @@ OWN = BackendUse("draining", True, in_flight=1)
 
 
 class Asker(FakeMesh):
-    """The member `a`, whose questions get the `answers` before they are acknowledged."""
+    """The member `a`, whose queries get the `answers` before they are acknowledged."""
 
     def __init__(self, *others: str, **answers: BackendUse) -> None:
         super().__init__("a", *others, *answers)
@@ -50,7 +50,7 @@ class Asker(FakeMesh):
 async def test_each_node_reports_its_own_use() -> None:
     mesh = Asker(b=BackendUse("up", False, tunnels=7))
     assert await mesh.survey.ask(S1) == ({"a": OWN, "b": mesh.answers["b"]}, {}, ())
-    mesh.hear("b", QUESTION, msgpack.packb([9, *S1]))
+    mesh.hear("b", QUERY, msgpack.packb([9, *S1]))
     assert mesh.told == [(REPORT, REPORT.pack(BackendReport(9, OWN)), "b")]
 
 
@@ -103,15 +103,15 @@ async def test_a_survey_does_not_wait_long_for_a_silent_node(autojump_clock) -> 
 async def test_a_node_works_once_on_each_question_and_on_a_limited_number() -> None:
     mesh, checked = Asker("b"), []
 
-    async def check(question: int) -> str:
-        checked.append(question)
+    async def check(query: int) -> str:
+        checked.append(query)
         return ""
 
     inquiry = Inquiry(mesh, "some", int, str, check, in_lockdown=True)
-    for question in ("malformed", 0, *range(QUESTIONS_MAX + 1)):
-        number = question if isinstance(question, int) else 0
-        mesh.hear("b", Topic("some-survey", bytes), pack((number, pack(question))))
+    for query in ("malformed", 0, *range(QUERIES_MAX + 1)):
+        number = query if isinstance(query, int) else 0
+        mesh.hear("b", Topic("some-survey", bytes), pack((number, pack(query))))
     async with running_tasks(inquiry.run):
         await wait_all_tasks_blocked()
-    assert sorted(checked) == [*range(QUESTIONS_MAX)]
-    assert len(mesh.told) == QUESTIONS_MAX
+    assert sorted(checked) == [*range(QUERIES_MAX)]
+    assert len(mesh.told) == QUERIES_MAX

@@ -28,7 +28,7 @@ from meshlb.node.config.rotations import (
     OVERDUE_MS,
     CredentialRotator,
     Rotation,
-    RotationQuestion,
+    RotationQuery,
     repacked,
     rotated,
     with_rotation,
@@ -225,7 +225,7 @@ async def test_a_read_only_file_with_the_new_token_does_not_block_the_finish(con
     file.path.chmod(0o440)
     await node.follow_rotations()
     rotation = rotator.unfinished()["token"]
-    finish = RotationQuestion(rotation._replace(is_finished=True), is_trial=True)
+    finish = RotationQuery(rotation._replace(is_finished=True), is_trial=True)
     assert "read-only" in (await rotator._report(finish)).fault
     file.path.chmod(0o640)
     file.path.write_bytes(rotation.content_after(file))

@@ -1,4 +1,4 @@
-"""A data plane's table while it is paused, and another process that answers its questions."""
+"""A data plane's table while it is paused, and another process that answers its queries."""
 
 import msgpack
 import pytest
@@ -8,12 +8,12 @@ import trio.testing
 from meshlb.core.pins.pin import Proposal
 from meshlb.errors import NoQuorumError
 from meshlb.model import BackendName, KeySource, PoolName, SessionKey
-from meshlb.proxy.context.pins_during_upgrade import QUESTIONS_MAX, PinsDuringUpgrade
-from meshlb.workers.upgrade.pin_questions import (
-    answer_questions,
+from meshlb.proxy.context.pins_during_upgrade import QUERIES_MAX, PinsDuringUpgrade
+from meshlb.workers.upgrade.pin_queries import (
+    answer_queries,
     note_answers,
-    pack_questions,
-    unpack_questions,
+    pack_queries,
+    unpack_queries,
 )
 from tests.runtime.proxy.rig import DictTable
 
@@ -37,8 +37,8 @@ def sent(facts: list) -> list:
 
 async def relay(old: PinsDuringUpgrade, new: PinsDuringUpgrade) -> None:
     while True:
-        questions = unpack_questions(sent(pack_questions(await old.take_questions())))
-        note_answers(old, sent(await answer_questions(new, questions)))
+        queries = unpack_queries(sent(pack_queries(await old.take_queries())))
+        note_answers(old, sent(await answer_queries(new, queries)))
 
 
 @pytest.fixture
@@ -115,9 +115,9 @@ async def test_questions_pass_through_a_process_that_is_being_upgraded_itself(nu
 async def test_a_claim_is_resent_after_a_reconnect_and_answered_once():
     table, answers = plane_table(DictTable(), is_paused=True), []
     table.claim_soon(proposal(), answers.append)
-    lost = await table.take_questions()
+    lost = await table.take_queries()
     table.ask_again()
-    assert await table.take_questions() == lost
+    assert await table.take_queries() == lost
     for _ in range(2):
         table.note_answer(*lost, NoQuorumError("no"))
     assert len(answers) == 1
@@ -125,6 +125,6 @@ async def test_a_claim_is_resent_after_a_reconnect_and_answered_once():
 
 async def test_a_claim_beyond_the_limit_of_open_questions_is_refused():
     table, answers = plane_table(DictTable(), is_paused=True), []
-    for _ in range(QUESTIONS_MAX + 1):
+    for _ in range(QUERIES_MAX + 1):
         table.claim_soon(proposal(), answers.append)
     assert [type(each) for each in answers] == [NoQuorumError]

@@ -2,7 +2,7 @@
 
 The old process has given up the store. These lists are a part of the `control_channel` protocol:
 
-    question   [number, verb, key, proposal or nil, epoch or nil]
+    query      [number, verb, key, proposal or nil, epoch or nil]
     proposal   [pool, backend, rule, ttl_s, max_age_s or nil, moved_from, moved_from_epoch,
                 by_hash (absent up to 0.4.1), is_shared (absent up to 0.5.1)]
     answer     [number, a pin, or the reason of a refusal, or nil]
@@ -21,18 +21,18 @@ from meshlb.model import KeySource, SessionKey
 from meshlb.net.callbacks import answers_of
 from meshlb.proxy.context.pins_during_upgrade import (
     PinAnswer,
-    PinQuestion,
+    PinQuery,
     PinsDuringUpgrade,
     PinVerb,
 )
 from meshlb.wire.messages import Rank
 
 
-def pack_questions(questions: Mapping[int, PinQuestion]) -> list[list[Any]]:
-    """Return the result of `PinsDuringUpgrade.take_questions` for a message."""
+def pack_queries(queries: Mapping[int, PinQuery]) -> list[list[Any]]:
+    """Return the result of `PinsDuringUpgrade.take_queries` for a message."""
     return [
         [number, verb.value, key, proposal and _pack_proposal(proposal), epoch]
-        for number, (verb, key, proposal, epoch) in questions.items()
+        for number, (verb, key, proposal, epoch) in queries.items()
     ]
 
 
@@ -43,10 +43,10 @@ def _pack_proposal(proposal: Proposal) -> list[Any]:
     ]
 
 
-def unpack_questions(packed: Sequence[Sequence[Any]]) -> dict[int, PinQuestion]:
-    """Return the questions that `pack_questions` has packed."""
+def unpack_queries(packed: Sequence[Sequence[Any]]) -> dict[int, PinQuery]:
+    """Return the queries that `pack_queries` has packed."""
     return {
-        number: PinQuestion(PinVerb(verb), key, proposal and _unpack_proposal(key, proposal), epoch)
+        number: PinQuery(PinVerb(verb), key, proposal and _unpack_proposal(key, proposal), epoch)
         for number, verb, key, proposal, epoch, *_ in packed
     }
 
@@ -67,12 +67,12 @@ def _unpack_proposal(key: SessionKey, packed: Sequence[Any]) -> Proposal:
     )
 
 
-async def answer_questions(
-    table: PinsDuringUpgrade, questions: Mapping[int, PinQuestion]
+async def answer_queries(
+    table: PinsDuringUpgrade, queries: Mapping[int, PinQuery]
 ) -> list[list[Any]]:
-    """Put `questions` to `table`, and return all answers for a message."""
-    answers: list[Any] = await answers_of([partial(table.ask, q) for q in questions.values()])
-    return [[number, _pack_answer(each)] for number, each in zip(questions, answers, strict=True)]
+    """Put `queries` to `table`, and return all answers for a message."""
+    answers: list[Any] = await answers_of([partial(table.ask, q) for q in queries.values()])
+    return [[number, _pack_answer(each)] for number, each in zip(queries, answers, strict=True)]
 
 
 def _pack_answer(answer: PinAnswer) -> list[Any] | str | None:
@@ -85,7 +85,7 @@ def _pack_answer(answer: PinAnswer) -> list[Any] | str | None:
 
 
 def note_answers(table: PinsDuringUpgrade, packed: Sequence[Sequence[Any]]) -> None:
-    """Give `table` the result of `answer_questions` in another process."""
+    """Give `table` the result of `answer_queries` in another process."""
     for number, answer, *_ in packed:
         if isinstance(answer, list):
             pool, backend, by, epoch, rank, *rest = answer
