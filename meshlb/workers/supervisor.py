@@ -273,7 +273,7 @@ class Supervisor:
         return self._plane
 
     async def run(self, plane: DataPlane) -> None:
-        """Keep all slots filled until cancelled; `plane` is this process's, with bound addresses."""
+        """Keep all slots filled until cancelled; `plane` is this process's, and already bound."""
         if not self.slots:
             self._scoreboard.close()
             self.ready.set()

@@ -1,4 +1,4 @@
-"""A supervisor in this process and its workers in theirs: who serves, who dies, who is told what."""
+"""A supervisor in this process, its workers in theirs: who serves, who dies, who is told what."""
 
 import contextlib
 import os
