@@ -83,8 +83,8 @@ async def test_a_pin_that_expires_while_the_next_is_fetched_is_not_found(nursery
     paused = plane_table(table, is_paused=True)
 
     async def answer_slowly() -> None:
-        paused.note_answer(*await paused.take_questions(), pin)
-        (second,) = await paused.take_questions()
+        paused.note_answer(*await paused.take_queries(), pin)
+        (second,) = await paused.take_queries()
         await trio.sleep(pin.expires_at - table.now() + 1)
         paused.note_answer(second, None)
 
