@@ -115,7 +115,7 @@ class ViewChanged:
     """The member that is not an owner because it is sick and has *resigned* its slots. There is at
     most one, so that a key's primary and backup before and after the change have a member in
     common."""
-    unawaited: NodeName | None = None
+    resigned_owner: NodeName | None = None
     """The owner that has resigned, if there are only two. It stays, as an agreed pin needs both."""
     other_side: frozenset[NodeName] = frozenset()
     """The members on the other side of a broken tie, which own no slots in this view."""
@@ -149,9 +149,9 @@ class ViewChanged:
             if has_terms and term:
                 digest.update(b"\0" + term.to_bytes(2, "big"))
         owners = tuple(m.name for m in synced if m.name != excused)
-        unawaited = sick[0] if len(synced) == 2 and len(sick) == 1 else None
+        resigned_owner = sick[0] if len(synced) == 2 and len(sick) == 1 else None
         view_id = int.from_bytes(digest.digest(), "big")
-        return cls(owners, view_id, quorate, excused, unawaited, other_side)
+        return cls(owners, view_id, quorate, excused, resigned_owner, other_side)
 
 
 def _is_spare(name: NodeName, members: Collection[Member], voters: Collection[NodeName]) -> bool:

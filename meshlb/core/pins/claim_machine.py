@@ -14,8 +14,8 @@ as it does to others. `now` is table time in seconds throughout (see `pin`).
 
 The *owners* are the members that can be a primary or backup. After a change of the view, each sends
 a *marker* behind its earlier pins, and no new pin is agreed on until all markers are here (the
-*barrier*). A sick member that has given up its keys is *excused*. If it is one of only two owners,
-it stays an owner but is *unawaited*: see `_pin_ahead`. A claim is *hedged* if it goes to the backup
+*barrier*). A sick member that has given up its keys is excused. If it is one of only two owners,
+it stays as the `resigned_owner`: see `_pin_ahead`. A claim is *hedged* if it goes to the backup
 because the primary is silent. A *provisional* pin was made without agreement.
 
 Spec: protocol/spec/pins.md, "Claims", "Barrier" and "Time and leaving".
@@ -121,7 +121,7 @@ class ClaimMachine:
             return False
         if self.has_tie:
             return True  # Even if this side has both holders, the other side decides alone.
-        if not node.quorate or node.unawaited is not None or now < self._claimer.alone_until:
+        if not node.quorate or node.resigned_owner is not None or now < self._claimer.alone_until:
             return True
         for holder in node.slots.holders(key):
             if holder is not None and not node.is_linked(holder):
@@ -147,7 +147,7 @@ class ClaimMachine:
             for message in event.messages:
                 self._receive(event.sender, message, now)
         elif isinstance(event, ClaimStarted):
-            if self._node.unawaited is not None:
+            if self._node.resigned_owner is not None:
                 self._pin_ahead(event.proposal, now)
             self._claimer.start(event.token, event.proposal, now)
         elif isinstance(event, ViewChanged):
@@ -165,14 +165,14 @@ class ClaimMachine:
         The sick owner needs this node to agree on any pin, and so will learn of this pin.
         """
         node, key = self._node, proposal.key
-        is_fit_owner = node.name != node.unawaited and node.name in node.slots.owners
+        is_fit_owner = node.name != node.resigned_owner and node.name in node.slots.owners
         if not is_fit_owner or node.is_strict:
             return
         self._backup.hedged(key, now)
         known = self.replica.record(key, now)
         if proposal.moved_from or (known is not None and known.expires_at > now):
             return
-        is_in_sync = node.barrier.is_complete and node.unawaited not in self._diverged
+        is_in_sync = node.barrier.is_complete and node.resigned_owner not in self._diverged
         if is_in_sync or now >= self._stalled_at:
             pin = self._primary.pin_alone(proposal, node.name, now)
             self._claimer.confirm(proposal_from_pin(key, pin, now=now), now)
@@ -182,7 +182,7 @@ class ClaimMachine:
             self._stalled_at = min(self._stalled_at, now + CLAIM_TIMEOUT_S)
 
     def _end_stall(self, peer: NodeName | None) -> None:
-        if peer == self._node.unawaited:
+        if peer == self._node.resigned_owner:
             self._stalled_at = math.inf
 
     def next_deadline(self) -> float | None:
@@ -302,8 +302,8 @@ class ClaimMachine:
         self._losers = change.other_side if change.quorate else frozenset()
         node.view_id = change.view_id
         node.quorate = change.quorate
-        self._end_stall(node.unawaited)
-        node.excused, node.unawaited = change.excused, change.unawaited
+        self._end_stall(node.resigned_owner)
+        node.excused, node.resigned_owner = change.excused, change.resigned_owner
         excused_peer = None if change.excused == node.name else change.excused
         node.barrier.enter(change.view_id, node.slots.owners - {node.name}, excused_peer, now)
         self._backup.view_changed(now)

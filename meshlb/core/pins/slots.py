@@ -21,7 +21,7 @@ own markers (see `backup`).
 Only a peer's latest marker is valid: an owner that moved to another view and came back has to send
 another one. For the same reason, a new stream voids the marker that came on the old one.
 
-*The handover.* An *excused* member is alive, but was allowed to give up its slots because it is
+*The handover.* An excused member is alive, but was allowed to give up its slots because it is
 sick. The barrier does not wait for it: each pin that it has agreed on is known to a second owner,
 which announces it. But if an owner goes before that barrier is complete, the excused member may be
 the only one with a pin. Then its marker is awaited once.
@@ -249,8 +249,8 @@ class LocalNode:
     quorate: bool = False
     may_lose_tie: Callable[[], bool] = lambda: False
     excused: NodeName | None = None
-    unawaited: NodeName | None = None
-    """`excused` and `unawaited` are copied from the latest `ViewChanged`."""
+    resigned_owner: NodeName | None = None
+    """`excused` and `resigned_owner` are copied from the latest `ViewChanged`."""
     lives: dict[NodeName, PeerRun] = field(default_factory=dict)
     """The peers to which this node has a stream."""
     heard_at: dict[NodeName, float] = field(default_factory=dict)

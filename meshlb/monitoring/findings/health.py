@@ -91,7 +91,7 @@ class Health:
     def _with_effective_duties(self, diagnosis: Diagnosis) -> Diagnosis:
         """Do not report duties as given up while new sessions still depend on that member."""
         ownership = self._member.mesh.membership.ownership
-        resigned_members = {ownership.excused, ownership.unawaited}
+        resigned_members = {ownership.excused, ownership.resigned_owner}
         if Duty.SLOTS in diagnosis.given_up and resigned_members.isdisjoint(diagnosis.members):
             return diagnosis._replace(given_up=diagnosis.given_up & ~MEMBER_DUTIES)
         return diagnosis

@@ -29,7 +29,7 @@ def test_the_view_id_has_the_term_of_the_excused_and_the_even_terms_of_owners() 
 
 
 @pytest.mark.parametrize(
-    ("others", "voters", "excused", "unawaited"),
+    ("others", "voters", "excused", "resigned_owner"),
     [
         pytest.param([C], "abc", "b", None, id="the others are a majority"),
         pytest.param([C], "abcd", None, None, id="they are half of the voters"),
@@ -39,7 +39,7 @@ def test_the_view_id_has_the_term_of_the_excused_and_the_even_terms_of_owners() 
     ],
 )
 def test_a_sick_member_is_excused_only_if_the_voters_can_spare_it(
-    others, voters, excused, unawaited
+    others, voters, excused, resigned_owner
 ) -> None:
     view = ViewChanged.to([A, SICK_B, *others], quorate=True, voters=list(voters))
-    assert (view.excused, view.unawaited) == (excused, unawaited)
+    assert (view.excused, view.resigned_owner) == (excused, resigned_owner)

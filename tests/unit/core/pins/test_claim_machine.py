@@ -149,7 +149,7 @@ def test_a_claim_that_no_member_makes_is_ignored_and_counted(spoilt: dict[str, A
 
 
 KEY = key_held_by(ME, B)
-B_IS_SICK = ViewChanged((ME, B), 1, quorate=True, unawaited=B)
+B_IS_SICK = ViewChanged((ME, B), 1, quorate=True, resigned_owner=B)
 
 
 def delta_of(pin: Pin) -> Delta:

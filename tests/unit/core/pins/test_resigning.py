@@ -40,7 +40,7 @@ def view(*changes):
 
 
 @pytest.mark.parametrize(
-    ("changes", "owners", "unawaited"),
+    ("changes", "owners", "resigned_owner"),
     [
         (({}, SICK, {}), "ac", None),
         (({}, {"term": 2}, {}), "abc", None),
@@ -56,9 +56,9 @@ def view(*changes):
         ((OLD, SICK), "ab", None),
     ],
 )
-def test_one_member_is_excused_if_two_owners_and_a_majority_remain(changes, owners, unawaited):
+def test_one_member_is_excused_if_two_owners_and_a_majority_remain(changes, owners, resigned_owner):
     found = view(*changes)
-    assert ("".join(found.owners), found.unawaited) == (owners, unawaited)
+    assert ("".join(found.owners), found.resigned_owner) == (owners, resigned_owner)
 
 
 def test_each_term_has_its_own_view_id_unless_an_older_release_has_to_compute_it():
@@ -94,7 +94,7 @@ def test_an_excused_member_is_awaited_once_if_an_owner_goes_during_the_handover(
 
 def pair(primary, backup, *, sick=B, is_strict=False):
     stage = Stage(peers=(B,), owners=(ME, B), is_strict=is_strict)
-    stage.tell(ViewChanged((ME, B), 1, quorate=True, unawaited=sick))
+    stage.tell(ViewChanged((ME, B), 1, quorate=True, resigned_owner=sick))
     key = key_held_by(primary, backup, owners=(ME, B))
     return stage, Proposal(key, "app", "s2", KeySource.HEADER, 600.0, None)
 
@@ -126,7 +126,7 @@ def test_a_strict_or_sick_node_of_a_pair_waits_for_agreement(options):
 
 def test_a_node_that_has_just_joined_a_sick_one_waits_for_the_pins_that_this_has_made_alone():
     stage, proposal = pair(ME, B)
-    stage.tell(ViewChanged((ME, B), 2, quorate=True, unawaited=B))
+    stage.tell(ViewChanged((ME, B), 2, quorate=True, resigned_owner=B))
     assert ClaimDone not in map(type, stage.start(proposal))
     made = record_from_pin(proposal.key, a_pin(backend="s1"), now=stage.now)
     assert the_done(stage.hear(B, PullChunk(1, (made,), True))).pin.backend == "s1"
@@ -155,7 +155,7 @@ def test_claims_stop_waiting_for_a_sick_node_whose_new_stream_stalls(holders, ne
     elif news == "stream":
         stage.connect(B)
     elif news == "view":
-        stage.tell(ViewChanged((ME, B), 2, quorate=True, unawaited=B))
+        stage.tell(ViewChanged((ME, B), 2, quorate=True, resigned_owner=B))
     assert waits(4) == bool(news)
 
 
