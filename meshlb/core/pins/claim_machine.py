@@ -44,7 +44,7 @@ from meshlb.core.pins.events import (
 from meshlb.core.pins.pin import Proposal, is_claimable, proposal_from_pin, same_pin
 from meshlb.core.pins.primary import Primary
 from meshlb.core.pins.replica import Fallback, PinStore, Replica
-from meshlb.core.pins.slots import LocalNode, PeerRun, SlotMap
+from meshlb.core.pins.slots import LocalNode, PeerBoot, SlotMap
 from meshlb.core.pins.unconfirmed import UnconfirmedPins
 from meshlb.model import NodeName, SessionKey
 from meshlb.wire.messages import (
@@ -355,10 +355,10 @@ class ClaimMachine:
         if isinstance(event, PeerConnected):
             if event.has_diverged:
                 self._diverged.add(peer)
-            self._node.lives[peer] = PeerRun(peer, event.boot_id)
+            self._node.connected_peers[peer] = PeerBoot(peer, event.boot_id)
             self._node.barrier.void(peer)
             self._end_stall(peer)
         else:
-            self._node.lives.pop(peer, None)
+            self._node.connected_peers.pop(peer, None)
             self._primary.peer_lost(peer, now)
             self._claimer.suspect((peer,), now)

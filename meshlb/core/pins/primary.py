@@ -57,7 +57,7 @@ from meshlb.core.pins.pin import (
     with_lifetime,
 )
 from meshlb.core.pins.replica import Fallback, Replica
-from meshlb.core.pins.slots import RETRY_S, LocalNode, PeerRun
+from meshlb.core.pins.slots import RETRY_S, LocalNode, PeerBoot
 from meshlb.core.pins.unconfirmed import UnconfirmedPins
 from meshlb.model import NodeName, SessionKey
 from meshlb.records import dataclass
@@ -306,7 +306,7 @@ class Primary:
         """Send the pending pin to the backup, under a new request number."""
         assert pending.pin is not None
         assert pending.backup is not None
-        backup_process = self._node.lives.get(pending.backup)
+        backup_process = self._node.connected_peers.get(pending.backup)
         if backup_process is None:
             return  # `peer_caught_up` proposes the pin on the next stream.
         self._pending.by_request.pop(pending.request, None)
@@ -337,7 +337,7 @@ class Primary:
             self._confirm(key, pending.pin, waiters, now, pending.deadline)
         elif answer.verdict is Verdict.EXISTS and answer.pin is not None:
             waiters = self._pending.end(pending)
-            self._adopt(key, answer.pin, self._node.lives[sender], now)
+            self._adopt(key, answer.pin, self._node.connected_peers[sender], now)
             self._decide(key, waiters, now, pending.deadline, refused=pending.pin)
         elif pending.is_overdue:  # Its claims have been answered, so there is no second attempt.
             self._pending.end(pending)
@@ -348,7 +348,7 @@ class Primary:
                 pending.silent_at = pending.deadline
             self.timers.set(key, min(now + RETRY_S, pending.deadline))
 
-    def _adopt(self, key: SessionKey, record: PinRecord, backup: PeerRun, now: float) -> None:
+    def _adopt(self, key: SessionKey, record: PinRecord, backup: PeerBoot, now: float) -> None:
         """Merge the other pin with which the backup has answered, or seek agreement on it."""
         if record.key != key or not is_acceptable(record):
             return
@@ -612,9 +612,9 @@ class HolderQueries:
     def __init__(self, node: LocalNode, unconfirmed: UnconfirmedPins) -> None:
         self._node = node
         self._unconfirmed = unconfirmed
-        self._by_request: dict[int, tuple[SessionKey, PeerRun]] = {}
+        self._by_request: dict[int, tuple[SessionKey, PeerBoot]] = {}
         """The key and the addressee of each open query, by its request number."""
-        self._by_holder: dict[tuple[SessionKey, PeerRun], tuple[int, float]] = {}
+        self._by_holder: dict[tuple[SessionKey, PeerBoot], tuple[int, float]] = {}
         """The request number and the time of each open query."""
 
     def __len__(self) -> int:
@@ -623,7 +623,9 @@ class HolderQueries:
     def ask(self, key: SessionKey, pin: Pin, now: float) -> None:
         """Ask each connected member that may hold `pin`, which this node has proposed."""
         for holder in sorted(self._unconfirmed.possible_holders(key)):
-            if self._node.lives.get(holder.name) != holder:  # That process is not connected.
+            if (
+                self._node.connected_peers.get(holder.name) != holder
+            ):  # That process is not connected.
                 if self._is_gone(holder):
                     self._unconfirmed.give_up(key, holder)
                 continue
@@ -640,7 +642,7 @@ class HolderQueries:
             claim = claim_from_proposal(proposal, request=request, is_hedged=True)
             self._node.send(holder.name, claim)
 
-    def _is_gone(self, holder: PeerRun) -> bool:
+    def _is_gone(self, holder: PeerBoot) -> bool:
         """Return whether the disconnected peer process `holder` can no longer announce its pins.
 
         That takes a complete barrier, and a view that agrees with the streams: either the member is
@@ -650,7 +652,7 @@ class HolderQueries:
         node = self._node
         is_in_view = holder.name in node.slots.owners or holder.name == node.excused
         # The stream is not to `holder`, so to another process.
-        has_restarted = holder.name in node.lives
+        has_restarted = holder.name in node.connected_peers
         is_replaced = is_in_view and has_restarted
         has_left = not is_in_view and not has_restarted
         return node.barrier.is_complete and (is_replaced or has_left)

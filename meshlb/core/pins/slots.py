@@ -206,8 +206,8 @@ RETRY_S = 0.02
 moment to converge."""
 
 
-class PeerRun(NamedTuple):
-    """One run of a peer's process; a peer that restarts forgets the pins that it held."""
+class PeerBoot(NamedTuple):
+    """One start of a peer's process; a peer that restarts forgets the pins that it held."""
 
     name: NodeName
     boot_id: BootId
@@ -251,7 +251,7 @@ class LocalNode:
     excused: NodeName | None = None
     resigned_owner: NodeName | None = None
     """`excused` and `resigned_owner` are copied from the latest `ViewChanged`."""
-    lives: dict[NodeName, PeerRun] = field(default_factory=dict)
+    connected_peers: dict[NodeName, PeerBoot] = field(default_factory=dict)
     """The peers to which this node has a stream."""
     heard_at: dict[NodeName, float] = field(default_factory=dict)
     """When each of these peers last sent a message about pins."""
@@ -278,7 +278,7 @@ class LocalNode:
 
     def is_linked(self, peer: NodeName) -> bool:
         """Return whether a message to `peer` can arrive."""
-        return peer in self.lives or peer == self.name
+        return peer in self.connected_peers or peer == self.name
 
     def next_request(self) -> int:
         """Return a request number that this node has not used since it started."""

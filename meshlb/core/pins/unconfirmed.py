@@ -20,7 +20,7 @@ from dataclasses import field, replace
 
 from meshlb.core.pins.pin import Pin
 from meshlb.core.pins.replica import Replica
-from meshlb.core.pins.slots import PeerRun
+from meshlb.core.pins.slots import PeerBoot
 from meshlb.model import SessionKey
 from meshlb.records import dataclass
 from meshlb.wire.messages import Verdict
@@ -40,11 +40,11 @@ first is assumed to hold the pin."""
 class _ProposedPin:
     pin: Pin
     until: float
-    unanswered: dict[int, PeerRun] = field(default_factory=dict)
+    unanswered: dict[int, PeerBoot] = field(default_factory=dict)
     """The backups that were asked and have not answered, by request number."""
-    holders: frozenset[PeerRun] = frozenset()
+    holders: frozenset[PeerBoot] = frozenset()
     """Backups that hold the pin."""
-    named_by: PeerRun | None = None
+    named_by: PeerBoot | None = None
     """The backup that answered with this pin. When it was primary itself, another member may have
     agreed to hold the pin."""
 
@@ -63,7 +63,7 @@ class UnconfirmedPins:
         return len(self._pins)
 
     def proposed(
-        self, key: SessionKey, pin: Pin, request: int, backup: PeerRun, now: float
+        self, key: SessionKey, pin: Pin, request: int, backup: PeerBoot, now: float
     ) -> None:
         """Record that `request` asks `backup` to hold `pin`."""
         proposed = self._remember(key, pin, now)
@@ -74,7 +74,7 @@ class UnconfirmedPins:
         proposed.unanswered[request] = backup
         self._keys[request] = key
 
-    def adopt(self, key: SessionKey, pin: Pin, backup: PeerRun, now: float) -> None:
+    def adopt(self, key: SessionKey, pin: Pin, backup: PeerBoot, now: float) -> None:
         """Take over `pin`, with which `backup` has answered and which an earlier backup may hold.
 
         If this node has an unconfirmed pin of its own, that pin stays, but its stamp is set to just
@@ -122,7 +122,7 @@ class UnconfirmedPins:
             proposed.holders |= {backup}
         self._settle(key, proposed, [request])
 
-    def possible_holders(self, key: SessionKey) -> frozenset[PeerRun]:
+    def possible_holders(self, key: SessionKey) -> frozenset[PeerBoot]:
         """Return the members that may hold the pin of `key`, or have answered with it."""
         proposed = self._pins.get(key)
         if proposed is None:
@@ -130,7 +130,7 @@ class UnconfirmedPins:
         named_by = () if proposed.named_by is None else (proposed.named_by,)
         return proposed.holders.union(proposed.unanswered.values(), named_by)
 
-    def released(self, key: SessionKey, backup: PeerRun, *, upto: int) -> None:
+    def released(self, key: SessionKey, backup: PeerBoot, *, upto: int) -> None:
         """Record that `backup` holds no pin of any request up to the number `upto`."""
         proposed = self._pins.get(key)
         if proposed is None:
@@ -139,7 +139,7 @@ class UnconfirmedPins:
         proposed.holders -= {backup}
         self._settle(key, proposed, over)
 
-    def give_up(self, key: SessionKey, backup: PeerRun) -> None:
+    def give_up(self, key: SessionKey, backup: PeerBoot) -> None:
         """Record that `backup` is gone: it holds no pin, and the pin that it named is void."""
         proposed = self._pins.get(key)
         if proposed is not None:

@@ -4,14 +4,14 @@ from meshlb.core.pins import primary as primary_module
 from meshlb.core.pins.events import Send
 from meshlb.core.pins.primary import QUERY_RETRY_S, HolderQueries
 from meshlb.core.pins.replica import Replica
-from meshlb.core.pins.slots import LocalNode, PeerRun, SlotMap
+from meshlb.core.pins.slots import LocalNode, PeerBoot, SlotMap
 from meshlb.core.pins.unconfirmed import UnconfirmedPins
 from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import Claim, ClaimAnswer, Verdict
 from tests.fakes.pins import NOW, DictStore, a_key, a_pin
 
 PIN = a_pin("s1", epoch=1, expires_at=NOW + 9_000)
-B, C = PeerRun(NodeName("b"), BootId(1)), PeerRun(NodeName("c"), BootId(1))
+B, C = PeerBoot(NodeName("b"), BootId(1)), PeerBoot(NodeName("c"), BootId(1))
 
 
 class AskingPrimary:
@@ -19,7 +19,7 @@ class AskingPrimary:
 
     def __init__(self) -> None:
         self.node = LocalNode(NodeName("me"))
-        self.node.lives = {B.name: B, C.name: C}
+        self.node.connected_peers = {B.name: B, C.name: C}
         replica = Replica(DictStore(), self.node)
         self.tried = UnconfirmedPins(replica)
         for life in (B, C):
@@ -68,7 +68,7 @@ def test_a_question_is_put_again_after_a_while_and_not_at_once(rig: AskingPrimar
 
 
 def test_a_disconnected_or_restarted_peer_is_not_queried(rig: AskingPrimary) -> None:
-    rig.node.lives = {B.name: PeerRun(B.name, BootId(2))}
+    rig.node.connected_peers = {B.name: PeerBoot(B.name, BootId(2))}
     assert rig.ask() == {}
 
 
@@ -85,7 +85,7 @@ def test_a_disconnected_or_restarted_peer_is_not_queried(rig: AskingPrimary) -> 
 def test_a_proposal_is_forgotten_once_its_holders_are_gone_or_caught_up(
     rig: AskingPrimary, owners: list[str], has_markers: bool, is_forgotten: bool
 ) -> None:
-    rig.node.lives = {B.name: PeerRun(B.name, BootId(2))}
+    rig.node.connected_peers = {B.name: PeerBoot(B.name, BootId(2))}
     rig.node.slots = SlotMap(NodeName(owner) for owner in owners)
     others = rig.node.slots.owners - {NodeName("me")}
     rig.node.barrier.enter(1, others)
@@ -103,7 +103,7 @@ def test_questions_are_bounded(rig: AskingPrimary, monkeypatch: pytest.MonkeyPat
 
 
 def test_an_excused_member_without_a_stream_is_not_given_up(rig: AskingPrimary) -> None:
-    rig.node.lives = {}
+    rig.node.connected_peers = {}
     rig.node.excused = B.name
     rig.ask()
     assert rig.tried.possible_holders(a_key()) == {B}

@@ -2,14 +2,14 @@ import pytest
 
 from meshlb.core.pins import unconfirmed
 from meshlb.core.pins.replica import Replica
-from meshlb.core.pins.slots import LocalNode, PeerRun
+from meshlb.core.pins.slots import LocalNode, PeerBoot
 from meshlb.core.pins.unconfirmed import UNANSWERED_MAX, UNCONFIRMED_S, UnconfirmedPins
 from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import Rank, Verdict
 from tests.fakes.pins import NOW, DictStore, a_key, a_pin
 
 PIN = a_pin("s1", epoch=1, expires_at=NOW + 9_000)
-B, C = PeerRun(NodeName("b"), BootId(1)), PeerRun(NodeName("c"), BootId(1))
+B, C = PeerBoot(NodeName("b"), BootId(1)), PeerBoot(NodeName("c"), BootId(1))
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def test_a_proposal_is_remembered_while_a_backup_may_hold_it(
     for step in transcript.split("; "):
         request, *to, what = step.split()
         if to:
-            backup = PeerRun(NodeName(what[0]), BootId(int(what[1:] or 1)))
+            backup = PeerBoot(NodeName(what[0]), BootId(int(what[1:] or 1)))
             tried.proposed(a_key(), PIN, int(request), backup, NOW)
         else:
             tried.answered(int(request), Verdict[what])
@@ -94,7 +94,7 @@ def test_a_backups_pin_does_not_replace_an_open_proposal(
 
 @pytest.mark.parametrize(("backup", "stays"), [(B, "s8"), (C, "s7")])
 def test_only_the_backup_that_reported_a_pin_may_replace_it(
-    tried: UnconfirmedPins, backup: PeerRun, stays: str
+    tried: UnconfirmedPins, backup: PeerBoot, stays: str
 ) -> None:
     tried.answered(1, Verdict.EXISTS)
     tried.adopt(a_key(), a_pin("s7", epoch=1, stamp_ms=7, expires_at=NOW + 9_000), B, NOW)
