@@ -8,7 +8,7 @@ from meshlb.core.pins.digest import Buckets
 from meshlb.core.pins.pin import NEVER, NO_BACKEND, Pin, Proposal
 from meshlb.core.pins.room import PinRoom
 from meshlb.model import BackendName, KeySource, NodeName, PoolName, SessionKey
-from meshlb.store.pins.bulk import Run, RunTranslator, cut
+from meshlb.store.pins.bulk import PackedRun, RunTranslator, cut
 from meshlb.store.pins.names import NameNumbers
 from meshlb.store.pins.packing import pack, unpack
 from meshlb.wire.limits import RUN_PINS_MAX
@@ -107,7 +107,7 @@ class DictStore(dict[SessionKey, Pin]):
     def commit(self) -> None:
         self.commits += 1
 
-    def cut_run(self, after: SessionKey | None) -> Run:
+    def pack_run(self, after: SessionKey | None) -> PackedRun:
         page = [(key, pack(pin, self.names)) for key, pin in self.scan(after, self.run_pins)]
         return cut(page, is_end=len(page) < self.run_pins)
 

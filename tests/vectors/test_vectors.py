@@ -250,7 +250,7 @@ def test_the_records_of_a_run_are_those_of_the_vector(
         del record["expires_at"], record["ends_at"]
         read.append({"key": key.hex(), **record})
     assert read == vector["records"]
-    again = store.cut_run(None)
+    again = store.pack_run(None)
     assert again is not None
     assert (again.records, again.ends) == (run.records, run.ends)
     store.close()

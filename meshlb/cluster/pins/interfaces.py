@@ -14,7 +14,7 @@ from meshlb.core.pins.room import PinRoom
 from meshlb.counters import MeshCounters
 from meshlb.model import NodeName, SessionKey
 from meshlb.records import dataclass
-from meshlb.store.pins.bulk import Run
+from meshlb.store.pins.bulk import PackedRun
 from meshlb.store.pins.names import NameNumbers
 from meshlb.wire.messages import Message, TableRun
 
@@ -76,7 +76,7 @@ class TableStore(PinStore, Protocol):
         """Make sure that all records put so far survive the process."""
         ...
 
-    def cut_run(self, after: SessionKey | None) -> Run:
+    def pack_run(self, after: SessionKey | None) -> PackedRun:
         """Return the packed records after a key."""
         ...
 

@@ -9,7 +9,7 @@ markers before it decides on keys that it has taken over (see `meshlb.core.pins.
 marker of a peer with a gap is held back until a pull has filled the gap.
 
 A pull merges chunks of records, compares the two tables, or replaces this node's table by a *copy*.
-A copy arrives as *runs* of packed records, and takes three steps, each of them bounded:
+A copy arrives as runs of packed records, and takes three steps, each of them bounded:
 
     receiving ──▶ runs go to a table next to the one in use, which still takes deltas
     replaying ──▶ the copy is in use; records of the replaced table are merged into it

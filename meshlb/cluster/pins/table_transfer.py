@@ -1,7 +1,7 @@
 """Sends this node's table to other members.
 
 A joining node *pulls* the whole stick table. It asks either for a *copy*, which replaces its own
-table and comes in *runs* (batches of records in the store's format), or for *chunks* of records
+table and comes in runs (batches of records in the store's format), or for *chunks* of records
 that it merges one by one. A peer gets one part in each round of the loop, and only while its stream
 has room, so that it delays nobody. All times are table time.
 
@@ -71,7 +71,7 @@ class CopySender:
         Raises:
             StoreError: the records cannot be packed.
         """
-        run = self._store.cut_run(self._after)
+        run = self._store.pack_run(self._after)
         records = renumbered(run.records, old=self._store.names, new=self._names)
         names = tuple(map(RunName, self._names.since(self._names_told, RUN_NAMES_MAX)))
         now_ms = round(now * MS_PER_S)

@@ -74,7 +74,7 @@ def summed_up(records: Iterable[Stored], names: NameNumbers, sums: Sequence[int]
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class PackedRun:
     """A part of a table, from one key to another."""
 
     records: PackedPins
@@ -85,7 +85,7 @@ class Run:
     """The number of buckets that are complete after this run; None if it ends inside a bucket."""
 
 
-def cut(stored: list[Stored], *, is_end: bool) -> Run:
+def cut(stored: list[Stored], *, is_end: bool) -> PackedRun:
     """Return a run of these records, without the last ones if they leave a bucket unfinished.
 
     Args:
@@ -105,7 +105,7 @@ def cut(stored: list[Stored], *, is_end: bool) -> Run:
     records, ends = b"".join(chain.from_iterable(stored)), b""
     if len(records) != PACKED_PIN_BYTES * len(stored):
         records, ends = _without_ends(stored)
-    return Run(PackedPins(records), PackedEnds(ends), upto, buckets_upto)
+    return PackedRun(PackedPins(records), PackedEnds(ends), upto, buckets_upto)
 
 
 def _without_ends(stored: list[Stored]) -> tuple[bytes, bytes]:

@@ -78,7 +78,7 @@ from meshlb.store.environment import MAP_BYTES_FIRST, Environment
 from meshlb.store.integrity import Owner, damaged
 from meshlb.store.journal import BRIDGE, JOURNAL, Journal, file_of, new_generation
 from meshlb.store.pins import clock_steps, tables
-from meshlb.store.pins.bulk import Run, RunTranslator, Stored, cut, summed_up
+from meshlb.store.pins.bulk import PackedRun, RunTranslator, Stored, cut, summed_up
 from meshlb.store.pins.expiry import SWEEP_PINS_MAX, SweepResult, find_expired
 from meshlb.store.pins.names import NameNumbers
 from meshlb.store.pins.packing import (
@@ -1007,8 +1007,8 @@ class LmdbPins:
 
     # Copies ------------------------------------------------------------------------------
 
-    def cut_run(self, after: SessionKey | None) -> Run:
-        """Return the next *run* after a key: consecutive records, packed for a peer's copy."""
+    def pack_run(self, after: SessionKey | None) -> PackedRun:
+        """Return the next run after a key: consecutive records, packed for a peer's copy."""
         page, upto = self._page(after, RUN_PINS_MAX)
         return cut(page, is_end=upto is None)
 

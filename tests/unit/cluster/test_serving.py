@@ -79,7 +79,7 @@ def test_a_table_that_cannot_be_packed_is_sent_in_chunks_at_the_next_request(
     def fail(after: object) -> None:
         raise StoreError("too many names")
 
-    rig.table.cut_run = fail
+    rig.table.pack_run = fail
     for request in (1, 2):
         rig.serving.asked(A, PullRequest(request, packed=True))
         rig.serve_all()

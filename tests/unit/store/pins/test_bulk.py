@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from meshlb.errors import StoreError, WireError
-from meshlb.store.pins.bulk import Run, RunTranslator, cut, renumbered, summed_up
+from meshlb.store.pins.bulk import PackedRun, RunTranslator, cut, renumbered, summed_up
 from meshlb.store.pins.names import NameNumbers
 from meshlb.store.pins.packing import pack, retired, unpack
 from meshlb.wire.limits import BUCKETS
@@ -32,13 +32,13 @@ def test_a_run_ends_with_a_whole_bucket_if_it_has_one(slots, kept, buckets) -> N
     keys = [a_key(number, slot=slot) for number, slot in enumerate(slots)]
     records = b"".join(key + VALUE for key in keys[:kept])
     run = cut([(key, VALUE) for key in keys], is_end=False)
-    assert run == Run(records, b"", keys[kept - 1], buckets)
+    assert run == PackedRun(records, b"", keys[kept - 1], buckets)
 
 
 def test_a_run_has_ends_separately_and_no_damaged_records() -> None:
     stored = [(a_key(1), b"nonsense"), (a_key(2), VALUE), (a_key(3), VALUE + b"123456")]
     records = a_key(2) + VALUE + a_key(3) + VALUE
-    assert cut(stored, is_end=True) == Run(records, b"\1\0" + b"123456", None, BUCKETS)
+    assert cut(stored, is_end=True) == PackedRun(records, b"\1\0" + b"123456", None, BUCKETS)
 
 
 def test_damaged_records_add_nothing_to_the_sums() -> None:

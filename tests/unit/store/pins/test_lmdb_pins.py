@@ -397,7 +397,7 @@ def test_a_large_table_is_copied_in_several_runs(store: LmdbPins) -> None:
     for number in range(RUN_PINS_MAX + 1):
         store.put(a_key(number), a_pin())
     store.commit()
-    assert store.cut_run(None).upto is not None
+    assert store.pack_run(None).upto is not None
 
 
 def test_a_pin_is_read_from_disk_again_after_many_other_writes(store: LmdbPins) -> None:
