@@ -287,8 +287,8 @@ class TableRun:
     records: PackedPins
     ends: PackedEnds
     sums: tuple[Hash64, ...]
-    """The sums of the buckets that end in this run, in order; empty if the sender does not have the
-    sums."""
+    """The checksums of the buckets that end in this run, in order; empty if the sender does not
+    have them."""
     last: bool
 
 
@@ -325,7 +325,7 @@ class Digest:
 
 @dataclass(frozen=True, slots=True)
 class BucketHashes:
-    """Asks the receiver to compare its table: the sums of the sender's 4,096 buckets, in order."""
+    """Asks the receiver to compare its table: the sender's 4,096 bucket checksums, in order."""
 
     request: int
     hashes: tuple[Hash64, ...]

@@ -114,12 +114,12 @@ class DictStore(dict[SessionKey, Pin]):
     def incoming(self) -> "DictCopy":
         return DictCopy(self.names, self.use)
 
-    def use(self, records: dict[SessionKey, Pin], sums: Sequence[int]) -> None:
+    def use(self, records: dict[SessionKey, Pin], checksums: Sequence[int]) -> None:
         """Put a copy in the place of the table."""
         self.before = dict(self)
         self.clear()
         self.update(records)
-        self.buckets.restart(sums)
+        self.buckets.restart(checksums)
 
     @property
     def has_replaced(self) -> bool:
@@ -153,7 +153,7 @@ class DictCopy(IncomingCopy):
             self._records[SessionKey(key)] = unpack(value, self._names)
 
     def activate(self) -> None:
-        self._use(self._records, self._translator.sums)
+        self._use(self._records, self._translator.checksums)
 
     def abandon(self) -> None:
         """Nothing of it is anywhere."""

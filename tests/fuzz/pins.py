@@ -102,7 +102,7 @@ def in_step(told: list[Delivery], merge: Merge) -> None:
         assert {key.hex(): _as_witnessed(pin) for key, pin in table.items()} == witness.records
         recounted = summed(table.items())
         assert table.buckets.total == recounted.total
-        assert table.buckets.sums() == recounted.sums()
+        assert table.buckets.checksums() == recounted.checksums()
 
 
 def in_any_order(records: list[PinRecord], merge: Merge) -> None:

@@ -80,7 +80,7 @@ def witnessed(listed: list[Fields]) -> list[reference.Record]:
 def test_tables_are_alike_or_differ_as_the_scenario_says(scenario: Fields) -> None:
     mine, theirs = table(scenario["mine"]), table(scenario["theirs"])
     assert (summed(mine).total == summed(theirs).total) == scenario["alike"]
-    suspects = summed(mine).differing(summed(theirs).sums())
+    suspects = summed(mine).differing(summed(theirs).checksums())
     differing = [
         bucket
         for bucket in suspects

@@ -75,7 +75,7 @@ def checked_table(store: LmdbPins) -> dict[SessionKey, str]:
     records: list[tuple[SessionKey, Pin]] = []
     while page := store.scan(records[-1][0] if records else None, 7):
         records += page
-    assert store.buckets.sums() == summed(records).sums()
+    assert store.buckets.checksums() == summed(records).checksums()
     assert len(store) == sum(store.counts().values()) == len(records)
     return {key: pin.backend for key, pin in records}
 

@@ -5,7 +5,7 @@ A *digest* has the checksum of a node's table, and how far the node has read eac
 tables, and records when that was last done and how many keys differed. `ComparisonClient` runs at
 the node that starts a comparison, and `ComparisonServer` at its peer:
 
-    client ──▶ server  BucketHashes: the sums of all 4,096 buckets
+    client ──▶ server  BucketHashes: the checksums of all 4,096 buckets
     client ◀── server  BucketsDiffering: those that differ, with the hashes of their live records
     client ──▶ server  BucketKeys: key and hash of each live record of a bucket that still differs
     client ◀── server  BucketPins: pins that the client lacks, and keys that the server lacks
@@ -383,7 +383,7 @@ class RepairSchedule:
             case Digest():
                 self._receive_digest(peer, message, now)
             case BucketHashes() if self._replication.is_receiving:
-                # This node does not know its sums yet, and answers as soon as it does.
+                # This node does not know its checksums yet, and answers as soon as it does.
                 if peer in self._postponed or len(self._postponed) < SERVED_MAX:
                     self._postponed[peer] = message
                 self._work_at = min(self._work_at, now + WORK_EVERY_S)
@@ -454,7 +454,7 @@ class ComparisonClient:
         self._requests += 1
         self._current = OwnComparison(peer, self._requests, claimed, vector, now, now, now)
         self._counters.comparisons += 1
-        self._streams.send(peer, BucketHashes(self._requests, self._store.buckets.sums()))
+        self._streams.send(peer, BucketHashes(self._requests, self._store.buckets.checksums()))
         return True
 
     def closed(self, peer: NodeName) -> None:

@@ -58,14 +58,14 @@ class CopySender:
         self._names = NameNumbers()
         """This copy's own numbering of names, as the store may reuse a number meanwhile."""
         self._names_told = 0
-        self._sums_told: int | None = 0
-        """The number of buckets whose sums were sent; None once the receiver has to compute
+        self._checksums_sent: int | None = 0
+        """The number of buckets whose checksums were sent; None once the receiver has to compute
         them."""
 
     def next_part(self, *, stamp_ms: int, now: float) -> TableRun:
         """Return the next run.
 
-        Records are read together with the sums of the buckets that end with them, so that both
+        Records are read together with the checksums of the buckets that end with them, so that both
         match, whatever is written between two runs.
 
         Raises:
@@ -81,18 +81,18 @@ class CopySender:
             return TableRun(self._request, now_ms, stamp_ms, names, *nothing, last=False)
         self._names_told += len(names)
         self._after = run.upto
-        sums = self._sums_upto(run.buckets_upto)
+        checksums = self._checksums_upto(run.buckets_upto)
         is_last = run.upto is None
         return TableRun(
-            self._request, now_ms, stamp_ms, names, records, run.ends, sums, last=is_last
+            self._request, now_ms, stamp_ms, names, records, run.ends, checksums, last=is_last
         )
 
-    def _sums_upto(self, bucket: int | None) -> tuple[Hash64, ...]:
-        if bucket is None or self._sums_told is None:
-            self._sums_told = None  # A bucket that spans two runs may change in between.
+    def _checksums_upto(self, bucket: int | None) -> tuple[Hash64, ...]:
+        if bucket is None or self._checksums_sent is None:
+            self._checksums_sent = None  # A bucket that spans two runs may change in between.
             return ()
-        told, self._sums_told = self._sums_told, bucket
-        return tuple(map(self._store.buckets.sum_of, range(told, bucket)))
+        told, self._checksums_sent = self._checksums_sent, bucket
+        return tuple(map(self._store.buckets.checksum_of, range(told, bucket)))
 
 
 class PullServer:

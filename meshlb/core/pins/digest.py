@@ -102,42 +102,42 @@ class Buckets:
         on_moved, on_restart: called just before a key gets another pin, or all keys may.
     """
 
-    def __init__(self, sums: Iterable[int] = _NO_RECORDS) -> None:
-        """Start with `sums`, the checksums of a table that already has records."""
+    def __init__(self, checksums: Iterable[int] = _NO_RECORDS) -> None:
+        """Start with the `checksums` of a table that already has records."""
         self.changed: set[int] = set()
         self.moves = memoryview(array("Q", [0]) * MOVES_COUNTERS)
         self.moved: set[int] = set()
         self.on_moved: Callable[[SessionKey, Pin, Pin], None] = lambda key, old, new: None
         self.on_restart: Callable[[], None] = lambda: None
-        self.restart(sums)
+        self.restart(checksums)
 
-    def restart(self, sums: Iterable[int]) -> None:
-        """Switch to another table, whose checksums are `sums`."""
+    def restart(self, checksums: Iterable[int]) -> None:
+        """Switch to another table, which has these `checksums`."""
         self.moves[0] += 1
         self.on_restart()
-        self._sums = array("Q", sums)
-        assert len(self._sums) == BUCKETS
-        self._total = functools.reduce(operator.xor, self._sums, 0)
+        self._checksums = array("Q", checksums)
+        assert len(self._checksums) == BUCKETS
+        self._total = functools.reduce(operator.xor, self._checksums, 0)
         self.changed.clear()
 
     @property
     def total(self) -> Hash64:
         return Hash64(self._total)
 
-    def sums(self) -> tuple[Hash64, ...]:
-        return tuple(map(Hash64, self._sums))
+    def checksums(self) -> tuple[Hash64, ...]:
+        return tuple(map(Hash64, self._checksums))
 
-    def sum_of(self, bucket: int) -> Hash64:
-        return Hash64(self._sums[bucket])
+    def checksum_of(self, bucket: int) -> Hash64:
+        return Hash64(self._checksums[bucket])
 
     def packed(self) -> bytes:
         """Return all checksums, 8 bytes each, in the byte order of this machine."""
-        return self._sums.tobytes()
+        return self._checksums.tobytes()
 
     def differing(self, theirs: Iterable[int]) -> list[BucketNumber]:
         return [
             BucketNumber(number)
-            for number, (mine, their) in enumerate(zip(self._sums, theirs, strict=True))
+            for number, (mine, their) in enumerate(zip(self._checksums, theirs, strict=True))
             if mine != their
         ]
 
@@ -160,6 +160,6 @@ class Buckets:
             return
         changed = record_hash(key, pin)
         bucket = key[0] << 4 | key[1] >> 4
-        self._sums[bucket] ^= changed
+        self._checksums[bucket] ^= changed
         self._total ^= changed
         self.changed.add(bucket)

@@ -68,7 +68,7 @@ class PinRoom:
         now: when the store last measured these.
         trial, waiting: the trial pins and the other pins in memory, oldest first.
         counts: their number for each backend.
-        sums: their part of the checksum of each bucket.
+        checksums: their part of the checksum of each bucket.
     """
 
     def __init__(self) -> None:
@@ -76,7 +76,7 @@ class PinRoom:
         self.trial: OrderedDict[SessionKey, Pin] = OrderedDict()
         self.waiting: OrderedDict[SessionKey, Pin] = OrderedDict()
         self.counts: Counter[BackendId] = Counter()
-        self.sums: dict[int, int] = {}
+        self.checksums: dict[int, int] = {}
         self._keys: dict[int, list[SessionKey]] = {}
         """The keys of each bucket, in order."""
         self._reviewed: SessionKey | None = None
@@ -108,7 +108,7 @@ class PinRoom:
         oldest = next(iter(pins)) if self.would_displace(pin.expires_at) else None
         pins[key], bucket = pin, bucket_of(key)
         insort(self._keys.setdefault(bucket, []), key)
-        self.sums[bucket] = self.sums.get(bucket, 0) ^ record_hash(key, pin)
+        self.checksums[bucket] = self.checksums.get(bucket, 0) ^ record_hash(key, pin)
         self.counts[pin.pool, pin.backend] += 1
         return oldest
 
@@ -119,9 +119,9 @@ class PinRoom:
         if not pins:
             pins.clear()  # This frees its hash table.
         self._keys[bucket].remove(key)
-        self.sums[bucket] ^= record_hash(key, pin)
+        self.checksums[bucket] ^= record_hash(key, pin)
         if not self._keys[bucket]:
-            del self._keys[bucket], self.sums[bucket]
+            del self._keys[bucket], self.checksums[bucket]
         self.counts[pin.pool, pin.backend] -= 1
         if not self.counts[pin.pool, pin.backend]:
             del self.counts[pin.pool, pin.backend]

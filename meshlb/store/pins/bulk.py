@@ -63,9 +63,11 @@ Stored = tuple[bytes, bytes]
 """A key and a value, as a store has them."""
 
 
-def summed_up(records: Iterable[Stored], names: NameNumbers, sums: Sequence[int] = ()) -> list[int]:
-    """Return the sums of all buckets after adding these records to `sums`."""
-    total = list(sums) or [0] * BUCKETS
+def summed_up(
+    records: Iterable[Stored], names: NameNumbers, checksums: Sequence[int] = ()
+) -> list[int]:
+    """Return the checksums of all buckets after adding these records to `checksums`."""
+    total = list(checksums) or [0] * BUCKETS
     for key, value in records:
         with contextlib.suppress(struct.error, IndexError):  # Damaged records are left out.
             pin_key = SessionKey(key)
@@ -149,7 +151,7 @@ class RunTranslator:
     Attributes:
         counts: the live pins received, by the numbers of pool and backend, without tombstones and
             retired pins.
-        sums: the sums of all buckets, with the records received.
+        checksums: the checksums of all buckets, with the records received.
     """
 
     def __init__(self, names: NameNumbers) -> None:
@@ -163,11 +165,11 @@ class RunTranslator:
         self._shift_ms: int | None = None
         """How far this node's clock is ahead of the sender's."""
         self.counts: Counter[tuple[int, int]] = Counter()
-        self.sums = [0] * BUCKETS
-        self._sums_received = 0
-        """How many of these sums the sender has sent."""
-        self._sums_up = False
-        """Whether this node computes the sums itself, because the sender has left out a bucket."""
+        self.checksums = [0] * BUCKETS
+        self._checksums_received = 0
+        """How many of these checksums the sender has sent."""
+        self._computes_checksums = False
+        """Whether this node computes the checksums, because the sender has left out a bucket."""
 
     def translate(self, run: TableRun, now: float) -> list[Stored]:
         """Return the records of a run as this node stores them; `now` is table time.
@@ -191,24 +193,29 @@ class RunTranslator:
         except (OverflowError, struct.error) as error:
             raise WireError("the clocks of two members are decades apart") from error
         self.counts += counts
-        self._add_sums(run.sums, stored)
+        self._add_checksums(run.sums, stored)
         return stored
 
-    def _add_sums(self, received: Sequence[int], stored: list[Stored]) -> None:
-        """Use the received sums for the buckets that end in a run, and compute the missing ones."""
-        if not self._sums_up:
-            first, self._sums_received = self._sums_received, self._sums_received + len(received)
-            if self._sums_received > BUCKETS:
-                raise WireError("received more sums than there are buckets")
-            self.sums[first : self._sums_received] = received
-            self._sums_up = (
-                bool(stored) and bucket_of(SessionKey(stored[-1][0])) >= self._sums_received
+    def _add_checksums(self, received: Sequence[int], stored: list[Stored]) -> None:
+        """Use the received checksums for the buckets that end in a run, and compute the rest."""
+        if not self._computes_checksums:
+            first, self._checksums_received = (
+                self._checksums_received,
+                self._checksums_received + len(received),
             )
-        if self._sums_up:
+            if self._checksums_received > BUCKETS:
+                raise WireError("received more sums than there are buckets")
+            self.checksums[first : self._checksums_received] = received
+            self._computes_checksums = (
+                bool(stored) and bucket_of(SessionKey(stored[-1][0])) >= self._checksums_received
+            )
+        if self._computes_checksums:
             rest = [
-                each for each in stored if bucket_of(SessionKey(each[0])) >= self._sums_received
+                each
+                for each in stored
+                if bucket_of(SessionKey(each[0])) >= self._checksums_received
             ]
-            self.sums = summed_up(rest, self._names, self.sums)
+            self.checksums = summed_up(rest, self._names, self.checksums)
 
     def _translated(
         self, run: TableRun, shift_ms: int

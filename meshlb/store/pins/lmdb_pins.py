@@ -1,7 +1,7 @@
 """Stores the pins of this node in LMDB: they survive a restart, and other processes can read them.
 
 Every record is stored as it is given; `meshlb.core.pins` decides which of two pins stays. A commit
-also saves the counts of live pins for each backend, and the *sums*: a checksum for each bucket
+also saves the counts of live pins for each backend, and a checksum for each bucket
 (range of keys), by which nodes compare their tables.
 
 A read sees every `put` at once. `commit` makes them survive the end of the process (see
@@ -25,7 +25,8 @@ A commit is one *group* (entry) of the journal. Each cycle of the journal has a 
     filling    Commits go to the journal, and their rows stay in `_batch`.
     emptying   The batch is large enough (`_is_emptying`). The tables get it in slices, in the order
                of keys.
-    switching  The last slice brings the counts and sums, and names a generation in the other file
+    switching  The last slice brings the counts and checksums, and names a generation in the other
+    file
                (`_next_batch`). Until it is on the disk, each commit goes to both files, so the
                generation that a worker or the next start finds in the tables is complete.
 
@@ -37,7 +38,7 @@ On a full disk the node continues from memory: reads and writes still work, `deg
 reason, the log reports it, and `commit` tries again from time to time.
 
 Pins beyond the limit that free disk space sets stay in memory, in `room`. They belong to the table
-like any other, but not to the sums and counts on disk, and other processes do not see them.
+like any other, but not to the checksums and counts on disk, and other processes do not see them.
 
 A copy of a peer's table is written next to the table in use (`IncomingTable`), and then replaces
 it. The replaced table is kept, also over a restart, until `drop_replaced` says that all of it was
@@ -199,7 +200,7 @@ class LmdbPins:
         on_provisional: called with the key of each live provisional pin that a sweep finds.
         names: the numbers that stand for names in records.
         room: the quota of records on disk, and the pins beyond it, which stay in memory.
-        buckets: the sums of the table.
+        buckets: the checksums of the table.
         environment: the LMDB environment, for other processes that read the store.
     """
 
@@ -292,11 +293,13 @@ class LmdbPins:
         self._names_table = environment.open_db(b"names", txn=transaction)
         try:
             generation, groups_needed = tables.journal_named(transaction, meta)
-            self._batch, sums = PinBatch.load(directory, generation)
+            self._batch, checksums = PinBatch.load(directory, generation)
             names = dict(iter(transaction.cursor(self._names_table))) | self._batch.names
             self.names = NameNumbers.load(sorted(names.items()))
             stored = self._tables.load(transaction, self.names, self._batch.counts)
-            self.buckets.restart(sums.get(bucket, total) for bucket, total in enumerate(stored))
+            self.buckets.restart(
+                checksums.get(bucket, total) for bucket, total in enumerate(stored)
+            )
         except (ValueError, IndexError, struct.error) as error:
             raise damaged(directory, "its names are unreadable") from error
         self._load_notes(transaction)
@@ -308,17 +311,17 @@ class LmdbPins:
         self._notes |= self._batch.notes
 
     def _recount(self) -> None:
-        """Compute counts and sums again, as a power cut left the tables ahead of the journal."""
+        """Compute counts and checksums again, as a power cut left the tables ahead of the journal."""
         self._tables.counts.reset()
-        sums: Sequence[int] = ()
+        checksums: Sequence[int] = ()
         after: SessionKey | None = SessionKey(b"")
         while after is not None:
             page, after = self._committed_page(after, RUN_PINS_MAX)
-            sums = summed_up(page, self.names, sums)
+            checksums = summed_up(page, self.names, checksums)
             for _, value in page:
                 if (pin := self._unpack(value)) is not None and not is_retired(value):
                     self._tables.counts.change(pin, 1)
-        self.buckets.restart(sums)
+        self.buckets.restart(checksums)
 
     def _reopen_tables(self) -> None:
         environment = self.environment.lmdb
@@ -765,7 +768,7 @@ class LmdbPins:
         self._tables.put(transaction, rows)
 
     def _put_batch(self, transaction: Any, rows: PinRows, generation: bytes) -> None:
-        """Write the batch and `rows` with counts, sums and notes; record the next generation."""
+        """Write the batch and `rows` with counts, checksums and notes; record the next generation."""
         batch = self._batch
         if batch.generation:
             transaction.cursor(self._names_table).putmulti(batch.names.items())
@@ -773,7 +776,7 @@ class LmdbPins:
             tables.name_journal(transaction, self._meta, generation)
         if notes := batch.notes | self._unsaved_notes:
             transaction.cursor(self._meta).putmulti(notes.items())
-        self._tables.save(transaction, self.names, self.buckets, without=self.room.sums)
+        self._tables.save(transaction, self.names, self.buckets, without=self.room.checksums)
         self._tables.put(transaction, batch.pins | rows)
 
     def _degrade(self, reason: str) -> None:
@@ -868,7 +871,7 @@ class LmdbPins:
         self._journal.begin(generation)
 
     def _append_to_journal(self, rows: PinRows) -> bool:
-        """Journal `rows` with their names, counts, sums and notes; return False on failure."""
+        """Journal `rows` with their names, counts, checksums and notes; return False on failure."""
         names = self.names
         counts = self._tables.counts
         buckets = self.buckets
@@ -876,15 +879,15 @@ class LmdbPins:
         next_batch = self._next_batch
         if not self._batch.generation or journal is None or names.has_freed or self.degraded:
             return False
-        # The saved sums leave out the pins that are only in memory; XOR removes their share.
-        in_memory = self.room.sums
-        sums = {at: buckets.sum_of(at) ^ in_memory.get(at, 0) for at in buckets.changed}
+        # The saved checksums leave out the pins that are only in memory; XOR removes their share.
+        in_memory = self.room.checksums
+        checksums = {at: buckets.checksum_of(at) ^ in_memory.get(at, 0) for at in buckets.changed}
         all_rows = rows, names.unsaved(), counts.unsaved(names), self._unsaved_notes
-        if not self._batch.append(journal, all_rows, sums):
+        if not self._batch.append(journal, all_rows, checksums):
             return False
         if next_batch is not None:  # During a switch, each commit goes to both files.
             spare = self._journals[file_of(next_batch.generation)]
-            if not next_batch.append(spare, all_rows, sums):
+            if not next_batch.append(spare, all_rows, checksums):
                 return False
         names.saved()
         counts.saved()
@@ -1025,7 +1028,7 @@ class LmdbPins:
         self._incoming = IncomingTable(self)
         return self._incoming
 
-    def _adopt(self, copy: tables.TableSet, sums: Sequence[int]) -> None:
+    def _adopt(self, copy: tables.TableSet, checksums: Sequence[int]) -> None:
         """Make a complete copy the table in use, and keep the old table as `_replaced_tables`."""
         self._commit(to_tables=True)
         if self._unwritten or self.room.counts or self.degraded:
@@ -1034,10 +1037,10 @@ class LmdbPins:
         def activate(transaction: Any) -> None:
             tables.activate(transaction, self._meta, copy)
             tables.name_journal(transaction, self._meta, self._batch.generation)
-            copy.save(transaction, self.names, Buckets(sums), without={})
+            copy.save(transaction, self.names, Buckets(checksums), without={})
 
         self._write(activate)
-        self.buckets.restart(sums)
+        self.buckets.restart(checksums)
         self._replaced_tables = self._tables
         self._tables = copy
         self._incoming = None
@@ -1128,7 +1131,7 @@ class LmdbPins:
 
     @fatal("the commits of the stores")
     def _commit_expired(self, expired: SweepResult) -> None:
-        """Commit a sweep's removals and retirements; restore counts and sums if that fails."""
+        """Commit a sweep's removals and retirements; restore counts and checksums if that fails."""
         rows: PinRows = dict.fromkeys(expired.removed)
         rows.update(expired.retiring)
         gone = [(key, self._unpack(value)) for key, value in expired.removed.items()]
@@ -1265,7 +1268,7 @@ class IncomingTable:
         self._store._refuse_if_busy()
         self.write_all()
         self.tables.counts.add_numbered(self._translator.counts, self._store.names)
-        self._store._adopt(self.tables, self._translator.sums)
+        self._store._adopt(self.tables, self._translator.checksums)
 
     def abandon(self) -> None:
         """Drop the copy; if the disk fails or is busy, the next copy or start does it."""

@@ -8,7 +8,7 @@ not differences, so a group may be applied to tables that have it already:
     names     key: value, as in the table of that name
     counts    the same
     notes     the same, for the table `meta`
-    sums      number of a bucket: its sum
+    checksums number of a bucket: its value
     flushed   how many groups were on the disk when this one was written
 
 Nobody waits for a flush, so a power cut may keep a group and lose an earlier one. The journal then
@@ -82,31 +82,31 @@ class PinBatch:
 
     @classmethod
     def load(cls, directory: Path, generation: bytes) -> tuple[Self, dict[int, int]]:
-        """Read the journal of a store that was not closed; also return the changed sums.
+        """Read the journal of a store that was not closed; also return the changed checksums.
 
         Raises:
             UnusableStoreError: the journal is damaged.
             StoreError: it cannot be read.
         """
         batch = cls(generation)
-        all_sums: dict[int, int] = {}
+        all_checksums: dict[int, int] = {}
         if not generation:
-            return batch, all_sums
+            return batch, all_checksums
         check_end(directory, file_of(generation), contents=PINS)
         for number, group in numbered_groups(directory, generation):
-            pins, names, counts, notes, sums, flushed = unpack_group(group)
+            pins, names, counts, notes, checksums, flushed = unpack_group(group)
             if number == batch.groups:
                 batch._add(pins, names, counts, notes)
-                all_sums |= sums
+                all_checksums |= checksums
             elif flushed > batch.groups:
                 raise gap_before(number, directory, contents=PINS)
-        return batch, all_sums
+        return batch, all_checksums
 
     def append(
-        self, journal: Journal, rows: tuple[PinRows, Rows, Rows, Rows], sums: dict[int, int]
+        self, journal: Journal, rows: tuple[PinRows, Rows, Rows, Rows], checksums: dict[int, int]
     ) -> bool:
-        """Write pins, names, counts, notes and sums as one group; return whether that worked."""
-        group = _packer.pack((*rows, sums, self.flushed))
+        """Write pins, names, counts, notes and checksums as one group; return False on failure."""
+        group = _packer.pack((*rows, checksums, self.flushed))
         if not journal.has_room(len(group)) or journal.write(group) is not None:
             return False
         self._add(*rows)

@@ -1,15 +1,15 @@
-"""The tables of the store: pins, and the counts and sums that belong to them.
+"""The tables of the store: pins, and the counts and checksums that belong to them.
 
-A *set* is one stick table with its counts and sums. There are names for two sets, so that a copy of
-a peer's table can be written next to the set in use, and replace it in one step. The replaced set
-is kept until it has been merged into the copy, also over a restart. Anything else that is found
-next to the set in use at the start is an unfinished copy, and is dropped.
+A *set* is one stick table with its counts and checksums. There are names for two sets, so that a
+copy of a peer's table can be written next to the set in use, and replace it in one step. The
+replaced set is kept until it has been merged into the copy, also over a restart. Anything else that
+is found next to the set in use at the start is an unfinished copy, and is dropped.
 
-The *counts* are the live pins of each backend. The *sums* are the checksums of key ranges
-(*buckets*), by which nodes compare tables. They are stored as a base with all sums, followed by the
-changes of each commit in order. So a commit costs one small value at the end of a table, rather
-than one at a random place for each pin. Once as many sums have changed as the base has, a new base
-replaces it. If a store has no base, all its records are summed up again.
+The *counts* are the live pins of each backend. The checksums are those of key ranges
+(*buckets*), by which nodes compare tables. They are stored as a base with all checksums, followed
+by the changes of each commit in order. So a commit costs one small value at the end of a table,
+rather than one at a random place for each pin. Once as many checksums have changed as the base has,
+a new base replaces it. If a store has no base, all its records are summed up again.
 """
 
 import contextlib
@@ -118,7 +118,7 @@ class PinCounts:
 
 SUM_BYTES: Final = 8
 CHANGES_MAX: Final = BUCKETS
-"""The number of changed sums after which a new base is written: as many as the base itself has."""
+"""After so many changed checksums a new base is written: as many as the base has."""
 
 _BASE_KEY: Final = bytes(4)
 _CHANGE = struct.Struct("<HQ")
@@ -146,11 +146,11 @@ exit too; they would read the other file, and silently lose pins."""
 
 
 class _Written(NamedTuple):
-    """What was written after the base of the sums."""
+    """What was written after the base of the checksums."""
 
     commits: int
-    sums: int
-    """The number of changed sums; more than `CHANGES_MAX` if there is no base."""
+    checksums: int
+    """The number of changed checksums; more than `CHANGES_MAX` if there is no base."""
 
 
 class TableSet:
@@ -162,26 +162,26 @@ class TableSet:
         counts: the number of live pins.
     """
 
-    def __init__(self, number: int, pins: Any, counts: Any, sums: Any) -> None:
-        """Take open tables; `load` reads the counts and sums in them."""
+    def __init__(self, number: int, pins: Any, counts: Any, checksums: Any) -> None:
+        """Take open tables; `load` reads the counts and checksums in them."""
         self.number = number
         self.pins = pins
         self.counts = PinCounts()
         self._counts_table = counts
-        self._sums_table = sums
-        self._written = self._writing = _Written(commits=0, sums=CHANGES_MAX + 1)
+        self._checksums_table = checksums
+        self._written = self._writing = _Written(commits=0, checksums=CHANGES_MAX + 1)
 
     def reopen(self, environment: Any) -> None:
         """Open the tables again, without reading them; a table that was dropped is not created."""
         with contextlib.suppress(lmdb.NotFoundError):
-            self.pins, self._counts_table, self._sums_table = (
+            self.pins, self._counts_table, self._checksums_table = (
                 environment.open_db(name, create=False) for name in _names(self.number)
             )
 
     def load(
         self, transaction: Any, names: NameNumbers, counts: Mapping[bytes, bytes]
     ) -> Iterable[int]:
-        """Read the counts, and return the sums of the buckets; compute them if they are missing.
+        """Read the counts, and return the buckets' checksums; compute them if they are missing.
 
         `counts` has the rows that are only in the journal.
 
@@ -190,25 +190,25 @@ class TableSet:
         """
         rows = {**dict(iter(transaction.cursor(self._counts_table))), **counts}
         self.counts = PinCounts.load(rows.items(), names)
-        base = transaction.get(_BASE_KEY, db=self._sums_table)
+        base = transaction.get(_BASE_KEY, db=self._checksums_table)
         if base is None or len(base) != SUM_BYTES * BUCKETS:
             return summed_up(transaction.cursor(self.pins), names)
-        sums, commits, changes = array("Q", base), 0, 0
-        for key, changed in transaction.cursor(self._sums_table):
+        checksums, commits, changes = array("Q", base), 0, 0
+        for key, changed in transaction.cursor(self._checksums_table):
             if key != _BASE_KEY:
                 commits = int.from_bytes(key, "big")
                 for bucket, total in _CHANGE.iter_unpack(changed):
-                    sums[bucket] = total
+                    checksums[bucket] = total
                     changes += 1
         self._written = _Written(commits, changes)
-        return sums
+        return checksums
 
     def save(
         self, transaction: Any, names: NameNumbers, buckets: Buckets, *, without: Mapping[int, int]
     ) -> None:
-        """Write the changed counts and sums; call `saved` once that is committed.
+        """Write the changed counts and checksums; call `saved` once that is committed.
 
-        `without` has the sums of the pins that are in `buckets` but not on disk.
+        `without` has the checksums of the pins that are in `buckets` but not on disk.
         """
         for key, count in self.counts.unsaved(names).items():
             transaction.put(key, count, db=self._counts_table)
@@ -216,25 +216,25 @@ class TableSet:
         changes += len(buckets.changed)
         if changes > CHANGES_MAX:
             commits = changes = 0
-            transaction.drop(self._sums_table, delete=False)
+            transaction.drop(self._checksums_table, delete=False)
             base = array("Q", buckets.packed())
             for bucket, part in without.items():
                 base[bucket] ^= part
-            transaction.put(_BASE_KEY, base.tobytes(), db=self._sums_table)
+            transaction.put(_BASE_KEY, base.tobytes(), db=self._checksums_table)
         elif buckets.changed:
             commits += 1
             changed = [
-                _CHANGE.pack(bucket, buckets.sum_of(bucket) ^ without.get(bucket, 0))
+                _CHANGE.pack(bucket, buckets.checksum_of(bucket) ^ without.get(bucket, 0))
                 for bucket in buckets.changed
             ]
             key = commits.to_bytes(4, "big")
-            transaction.put(key, b"".join(changed), append=True, db=self._sums_table)
+            transaction.put(key, b"".join(changed), append=True, db=self._checksums_table)
         self._writing = _Written(commits, changes)
 
     def absorb(self, transaction: Any, counts: Mapping[bytes, bytes]) -> None:
-        """Write the counts of a journal, and make the next `save` write all sums."""
+        """Write the counts of a journal, and make the next `save` write all checksums."""
         transaction.cursor(self._counts_table).putmulti(counts.items())
-        self._written = _Written(commits=0, sums=CHANGES_MAX + 1)
+        self._written = _Written(commits=0, checksums=CHANGES_MAX + 1)
 
     def put(self, transaction: Any, rows: Mapping[bytes, bytes | None]) -> None:
         """Write records, and remove those whose value is None."""
@@ -250,7 +250,7 @@ class TableSet:
             transaction.delete(key, db=self._counts_table)
 
     def saved(self, buckets: Buckets) -> None:
-        """Note that all counts and sums are on disk."""
+        """Note that all counts and checksums are on disk."""
         self.counts.saved()
         self._written = self._writing
         buckets.changed.clear()
@@ -341,8 +341,10 @@ def drop(environment: Any, transaction: Any, number: int) -> None:
 
 
 def _open(environment: Any, transaction: Any, number: int) -> TableSet:
-    pins, counts, sums = (environment.open_db(name, txn=transaction) for name in _names(number))
-    return TableSet(number, pins, counts, sums)
+    pins, counts, checksums = (
+        environment.open_db(name, txn=transaction) for name in _names(number)
+    )
+    return TableSet(number, pins, counts, checksums)
 
 
 def _names(number: int) -> tuple[bytes, bytes, bytes]:

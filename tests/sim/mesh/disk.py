@@ -120,7 +120,7 @@ class Store(DictStore):
 
     # Copies ------------------------------------------------------------------------------
 
-    def use(self, records: dict[SessionKey, Pin], sums: Sequence[int]) -> None:
+    def use(self, records: dict[SessionKey, Pin], checksums: Sequence[int]) -> None:
         """Put a copy in the place of the table, in one step."""
         self.commit()
         self._process.crash_point("copy")
@@ -128,7 +128,7 @@ class Store(DictStore):
         self._disk.before = dict(self._disk)
         self._disk.clear()
         self._disk.update(records)
-        super().use(records, sums)
+        super().use(records, checksums)
         for key, pin in records.items():
             self._process.watcher.wrote(self._process, key, None, pin)
         self._process.watcher.committed(self._process, records)

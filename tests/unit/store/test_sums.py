@@ -30,7 +30,7 @@ def test_the_sums_are_known_after_a_restart(tmp_path: Path) -> None:
     put(store, 1, 2, 3)
     put(store, 2, backend="s2")
     store = reopened(store, tmp_path)
-    assert store.buckets.sums() == counted(store).sums()
+    assert store.buckets.checksums() == counted(store).checksums()
     put(store, 9)
     store.sweep(NOW + 10_000.0)
     store = reopened(store, tmp_path)
@@ -45,10 +45,10 @@ def test_many_changes_become_a_new_base(tmp_path: Path, monkeypatch: pytest.Monk
     for number in range(30):
         put(store, number, number + 1)
         with store.environment.lmdb.begin() as transaction:
-            rows.append(transaction.stat(store._tables._sums_table)["entries"])
+            rows.append(transaction.stat(store._tables._checksums_table)["entries"])
     assert max(rows) == 11, "a base, and ten commits of one change"
     store = reopened(store, tmp_path)
-    assert store.buckets.sums() == counted(store).sums()
+    assert store.buckets.checksums() == counted(store).checksums()
     store.close()
 
 
@@ -56,17 +56,17 @@ def test_a_store_without_sums_is_summed_up_at_the_start(tmp_path: Path) -> None:
     """As a copy whose sender did not know them."""
     store = LmdbPins(tmp_path)
     put(store, 1, 2)
-    sums = store.buckets.sums()
+    checksums = store.buckets.checksums()
     store.close()
     with lmdb.open(str(tmp_path), max_dbs=8) as environment:
         table = environment.open_db(b"sums")
         with environment.begin(write=True) as transaction:
             transaction.drop(table, delete=False)
     store = LmdbPins(tmp_path)
-    assert store.buckets.sums() == sums
+    assert store.buckets.checksums() == checksums
     put(store, 3)
     store = reopened(store, tmp_path)
-    assert store.buckets.sums() == counted(store).sums()
+    assert store.buckets.checksums() == counted(store).checksums()
     store.close()
 
 
@@ -86,6 +86,6 @@ def test_sums_stay_correct_after_a_failed_write(
     monkeypatch.setattr(store, "_retry_at", 0.0)
     put(store, 4)
     store = reopened(store, tmp_path)
-    assert store.buckets.sums() == counted(store).sums()
+    assert store.buckets.checksums() == counted(store).checksums()
     assert len(store) == 4
     store.close()

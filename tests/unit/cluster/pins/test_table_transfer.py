@@ -115,7 +115,7 @@ def test_an_empty_store_becomes_a_copy_with_counts_and_sums(stores: Open) -> Non
     for is_restarted in (False, True):
         assert table(taker) == table(giver)
         assert taker.counts() == giver.counts()
-        assert taker.buckets.sums() == giver.buckets.sums()
+        assert taker.buckets.checksums() == giver.buckets.checksums()
         assert not taker.has_replaced
         if not is_restarted:
             taker.close()
@@ -262,7 +262,7 @@ def test_writes_between_two_runs_keep_the_copy_and_its_sums_consistent(stores: O
     for number, run in enumerate(runs_of(giver)):
         taken.take(run)
         put(giver, {spread(7 * number): a_pin("moved", epoch=1)})
-    assert taker.buckets.sums() == summed(taker.scan(None, 1_000)).sums()
+    assert taker.buckets.checksums() == summed(taker.scan(None, 1_000)).checksums()
 
 
 def test_a_bucket_that_fits_no_run_is_summed_up_by_the_receiver(stores: Open) -> None:
@@ -271,7 +271,7 @@ def test_a_bucket_that_fits_no_run_is_summed_up_by_the_receiver(stores: Open) ->
         put(giver, {a_key(n, slot=slot): a_pin() for n in range(20 if slot == 300 else 3)})
     Taken(taker).copy(giver)
     assert table(taker) == table(giver)
-    assert taker.buckets.sums() == giver.buckets.sums()
+    assert taker.buckets.checksums() == giver.buckets.checksums()
 
 
 def test_a_giver_that_writes_to_memory_only_gives_a_whole_copy(stores: Open) -> None:
@@ -282,7 +282,7 @@ def test_a_giver_that_writes_to_memory_only_gives_a_whole_copy(stores: Open) -> 
     Taken(taker).copy(giver)
     assert giver.unwritten
     assert table(taker) == table(giver)
-    assert taker.buckets.sums() == giver.buckets.sums()
+    assert taker.buckets.checksums() == giver.buckets.checksums()
 
 
 def test_a_bad_run_changes_nothing_and_the_copy_can_be_abandoned(stores: Open) -> None:

@@ -56,7 +56,7 @@ def test_a_record_that_goes_leaves_no_trace() -> None:
     assert buckets.total == record_hash(a_key(), a_pin("s2"))
     buckets.replace(a_key(), a_pin("s2"), None)
     assert buckets.total == 0
-    assert not any(buckets.sums())
+    assert not any(buckets.checksums())
 
 
 def test_only_the_bucket_of_a_key_that_differs_differs() -> None:
@@ -65,8 +65,8 @@ def test_only_the_bucket_of_a_key_that_differs_differs() -> None:
         key = a_key(number, slot=number)
         one.replace(key, None, a_pin())
         other.replace(key, None, a_pin("s2" if number == 7 else "s1"))
-    assert one.differing(other.sums()) == [bucket_of(a_key(7, slot=7))]
-    assert one.differing(one.sums()) == []
+    assert one.differing(other.checksums()) == [bucket_of(a_key(7, slot=7))]
+    assert one.differing(one.checksums()) == []
 
 
 def test_the_live_hash_omits_expired_pins_but_includes_tombstones_in_grace() -> None:

@@ -84,8 +84,10 @@ def test_counts_sums_and_order_follow_the_pins_until_none_is_left(filled: PinRoo
         assert filled.get(key) is None
         assert list(filled.between(None, None)) == sorted(left.items())
         assert dict(filled.counts) == Counter((each.pool, each.backend) for each in left.values())
-        sums = summed(left.items()).sums()
-        assert filled.sums == {bucket: total for bucket, total in enumerate(sums) if total}
+        checksums = summed(left.items()).checksums()
+        assert filled.checksums == {
+            bucket: total for bucket, total in enumerate(checksums) if total
+        }
 
 
 def test_a_range_excludes_its_first_key_and_includes_its_last(filled: PinRoom) -> None:

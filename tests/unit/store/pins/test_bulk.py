@@ -105,8 +105,10 @@ def test_tombstones_and_retired_pins_of_a_copy_are_not_counted() -> None:
 
 @pytest.mark.parametrize("sent", [0, 5, 8, 9, 12, 13, BUCKETS])
 def test_the_receiver_computes_the_sums_that_the_sender_leaves_out(sent: int) -> None:
-    sums = summed(some_pins(range(5)).items()).sums()
+    checksums = summed(some_pins(range(5)).items()).checksums()
     translator = RunTranslator(NameNumbers())
     for numbers, first, end in [([], 0, 0), ([0], 0, 1), ([1, 2, 3], 1, 13), ([4], 13, BUCKETS)]:
-        translator.translate(replace(run_of(some_pins(numbers)), sums=sums[:sent][first:end]), NOW)
-    assert tuple(translator.sums) == sums
+        translator.translate(
+            replace(run_of(some_pins(numbers)), sums=checksums[:sent][first:end]), NOW
+        )
+    assert tuple(translator.checksums) == checksums

@@ -75,7 +75,7 @@ def test_while_pins_use_all_names_others_are_saved_and_expiry_makes_room(
         store.put(a_key(2), a_pin())
         store.commit()
         assert (store.unwritten, store.forgotten, store.counts()) == (0, 1, {("app", "s1"): 2})
-        assert store.buckets.sums() == summed(store.scan(None, 10)).sums()
+        assert store.buckets.checksums() == summed(store.scan(None, 10)).checksums()
         store.sweep(LATER)
         store.put(a_key(3), a_pin("s2"))
     with closing(LmdbPins(tmp_path)) as store:

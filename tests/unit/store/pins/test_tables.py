@@ -90,8 +90,8 @@ def test_a_store_tells_other_releases_its_format_and_its_journal(store: LmdbPins
 
 def test_sums_with_a_truncated_base_are_computed_again(store: LmdbPins) -> None:
     records = commit(store, some_pins([1]))
-    sums = store.environment.lmdb.open_db(b"sums")
-    store.environment.write(lambda transaction: transaction.put(bytes(4), bytes(8), db=sums))
+    checksums = store.environment.lmdb.open_db(b"sums")
+    store.environment.write(lambda transaction: transaction.put(bytes(4), bytes(8), db=checksums))
     assert_saved(store, records)
 
 
