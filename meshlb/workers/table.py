@@ -10,7 +10,7 @@ Why this table is as accurate as the main process's own:
 - A pin that the main process uses for routing but does not store, a local pin, ends here by the
   same rule as there (`core.pins.local_pins`), and after `LOCAL_PIN_S` at the latest.
 - While the main process cannot write its store, it is asked about every key.
-- Pins beyond the room on the disk (`core.pins.room`) cannot be read here. A claim fetches one, and
+- Pins beyond the disk's quota (`core.pins.quota`) cannot be read here. A claim fetches one, and
   `touch_unseen` keeps it alive.
 - A worker's own new pins are in its clients' cookies before they are in the store.
 """

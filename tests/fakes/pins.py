@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from meshlb.cluster.pins.interfaces import IncomingCopy
 from meshlb.core.pins.digest import Buckets
 from meshlb.core.pins.pin import NEVER, NO_BACKEND, Pin, Proposal
-from meshlb.core.pins.room import PinRoom
+from meshlb.core.pins.quota import PinQuota
 from meshlb.model import BackendName, KeySource, NodeName, PoolName, SessionKey
 from meshlb.store.pins.bulk import PackedRun, RunTranslator, cut
 from meshlb.store.pins.names import NameNumbers
@@ -88,7 +88,7 @@ class DictStore(dict[SessionKey, Pin]):
         self.before: dict[SessionKey, Pin] | None = None
         """The table that a copy has replaced."""
         self.buckets = Buckets()
-        self.room = PinRoom()
+        self.quota = PinQuota()
         self.names = NameNumbers()
         self.commits = 0
         self._listed: list[SessionKey] = []

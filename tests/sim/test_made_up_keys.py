@@ -12,7 +12,7 @@ from meshlb.cluster.pins.anti_entropy import COMPARE_EVERY_S
 from meshlb.cluster.pins.interfaces import LocalTable
 from meshlb.cluster.pins.table_transfer import CopySender
 from meshlb.core.membership.events import ViewChanged
-from meshlb.core.pins import room
+from meshlb.core.pins import quota
 from meshlb.core.pins.pin import GRACE_S_MAX, Pin
 from meshlb.errors import StoreError
 from meshlb.model import SessionKey
@@ -44,7 +44,7 @@ class Cluster:
     def bound(self, names: str, records: int = BOUND) -> None:
         for name in names:
             vars(self.stores[name].environment)["available_bytes"] = lambda: (
-                2 * room.PIN_BYTES * records
+                2 * quota.PIN_BYTES * records
             )
         self.run(1)
 
@@ -82,9 +82,9 @@ def checked_table(store: LmdbPins) -> dict[SessionKey, str]:
 
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    monkeypatch.setattr(room, "RECORDS_MIN", 2)
-    monkeypatch.setattr(room, "TRIAL_PINS_MAX", IN_MEMORY)
-    monkeypatch.setattr(room, "WAITING_PINS_MAX", IN_MEMORY)
+    monkeypatch.setattr(quota, "RECORDS_MIN", 2)
+    monkeypatch.setattr(quota, "TRIAL_PINS_MAX", IN_MEMORY)
+    monkeypatch.setattr(quota, "WAITING_PINS_MAX", IN_MEMORY)
     cluster = Cluster(tmp_path)
     yield cluster
     for store in cluster.stores.values():
@@ -103,9 +103,9 @@ def test_a_flood_displaces_no_user_and_ends_at_every_member(cluster: Cluster, sm
         cluster.begin(small, BOUND // 2)
         cluster.run(10)
         for name in small:
-            assert cluster.stores[name].room.records == len(kept)
+            assert cluster.stores[name].quota.records == len(kept)
             assert len(cluster.table(name)) == len(kept) + IN_MEMORY
-    cluster.run(room.TRIAL_S + GRACE_S_MAX + 1)
+    cluster.run(quota.TRIAL_S + GRACE_S_MAX + 1)
     assert [cluster.table(name) for name in NAMES] == [kept] * 3
 
 
@@ -114,13 +114,13 @@ def test_a_small_disk_moves_no_session_and_repair_does_not_refill_it(cluster: Cl
     users = cluster.begin("ac", 3 * BOUND)
     small = cluster.stores["b"]
     cluster.run(3 * COMPARE_EVERY_S)
-    assert (small.room.records, small.forgotten) == (BOUND, 2 * BOUND - IN_MEMORY)
+    assert (small.quota.records, small.forgotten) == (BOUND, 2 * BOUND - IN_MEMORY)
     assert {key: cluster.ask("b", key) for key in users} == users
-    cluster.run(2 * room.TRIAL_S)
+    cluster.run(2 * quota.TRIAL_S)
     assert cluster.table("a") == cluster.table("c") == users
     cluster.bound("b", 10 * BOUND)
     cluster.run(3 * COMPARE_EVERY_S)
-    assert (cluster.table("b"), small.room.records) == (users, len(users))
+    assert (cluster.table("b"), small.quota.records) == (users, len(users))
 
 
 def test_pins_in_memory_survive_a_stop_and_a_crash_leaves_the_sums_right(
@@ -153,7 +153,7 @@ def test_any_claim_of_a_trial_pin_gives_it_the_whole_ttl(cluster: Cluster) -> No
     cluster.begin("a", BOUND // 2)
     key, backend = cluster.begin("a", 1).popitem()
     cluster.ask("b", key, is_issued=True)
-    cluster.run(2 * room.TRIAL_S)
+    cluster.run(2 * quota.TRIAL_S)
     assert cluster.table("c").get(key) == backend
 
 
@@ -164,7 +164,7 @@ def test_keys_that_are_sent_twice_stay_within_the_bound(cluster: Cluster) -> Non
         cluster.ask("a", *cluster.begin("a", 1))
     cluster.run(1)
     for name in NAMES:
-        assert cluster.stores[name].room.records == BOUND
+        assert cluster.stores[name].quota.records == BOUND
         assert len(cluster.table(name)) == BOUND + IN_MEMORY
         assert users.items() <= cluster.table(name).items()
 

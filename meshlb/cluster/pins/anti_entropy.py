@@ -662,7 +662,7 @@ class ComparisonServer:
             if not is_alike and pin.expires_at > now:
                 pins.append(record_from_pin(key, pin, now=now))
         # A full table asks for no keys, as they would only evict other pins.
-        return pins, () if self._store.room.would_displace(math.inf) else tuple(theirs)
+        return pins, () if self._store.quota.would_displace(math.inf) else tuple(theirs)
 
 
 def _live(store: TableStore, bucket: BucketNumber, now: float) -> Records:

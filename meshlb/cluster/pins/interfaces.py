@@ -9,8 +9,8 @@ from typing import Protocol
 
 from meshlb.core.pins.digest import Buckets
 from meshlb.core.pins.pin import Pin
+from meshlb.core.pins.quota import PinQuota
 from meshlb.core.pins.replica import PinStore
-from meshlb.core.pins.room import PinRoom
 from meshlb.counters import MeshCounters
 from meshlb.model import NodeName, SessionKey
 from meshlb.records import dataclass
@@ -68,8 +68,8 @@ class TableStore(PinStore, Protocol):
         ...
 
     @property
-    def room(self) -> PinRoom:
-        """The room that is left for new keys."""
+    def quota(self) -> PinQuota:
+        """The limit of pins on disk, and the pins beyond it."""
         ...
 
     def commit(self) -> None:

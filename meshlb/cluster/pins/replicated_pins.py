@@ -61,7 +61,7 @@ from meshlb.core.pins.pin import (
     same_pin,
     with_lifetime,
 )
-from meshlb.core.pins.room import TRIAL_S
+from meshlb.core.pins.quota import TRIAL_S
 from meshlb.logs.bugs import report_bug
 from meshlb.model import BackendName, BootId, NodeName, SessionKey
 from meshlb.net.containment import Contained, end_owner
@@ -209,7 +209,7 @@ class ReplicatedPins(Machine[Effect]):
             proposal = self.with_hashed_backend(proposal)
 
         # Pins beyond the disk's quota stay in memory, where the worker that claims cannot see them.
-        quota = self._store.room
+        quota = self._store.quota
         if quota.counts:
             proposal = self._use_pins_in_memory(proposal)
 
@@ -235,7 +235,7 @@ class ReplicatedPins(Machine[Effect]):
 
     def _use_pins_in_memory(self, proposal: Proposal) -> Proposal:
         """Apply the pins that workers cannot see: touch the key's pin, or keep a session's pool."""
-        in_memory = self._store.room
+        in_memory = self._store.quota
         key = proposal.key
         now = self._now()
         known = None if proposal.moved_from else in_memory.get(key)
@@ -415,7 +415,7 @@ class ReplicatedPins(Machine[Effect]):
         """Return whether to merge a record of a comparison: it is unexpired, and evicts no pin."""
         if not record.expires_in_ms:
             return False
-        if record.backend and self._store.room.would_displace(
+        if record.backend and self._store.quota.would_displace(
             now + record.expires_in_ms / MS_PER_S
         ):
             return self._store.get(record.key) is not None

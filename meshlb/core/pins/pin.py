@@ -114,7 +114,7 @@ class Proposal:
     moved_from_epoch: int = 0
     """The epoch of the pin to `moved_from`. The claim loses against any later epoch."""
     is_unproven: bool = False
-    """Whether a client may have made the key up; see `room`. Peers are not told."""
+    """Whether a client may have made the key up; see `quota`. Peers are not told."""
     session_keys: tuple[SessionKey, ...] = ()
     """For the pin that picks a new session's pool in a split: the session's keys in those pools.
     The main process may have a pin for one of them that a worker cannot read. Peers are not told.

@@ -275,7 +275,7 @@ def uses(parts: LimitedParts) -> Iterator[LimitUsage]:
         yield LimitUsage(
             "backends counted together", "", BACKENDS_MAX, backends > BACKENDS_MAX, 0, beyond
         )
-    room = parts.store.room
+    quota = parts.store.quota
     beyond = (
         "new keys that no backend has issued are forgotten unless they come back soon; look for a"
         " client that makes up session ids, shorten `ttl`, or free space in `data_dir`"
@@ -283,13 +283,13 @@ def uses(parts: LimitedParts) -> Iterator[LimitUsage]:
     yield LimitUsage(
         PINS_CROWDED,
         "",
-        room.records_max // 2,
-        room.is_crowded or bool(room.trial),
+        quota.records_max // 2,
+        quota.is_crowded or bool(quota.trial),
         0,
         beyond,
     )
     beyond = "new pins are kept only in memory; shorten `ttl`, or free space in `data_dir`"
-    yield LimitUsage(PINS_AT_BOUND, "", room.records_max, bool(room.waiting), 0, beyond)
+    yield LimitUsage(PINS_AT_BOUND, "", quota.records_max, bool(quota.waiting), 0, beyond)
     yield counted(
         "pins that the disk has not taken",
         UNWRITTEN_PINS_MAX,

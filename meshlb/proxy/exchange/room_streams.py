@@ -14,7 +14,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import Final, Protocol
 
-from meshlb.core.pins.room import TRIAL_S
+from meshlb.core.pins.quota import TRIAL_S
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import UpstreamError
 from meshlb.net.containment import Abortable, run_for

@@ -37,7 +37,7 @@ failed write, freed names, the end of a copy, `close`, and all commits before `a
 On a full disk the node continues from memory: reads and writes still work, `degraded` has the
 reason, the log reports it, and `commit` tries again from time to time.
 
-Pins beyond the limit that free disk space sets stay in memory, in `room`. They belong to the table
+Pins beyond the limit that free disk space sets stay in memory, in `quota`. They belong to the table
 like any other, but not to the checksums and counts on disk, and other processes do not see them.
 
 A copy of a peer's table is written next to the table in use (`IncomingTable`), and then replaces
@@ -70,7 +70,7 @@ from meshlb.bounded import RecentCache, cache_key
 from meshlb.core.clock.restart import DRIFT_MS
 from meshlb.core.pins.digest import Buckets, bucket_of
 from meshlb.core.pins.pin import MS_PER_S, Pin
-from meshlb.core.pins.room import PinRoom, records_max
+from meshlb.core.pins.quota import PinQuota, records_max
 from meshlb.errors import StoreError, WireError
 from meshlb.model import BackendId, BackendName, PoolName, SessionKey
 from meshlb.net.containment import fatal
@@ -199,7 +199,7 @@ class LmdbPins:
             prolonged.
         on_provisional: called with the key of each live provisional pin that a sweep finds.
         names: the numbers that stand for names in records.
-        room: the quota of records on disk, and the pins beyond it, which stay in memory.
+        quota: the limit of records on disk, and the pins beyond it, which stay in memory.
         buckets: the checksums of the table.
         environment: the LMDB environment, for other processes that read the store.
     """
@@ -230,7 +230,7 @@ class LmdbPins:
         self.on_expiring_tombstone: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
         self.on_provisional: Callable[[SessionKey], None] = lambda key: None
         self.buckets = Buckets()
-        self.room = PinRoom()
+        self.quota = PinQuota()
         self.environment = Environment(
             data_dir, owner=owner, map_bytes=map_bytes, is_durable=is_durable
         )
@@ -261,7 +261,7 @@ class LmdbPins:
         self._syncing_since = math.inf  # The monotonic time at which a running `sync` began.
         self._journal_allowed_at = math.inf
         """The monotonic time from which a journal may begin."""
-        self._batch_pins_max = batch_pins(0, self.room.records_max)
+        self._batch_pins_max = batch_pins(0, self.quota.records_max)
         self._sync_lock = threading.Lock()
         self._open()
 
@@ -311,7 +311,7 @@ class LmdbPins:
         self._notes |= self._batch.notes
 
     def _recount(self) -> None:
-        """Compute counts and checksums again, as a power cut left the tables ahead of the journal."""
+        """Recompute counts and checksums, as a power cut left the tables ahead of the journal."""
         self._tables.counts.reset()
         checksums: Sequence[int] = ()
         after: SessionKey | None = SessionKey(b"")
@@ -410,7 +410,7 @@ class LmdbPins:
         """Return the committed record of `key`, or else its pin beyond the quota."""
         value = self._committed_value(key)
         if value is None:
-            if self.room.counts and (pin := self.room.get(key)) is not None:
+            if self.quota.counts and (pin := self.quota.get(key)) is not None:
                 return pin
             cache_key(self._absent, key, ABSENT_KEYS_MAX)
             return None
@@ -475,9 +475,9 @@ class LmdbPins:
             The records, and the key to continue after; None at the end.
         """
         stored, upto = self._committed_page(after, limit)
-        if self._unwritten or self.room.counts:
+        if self._unwritten or self.quota.counts:
             merged = dict(stored)
-            in_memory = self._unwritten.between(after or b"", upto), self.room.between(after, upto)
+            in_memory = self._unwritten.between(after or b"", upto), self.quota.between(after, upto)
             for key, pin in chain.from_iterable(islice(each, limit) for each in in_memory):
                 with contextlib.suppress(StoreError):  # All numbers of names are taken.
                     merged[key] = pack(pin, self.names)
@@ -515,15 +515,15 @@ class LmdbPins:
 
     def __len__(self) -> int:
         """The number of live pins, without tombstones and pins that the sweep has found expired."""
-        return len(self._tables.counts) + self.room.counts.total()
+        return len(self._tables.counts) + self.quota.counts.total()
 
     def counts(self) -> dict[BackendId, int]:
         """Return the number of live pins of each backend."""
-        return dict(Counter(self._tables.counts.all()) + self.room.counts)
+        return dict(Counter(self._tables.counts.all()) + self.quota.counts)
 
     def count_at(self, backend: BackendId) -> int:
         """Return the number of live pins of one backend."""
-        return self._tables.counts.of(backend) + self.room.counts[backend]
+        return self._tables.counts.of(backend) + self.quota.counts[backend]
 
     @property
     def unwritten(self) -> int:
@@ -562,49 +562,49 @@ class LmdbPins:
 
     def _admit(self, key: SessionKey, pin: Pin) -> bool:
         """Enter the pin of a key without a record on disk; return False if it stays in memory."""
-        room = self.room
+        quota = self.quota
         known = None
-        if room.counts and room.get(key) is not None:
-            known = room.pop(key)
+        if quota.counts and quota.get(key) is not None:
+            known = quota.pop(key)
             self.buckets.changed.add(bucket_of(key))  # The sum on disk did not include it.
         self.buckets.replace(key, known, pin)
         # Workers have to see moves and tombstones, or they would follow older cookies.
-        if room.fits_on_disk(pin) or not pin.backend or (known and known.backend != pin.backend):
-            room.records += 1
+        if quota.fits_on_disk(pin) or not pin.backend or (known and known.backend != pin.backend):
+            quota.records += 1
             return True
-        if (oldest := room.add(key, pin)) is not None:  # The memory for such pins is full, too.
-            self.forgotten += oldest in room.waiting  # Trial pins do not count as lost.
-            self.buckets.flip(oldest, room.pop(oldest))
+        if (oldest := quota.add(key, pin)) is not None:  # The memory for such pins is full, too.
+            self.forgotten += oldest in quota.waiting  # Trial pins do not count as lost.
+            self.buckets.flip(oldest, quota.pop(oldest))
         return False
 
     def fit_to_disk(self, now: float, available_bytes: int) -> None:
-        """Set `room.records_max` from the free space; write or drop some of the pins in memory."""
-        room = self.room
-        room.now = now
-        room.records_max = records_max(available_bytes)
-        self._batch_pins_max = batch_pins(len(self), room.records_max)
+        """Set `quota.records_max` from the free space; write or drop some of the pins in memory."""
+        quota = self.quota
+        quota.now = now
+        quota.records_max = records_max(available_bytes)
+        self._batch_pins_max = batch_pins(len(self), quota.records_max)
         if not self._batch.generation:
             self._count_records()
-        for key, pin in room.review():
-            if room.has_ended(key, pin):
-                self.buckets.flip(key, room.pop(key))
-            elif room.fits_on_disk(pin):
+        for key, pin in quota.review():
+            if quota.has_ended(key, pin):
+                self.buckets.flip(key, quota.pop(key))
+            elif quota.fits_on_disk(pin):
                 self.put(key, pin)
 
     def _count_records(self) -> None:
         on_disk = self.environment.read().stat(self._tables.pins)["entries"]
-        self.room.records = on_disk + len(self._batch.pins) + len(self._unwritten)
+        self.quota.records = on_disk + len(self._batch.pins) + len(self._unwritten)
 
     def _write_pins_beyond_quota(self) -> None:
         """Write the newest pins that are only in memory, exceeding `records_max` by up to half."""
-        room = self.room
-        bound = room.records_max
-        latest = chain(reversed(room.waiting.items()), reversed(room.trial.items()))
-        to_write = list(latest)[: max(0, bound + bound // 2 - room.records)]
-        room.records_max = sys.maxsize  # So `put` admits them all to the disk.
+        quota = self.quota
+        bound = quota.records_max
+        latest = chain(reversed(quota.waiting.items()), reversed(quota.trial.items()))
+        to_write = list(latest)[: max(0, bound + bound // 2 - quota.records)]
+        quota.records_max = sys.maxsize  # So `put` admits them all to the disk.
         for key, pin in to_write:
             self.put(key, pin)
-        room.records_max = bound
+        quota.records_max = bound
         self.commit()
 
     def commit(self) -> None:
@@ -768,7 +768,7 @@ class LmdbPins:
         self._tables.put(transaction, rows)
 
     def _put_batch(self, transaction: Any, rows: PinRows, generation: bytes) -> None:
-        """Write the batch and `rows` with counts, checksums and notes; record the next generation."""
+        """Write the batch and `rows` with counts, checksums, notes and the next generation."""
         batch = self._batch
         if batch.generation:
             transaction.cursor(self._names_table).putmulti(batch.names.items())
@@ -776,7 +776,7 @@ class LmdbPins:
             tables.name_journal(transaction, self._meta, generation)
         if notes := batch.notes | self._unsaved_notes:
             transaction.cursor(self._meta).putmulti(notes.items())
-        self._tables.save(transaction, self.names, self.buckets, without=self.room.checksums)
+        self._tables.save(transaction, self.names, self.buckets, without=self.quota.checksums)
         self._tables.put(transaction, batch.pins | rows)
 
     def _degrade(self, reason: str) -> None:
@@ -828,7 +828,7 @@ class LmdbPins:
         if self._journal is None:
             _log.warning("cannot open the journal of pins: each pin will write more to the disk")
         else:
-            self._batch_pins_max = batch_pins(len(self), self.room.records_max)
+            self._batch_pins_max = batch_pins(len(self), self.quota.records_max)
             is_first_call = self._journal_allowed_at == math.inf
             self._journal_allowed_at = -math.inf
             if is_first_call and self.wants_journal and self.prepare_journal():
@@ -880,7 +880,7 @@ class LmdbPins:
         if not self._batch.generation or journal is None or names.has_freed or self.degraded:
             return False
         # The saved checksums leave out the pins that are only in memory; XOR removes their share.
-        in_memory = self.room.checksums
+        in_memory = self.quota.checksums
         checksums = {at: buckets.checksum_of(at) ^ in_memory.get(at, 0) for at in buckets.changed}
         all_rows = rows, names.unsaved(), counts.unsaved(names), self._unsaved_notes
         if not self._batch.append(journal, all_rows, checksums):
@@ -1031,7 +1031,7 @@ class LmdbPins:
     def _adopt(self, copy: tables.TableSet, checksums: Sequence[int]) -> None:
         """Make a complete copy the table in use, and keep the old table as `_replaced_tables`."""
         self._commit(to_tables=True)
-        if self._unwritten or self.room.counts or self.degraded:
+        if self._unwritten or self.quota.counts or self.degraded:
             raise StoreError("pins that are only in memory cannot be replaced")
 
         def activate(transaction: Any) -> None:
@@ -1150,7 +1150,7 @@ class LmdbPins:
             count(1)
             self._degrade(str(error))
             return
-        self.room.records -= len(expired.removed)
+        self.quota.records -= len(expired.removed)
         for key in (*expired.removed, *(key for key, _ in expired.retiring)):
             self._recent.drop(key)
 
@@ -1226,7 +1226,7 @@ class IncomingTable:
         keys = [self._last_key, *(key for key, _ in records)]
         if any(before >= key for before, key in pairwise(keys)):
             raise WireError("packed records are not in ascending order of keys")
-        if self._records + len(records) > self._store.room.records_max:
+        if self._records + len(records) > self._store.quota.records_max:
             raise StoreError("the table has more pins than the disk has room for")
         self._records += len(records)
         self._last_key = keys[-1]

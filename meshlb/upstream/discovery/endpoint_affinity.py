@@ -24,7 +24,7 @@ from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.core.pins.pin import MS_PER_S, NO_BACKEND, Pin, Proposal, endpoint_key
-from meshlb.core.pins.room import is_on_trial
+from meshlb.core.pins.quota import is_on_trial
 from meshlb.core.upstream.balancing import FindPlace, first_place, score
 from meshlb.errors import NoQuorumError, SharedKeyError
 from meshlb.model import PoolName, SessionKey

@@ -70,7 +70,7 @@ def assert_saved(store: LmdbPins, records: Records, *, retired: Collection[bytes
     """Check what the next start would find if the process were killed now."""
     with after_a_kill(store) as again:
         assert_holds(again, records, retired=retired)
-        assert again.room.records >= len(records)
+        assert again.quota.records >= len(records)
 
 
 @contextmanager

@@ -518,7 +518,7 @@ def test_counts_and_sums_follow_each_kind_of_change(either: LmdbPins) -> None:
             commit(store, changes)
             assert_holds(store, records | changes, retired=some_pins([6]))
             assert_saved(store, records | changes, retired=some_pins([6]))
-    assert either.room.records == 7
+    assert either.quota.records == 7
 
 
 def test_a_touch_alone_is_committed_and_announced(either: LmdbPins) -> None:
@@ -647,7 +647,7 @@ def test_a_sweep_on_a_full_disk_changes_nothing_and_is_repeated(either, clock) -
     with full_disk():
         either.sweep(NOW)
     assert either.degraded
-    assert either.room.records == 1
+    assert either.quota.records == 1
     assert_holds(either, records)
     clock.now += RETRY_S
     assert either.sweep(NOW) == 1
@@ -722,14 +722,14 @@ def test_a_sweep_commits_the_tombstones_that_it_prolongs(journaled: LmdbPins) ->
 
 
 def test_pins_beyond_the_bound_are_in_the_table_but_not_on_disk(either: LmdbPins) -> None:
-    either.room.records_max = 1
+    either.quota.records_max = 1
     on_disk = commit(either, {a_key(0, slot=1): a_pin()})
     in_memory = commit(either, some_pins([1, 2, 3]))
     in_memory |= commit(either, some_pins([1], expires_at=NOW + 999))
     on_disk |= commit(either, some_pins([2], "moved") | some_pins([3, 4], ""))
     assert_holds(either, in_memory | on_disk)
     assert_saved(either, on_disk)
-    assert either.room.records == 4
+    assert either.quota.records == 4
     either.fit_to_disk(NOW, 0)
     either.commit()
     assert_saved(either, in_memory | on_disk)
@@ -741,27 +741,27 @@ def test_the_room_of_forgotten_pins_is_given_back(store, monkeypatch) -> None:
     with full_disk():
         commit(store, some_pins([3, 4]))
     store.fit_to_disk(NOW, 0)
-    assert store.room.records == 3
+    assert store.quota.records == 3
 
 
 def test_pins_in_memory_give_way_to_newer_ones_and_end_in_time(store, monkeypatch) -> None:
-    monkeypatch.setattr("meshlb.core.pins.room.TRIAL_PINS_MAX", 1)
-    monkeypatch.setattr("meshlb.core.pins.room.WAITING_PINS_MAX", 1)
+    monkeypatch.setattr("meshlb.core.pins.quota.TRIAL_PINS_MAX", 1)
+    monkeypatch.setattr("meshlb.core.pins.quota.WAITING_PINS_MAX", 1)
     store.fit_to_disk(NOW, 0)
-    store.room.records_max = 0
+    store.quota.records_max = 0
     commit(store, some_pins([1, 2]) | some_pins([3, 4, 5], expires_at=NOW + 1))
     assert_holds(store, some_pins([2]) | some_pins([5], expires_at=NOW + 1))
     assert store.forgotten == 1, "trial pins are not counted"
     store.fit_to_disk(NOW + GRACE_S_MAX, 0)
     assert_holds(store, some_pins([2]))
     store.fit_to_disk(NOW + GRACE_S_MAX, 0)
-    assert store.room.records == 1
+    assert store.quota.records == 1
 
 
 @pytest.mark.parametrize(("bound", "kept"), [(6, [7, 8, 9]), (2, [])])
 def test_a_stop_saves_the_newest_pins_up_to_half_beyond_the_bound(either, bound, kept) -> None:
     records = commit(either, some_pins(range(6)))
-    either.room.records_max = bound
+    either.quota.records_max = bound
     commit(either, some_pins(range(6, 10)) | some_pins([10], expires_at=1))
     either.close()
     assert_saved(either, records | some_pins(kept))
@@ -783,7 +783,7 @@ def test_a_full_batch_goes_to_the_tables_and_a_kill_meanwhile_loses_nothing(jour
             assert_holds(again, records)
             assert again.last_count() == 3
     assert not journaled.needs_sweep(NOW)
-    assert journaled.room.records == BATCH_PINS
+    assert journaled.quota.records == BATCH_PINS
     assert uses_journal(journaled)
 
 
@@ -917,7 +917,7 @@ def test_a_copy_replaces_the_table_and_all_that_was_known_of_it(either: LmdbPins
     copy.add(run_of(copied), NOW)
     copy.activate()
     assert_holds(either, copied)
-    assert either.room.records == 3
+    assert either.quota.records == 3
     assert either.needs_sweep(NOW)
     with pytest.raises(StoreError, match="still on the disk"):
         either.incoming()
@@ -936,7 +936,7 @@ def test_a_copy_replaces_the_table_and_all_that_was_known_of_it(either: LmdbPins
 
 
 def test_a_copy_refuses_keys_out_of_order_and_more_pins_than_fit(store: LmdbPins) -> None:
-    store.room.records_max = 4
+    store.quota.records_max = 4
     store.incoming().add(run_of(some_pins([9])), NOW)
     copy = store.incoming()
     copy.add(run_of(some_pins([1, 2, 3])), NOW)
@@ -969,7 +969,7 @@ def test_a_full_disk_ends_a_copy_at_any_step(store: LmdbPins) -> None:
 
 @pytest.mark.parametrize("records_max", [0, 100], ids=["beyond-the-bound", "unwritten"])
 def test_no_copy_replaces_pins_that_are_only_in_memory(store, clock, records_max) -> None:
-    store.room.records_max = records_max
+    store.quota.records_max = records_max
     copy = store.incoming()
     with full_disk():
         records = commit(store, some_pins([1]))

@@ -92,7 +92,7 @@ def test_expiry_goes_to_the_journal_too(store: LmdbPins, tmp_path: Path) -> None
         store.sweep(NOW)
     before = transactions(store)
     assert store.sweep(NOW + 1e6, 40) == 40
-    assert (transactions(store), store.room.records) == (before, 10)
+    assert (transactions(store), store.quota.records) == (before, 10)
     assert len(store.scan(None, 3)) == 3
     assert pins_in(killed(store, tmp_path / "killed")) == 10
 

@@ -96,7 +96,7 @@ def test_sums_with_a_truncated_base_are_computed_again(store: LmdbPins) -> None:
 
 
 def test_the_first_base_of_the_sums_leaves_out_pins_in_memory(store: LmdbPins) -> None:
-    store.room.records_max = 1
+    store.quota.records_max = 1
     commit(store, some_pins([1, 2]))
     assert_saved(store, some_pins([1]))
 

@@ -38,7 +38,7 @@ TRIAL_S: Final = 120.0
 """The idle lifetime of a trial pin."""
 
 LAG_S: Final = 10.0
-"""How far `PinRoom.now` may be behind, so that a trial pin seems to live longer."""
+"""How far `PinQuota.now` may be behind, so that a trial pin seems to live longer."""
 
 TRIAL_PINS_MAX = 65_536
 """The trial pins in memory; with one more, the oldest is forgotten."""
@@ -60,7 +60,7 @@ def is_on_trial(expires_at: float, now: float) -> bool:
     return expires_at <= now + TRIAL_S + LAG_S
 
 
-class PinRoom:
+class PinQuota:
     """The bound of one store, and the pins of its table that have no record on disk.
 
     Attributes:
@@ -83,7 +83,7 @@ class PinRoom:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether the rest of the room is reserved for keys that were issued or came back."""
+        """Whether the rest of the quota is reserved for keys that were issued or came back."""
         return self.records >= self.records_max // 2
 
     def fits_on_disk(self, pin: Pin) -> bool:

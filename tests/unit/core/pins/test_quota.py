@@ -5,23 +5,23 @@ from itertools import product
 
 import pytest
 
-from meshlb.core.pins import room
+from meshlb.core.pins import quota
 from meshlb.core.pins.pin import GRACE_S_MAX
-from meshlb.core.pins.room import TRIAL_S, PinRoom
+from meshlb.core.pins.quota import TRIAL_S, PinQuota
 from tests.fakes.pins import TTL_S, a_key, a_pin, summed
 
 TRIAL, LASTING = a_pin(expires_at=TRIAL_S), a_pin(expires_at=TTL_S)
 
 
 def test_trial_pins_displace_only_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(room, "TRIAL_PINS_MAX", 2)
-    pins = PinRoom()
+    monkeypatch.setattr(quota, "TRIAL_PINS_MAX", 2)
+    pins = PinQuota()
     displaced = [pins.add(a_key(n), pin) for n, pin in enumerate([LASTING, TRIAL, TRIAL, TRIAL])]
     assert displaced == [None, None, None, a_key(1)]
 
 
 def test_a_lasting_pin_in_memory_has_its_whole_grace_period() -> None:
-    pins = PinRoom()
+    pins = PinQuota()
     pins.add(a_key(), LASTING)
     pins.now = TTL_S + GRACE_S_MAX - 1
     assert not pins.has_ended(a_key(), LASTING)
@@ -30,31 +30,31 @@ def test_a_lasting_pin_in_memory_has_its_whole_grace_period() -> None:
 
 
 def test_a_trial_pin_has_only_the_grace_period_of_its_short_lifetime() -> None:
-    pins = PinRoom()
+    pins = PinQuota()
     pins.add(a_key(), TRIAL)
     pins.now = TRIAL_S * 1.25
     assert not pins.has_ended(a_key(), TRIAL)
-    pins.now += room.LAG_S
+    pins.now += quota.LAG_S
     assert pins.has_ended(a_key(), TRIAL)
 
 
 def test_lasting_pins_displace_only_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(room, "WAITING_PINS_MAX", 1)
-    pins = PinRoom()
+    monkeypatch.setattr(quota, "WAITING_PINS_MAX", 1)
+    pins = PinQuota()
     displaced = [pins.add(a_key(n), pin) for n, pin in enumerate([TRIAL, LASTING, LASTING])]
     assert displaced == [None, None, a_key(1)]
 
 
 def test_pins_get_half_of_the_space_but_always_some() -> None:
-    assert room.records_max(10_000 * room.PIN_BYTES) == 5_000
-    assert room.records_max(0) == room.RECORDS_MIN
+    assert quota.records_max(10_000 * quota.PIN_BYTES) == 5_000
+    assert quota.records_max(0) == quota.RECORDS_MIN
 
 
 @pytest.mark.parametrize(
     ("records", "written"), [(49, [TRIAL, LASTING]), (50, [LASTING]), (99, [LASTING]), (100, [])]
 )
 def test_the_second_half_of_the_room_is_for_lasting_pins(records, written) -> None:
-    pins = PinRoom()
+    pins = PinQuota()
     pins.records_max = 100
     pins.records = records
     assert [pin for pin in (TRIAL, LASTING) if pins.fits_on_disk(pin)] == written
@@ -69,14 +69,14 @@ TABLE = {
 
 
 @pytest.fixture
-def filled() -> PinRoom:
-    pins = PinRoom()
+def filled() -> PinQuota:
+    pins = PinQuota()
     for key, pin in TABLE.items():
         pins.add(key, pin)
     return pins
 
 
-def test_counts_sums_and_order_follow_the_pins_until_none_is_left(filled: PinRoom) -> None:
+def test_counts_sums_and_order_follow_the_pins_until_none_is_left(filled: PinQuota) -> None:
     left = dict(TABLE)
     for key, pin in TABLE.items():
         assert filled.get(key) == pin
@@ -90,15 +90,15 @@ def test_counts_sums_and_order_follow_the_pins_until_none_is_left(filled: PinRoo
         }
 
 
-def test_a_range_excludes_its_first_key_and_includes_its_last(filled: PinRoom) -> None:
+def test_a_range_excludes_its_first_key_and_includes_its_last(filled: PinQuota) -> None:
     for after, upto in product(TABLE, repeat=2):
         expected = sorted((key, pin) for key, pin in TABLE.items() if after < key <= upto)
         assert list(filled.between(after, upto)) == expected
 
 
 def test_reviews_page_through_all_pins_and_begin_again() -> None:
-    pins = PinRoom()
-    records = [(a_key(number), TRIAL) for number in range(room.REVIEW_PINS + 1)]
+    pins = PinQuota()
+    records = [(a_key(number), TRIAL) for number in range(quota.REVIEW_PINS + 1)]
     for key, pin in records:
         pins.add(key, pin)
     assert [pins.review() for _ in range(3)] == [records[:-1], records[-1:], records[:-1]]
