@@ -393,7 +393,7 @@ class Mesh:
         return merged(receipts)
 
     def review_overrides(self, elapsed_s: int) -> None:
-        """Expire overrides whose subjects are long gone, and renew those that this node uses."""
+        """Expire overrides whose targets are long gone, and renew those that this node uses."""
         away = self.membership.voters - {self.name, *self.others()}
         hears_all = self.is_quorate and not away and not self.lacking(Feature.VOUCHING)
         due = self.overrides.review(elapsed_s, hears_all=hears_all)

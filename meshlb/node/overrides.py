@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import structlog
 
 from meshlb.cluster.backends.mute_overrides import MUTE
-from meshlb.cluster.backends.overrides import WEIGHT, Overrides, Sighting, is_reset, subject_of
+from meshlb.cluster.backends.overrides import WEIGHT, Overrides, Sighting, is_reset, target_of
 from meshlb.cluster.backends.split_overrides import SPLIT, split_override_of, split_overrides
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.model import BackendName, BackendState, PoolName
@@ -36,14 +36,14 @@ class AppliedOverrides:
         """Return whether an override is for a backend of a pool whose discovery has no answer."""
         if isinstance(override, SettingOverride) and override.setting != WEIGHT.name:
             return False
-        source = self._serving.plane.backend_watch.discoverer.of(PoolName(subject_of(override)[-2]))
+        source = self._serving.plane.backend_watch.discoverer.of(PoolName(target_of(override)[-2]))
         return source is not None and (source.answered_at is None or bool(source.fault))
 
     def _locate(self, override: Override) -> Sighting | None:
-        """Return the subject of an override, or None if this node does not have it."""
+        """Return the target of an override, or None if this node does not have it."""
         plane = self._serving.plane
         if isinstance(override, BackendOverride) or override.setting == WEIGHT.name:
-            pool, name = subject_of(override)[-2:]
+            pool, name = target_of(override)[-2:]
             if (backend := self._serving.backend(PoolName(pool), BackendName(name))) is None:
                 return None
             source = plane.backend_watch.discoverer.of(PoolName(pool))
@@ -65,7 +65,7 @@ class AppliedOverrides:
             log.info(
                 "removed the overrides of backends, pools or splits that are gone",
                 count=len(orders),
-                first="/".join(filter(None, subject_of(orders[0]))),
+                first="/".join(filter(None, target_of(orders[0]))),
             )
 
     def apply(self, override: Override) -> None:

@@ -44,7 +44,7 @@ UNWRITTEN_EVERY_S: Final = 10.0
 
 REVIEW_EVERY_S: Final = 10
 AGES_EVERY_S: Final = 600
-"""How often a node looks for the subjects of overrides, and saves how long they were missing."""
+"""How often a node looks for the targets of overrides, and saves how long they were missing."""
 
 SYNC_EVERY_S: Final = 1.0
 """How often pins are flushed, and thus how many seconds of them a power failure can cost; a crash

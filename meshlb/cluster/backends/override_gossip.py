@@ -13,9 +13,9 @@ from typing import Final
 from meshlb.cluster.backends.overrides import (
     OVERRIDES_MAX,
     Overrides,
-    Subject,
+    OverrideTarget,
     is_reset,
-    subject_of,
+    target_of,
 )
 from meshlb.cluster.transport.broadcasts import Broadcasts, Receipt
 from meshlb.cluster.transport.link import Link
@@ -106,14 +106,14 @@ class OverrideGossip:
         known = self._overrides
         new = [message for message in decode(payload) if isinstance(message, Override)]
         self.receive(sender, new, is_in_use=True)
-        if any(known.of(subject_of(it)) is None and known.locate(it) is not None for it in new):
+        if any(known.of(target_of(it)) is None and known.locate(it) is not None for it in new):
             self._broadcasts.send_once(REFUSED, payload)
 
     def _receive_refusal(self, sender: NodeName, payload: Payload) -> None:
         self._refused_by.get(payload, set()).add(sender)
 
     def refresh(self, overrides: Sequence[Override]) -> None:
-        """Tell all members that this node has the subjects of these overrides."""
+        """Tell all members that this node has the targets of these overrides."""
         if not overrides:
             return
         if len(payload := Payload(encode(overrides))) <= PAYLOAD_BYTES_MAX:
@@ -147,16 +147,16 @@ class _LegacyTable:
     """
 
     def __init__(self) -> None:
-        self._held: set[Subject] = set()
-        self._offered: set[Subject] = set()
+        self._held: set[OverrideTarget] = set()
+        self._offered: set[OverrideTarget] = set()
 
     def note(self, overrides: Iterable[Override], *, are_held: bool = False) -> None:
         """Note overrides that the member has been sent, or has sent itself if `are_held`."""
-        for subject in map(subject_of, overrides):
+        for target in map(target_of, overrides):
             for known in (self._offered, self._held) if are_held else (self._offered,):
                 if len(known) <= OVERRIDES_MAX:
-                    known.add(subject)
+                    known.add(target)
 
     def may_lack(self, override: Override) -> bool:
         """Return whether the member may have had no room for an override."""
-        return len(self._offered) > OVERRIDES_MAX and subject_of(override) not in self._held
+        return len(self._offered) > OVERRIDES_MAX and target_of(override) not in self._held

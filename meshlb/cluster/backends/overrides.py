@@ -1,10 +1,10 @@
 """Operators' overrides of backend states and settings, the same on all nodes: the latest one wins.
 
 Suppose an operator drains web1. That override has to survive restarts, but must not stay forever
-once web1 is removed. So it is kept on disk while some member has its *subject*: the backend, pool
+once web1 is removed. So it is kept on disk while some member has its target: the backend, pool
 or split. Such a member refreshes it (announces that it is in use) every few minutes, and each
 node forgets an override that nobody has refreshed for a week, unless it cannot know that the
-subject is gone. No message deletes one, so a node with a wrong file or clock cannot end it for the
+target is gone. No message deletes one, so a node with a wrong file or clock cannot end it for the
 others, and gets back what it has forgotten too early.
 
 Spec: protocol/spec/replication.md, "Overrides".
@@ -33,15 +33,15 @@ OVERRIDES_MAX: Final = MESSAGES_PER_FRAME_MAX
 disk. Beyond it, those without effect are evicted; if there are none, a new one is refused."""
 
 ABSENT_S_MAX: Final = 7 * 86_400
-"""How long an override outlasts its subject: long enough for the repair of a machine."""
+"""How long an override outlasts its target: long enough for the repair of a machine."""
 
 REFRESH_EVERY_S: Final = 600
-"""How often one of the members that have a subject says so."""
+"""How often one of the members that have a target says so."""
 
 BRIEF_ABSENCE_S: Final = 3_600
-"""For this long after its subject has gone, eviction prefers overrides not known to be in use.
+"""For this long after its target has gone, eviction prefers overrides not known to be in use.
 
-A member or name server that returns also gets this long to report the subject before it expires.
+A member or name server that returns also gets this long to report the target before it expires.
 """
 
 VALUE_BYTES_MAX: Final = 2_048
@@ -94,11 +94,11 @@ class Setting(PayloadCodec[T]):
 WEIGHT: Final = Setting("weight", int, lambda weight: weight <= WEIGHT_MAX)
 """The weight of a backend; its scope is the pool."""
 
-Subject = tuple[str, ...]
+OverrideTarget = tuple[str, ...]
 """What is overridden: `("app", "web1")` is a state, `("weight", "app", "web1")` a setting."""
 
 
-def subject_of(override: Override) -> Subject:
+def target_of(override: Override) -> OverrideTarget:
     """Return what an override is about."""
     if isinstance(override, BackendOverride):
         return override.pool, override.backend
@@ -123,10 +123,10 @@ def is_reset(override: Override) -> bool:
 
 
 class Sighting(NamedTuple):
-    """The subject of an override, as this node has it now."""
+    """The target of an override, as this node has it now."""
 
     address: str = ""
-    """The address of a backend; empty for other subjects."""
+    """The address of a backend; empty for other targets."""
     is_discovered: bool = False
     """Whether service discovery found the backend, so that its name and address may be reused."""
 
@@ -135,20 +135,20 @@ class Sighting(NamedTuple):
 class _Entry:
     override: Override
     was_in_use: bool = False
-    """Whether a member is known to have had the subject."""
+    """Whether a member is known to have had the target."""
     absent_s: int = 0
-    """Seconds of this node's uptime since a member last had the subject, or since arrival."""
+    """Seconds of this node's uptime since a member last had the target, or since arrival."""
     address: str = ""
     """Where this node first saw the backend under this override."""
     is_inherited: bool = False
     """Whether the backend may be another machine than the one that the operator meant."""
     is_here: bool | None = None
-    """Whether this node had the subject when it last looked; None until this process has had it."""
+    """Whether this node had the target when it last looked; None until this process has had it."""
     quiet_s: int = 0
     """The time since a member last refreshed it."""
 
     def see(self, sighting: Sighting | None) -> None:
-        """Note whether this node has the subject."""
+        """Note whether this node has the target."""
         if sighting is None:
             self.is_here = None if self.is_here is None else False
             return
@@ -162,7 +162,7 @@ class _Entry:
 class _Age(NamedTuple):
     """What a restart keeps of an `_Entry`, in addition to the override."""
 
-    subject: Subject
+    subject: OverrideTarget
     stamp_ms: int
     is_vouched: bool
     absent_s: int
@@ -171,7 +171,7 @@ class _Age(NamedTuple):
 
 
 def ages_file(data_dir: Path | None, label: ClusterLabel) -> ClusterFile[tuple[_Age, ...]]:
-    """Return the file that says for how long the subjects of overrides have been missing."""
+    """Return the file that says for how long the targets of overrides have been missing."""
     codec = PayloadCodec(tuple[_Age, ...])
     return ClusterFile(
         data_dir,
@@ -188,8 +188,8 @@ class Overrides:
     """The latest override of each backend's state and of each setting, as known to this node.
 
     Attributes:
-        locate: returns the subject of an override, or None if this node does not have it.
-        is_undiscovered: returns whether a subject may be missing only because discovery fails.
+        locate: returns the target of an override, or None if this node does not have it.
+        is_undiscovered: returns whether a target may be missing only because discovery fails.
         on_ended: called with the overrides that this node has just forgotten.
         disk: writes the files.
     """
@@ -212,7 +212,7 @@ class Overrides:
         self._me, self.disk = me, disk or DiskQueue()
         self._file, self._ages = file, ages or ages_file(None, NO_CLUSTER)
         self._latest = {
-            subject_of(override): _Entry(override, was_in_use=True)
+            target_of(override): _Entry(override, was_in_use=True)
             for override in filter(_is_acceptable, file.load() or ())
         }
         self._is_saved, self._ages_hash = True, hash(())
@@ -261,7 +261,7 @@ class Overrides:
         before = dict(self._latest)
         new = self._insert(overrides, is_in_use=True)
         surplus = self._surplus(new.keys() - before.keys())
-        if any(subject in new and not is_reset(new[subject]) for subject in surplus):
+        if any(target in new and not is_reset(new[target]) for target in surplus):
             self._latest = before
             raise OverrideLimitError(
                 f"a cluster keeps at most {OVERRIDES_MAX:,} overrides in force, and has no room"
@@ -271,32 +271,34 @@ class Overrides:
         self._is_saved = False
         self.save()
 
-    def _next_stamp(self, subject: Subject, wall_ms: int) -> int:
-        known = self.of(subject)
+    def _next_stamp(self, target: OverrideTarget, wall_ms: int) -> int:
+        known = self.of(target)
         return min(max(wall_ms, known.stamp_ms + 1 if known else 0), STAMP_MS_MAX)
 
     def merge(self, overrides: Iterable[Override], *, is_in_use: bool = False) -> list[Override]:
         """Add overrides of other members, and return the new ones. `save` writes them to disk.
 
-        `is_in_use` says that the sender has their subjects.
+        `is_in_use` says that the sender has their targets.
         """
         overrides = list(overrides)
-        added = {subject for subject in map(subject_of, overrides) if subject not in self._latest}
+        added = {target for target in map(target_of, overrides) if target not in self._latest}
         new = self._insert(overrides, is_in_use=is_in_use)
         surplus = self._surplus(added)
-        for subject in added.intersection(surplus):
-            del self._latest[subject], new[subject]
-        self._forget([subject for subject in surplus if subject not in added])
+        for target in added.intersection(surplus):
+            del self._latest[target], new[target]
+        self._forget([target for target in surplus if target not in added])
         self._is_saved &= not new
         return list(new.values())
 
-    def _insert(self, overrides: Iterable[Override], *, is_in_use: bool) -> dict[Subject, Override]:
+    def _insert(
+        self, overrides: Iterable[Override], *, is_in_use: bool
+    ) -> dict[OverrideTarget, Override]:
         new = {}
         for override in filter(_is_acceptable, overrides):
-            entry = self._latest.get(subject := subject_of(override))
+            entry = self._latest.get(target := target_of(override))
             if entry is None or _order_of(override) > _order_of(entry.override):
-                entry = self._latest[subject] = _Entry(override)
-                new[subject] = override
+                entry = self._latest[target] = _Entry(override)
+                new[target] = override
                 if (sighting := self.locate(override)) is not None:
                     entry.see(sighting)
                     entry.was_in_use = True
@@ -306,17 +308,17 @@ class Overrides:
                 entry.quiet_s = 0 if override == entry.override else REFRESH_EVERY_S
         return new
 
-    def _surplus(self, added: Container[Subject]) -> list[Subject]:
-        """Return the subjects that have to give way for the table to be within its limit.
+    def _surplus(self, added: Container[OverrideTarget]) -> list[OverrideTarget]:
+        """Return the targets that have to give way for the table to be within its limit.
 
-        Overrides without a subject compete by their stamps, not by their arrival. Otherwise two
+        Overrides without a target compete by their stamps, not by their arrival. Otherwise two
         members with full tables would pass them back and forth without end.
         """
 
-        # The lowest rank is evicted first. 0: no member has had the subject lately; 1: a member
+        # The lowest rank is evicted first. 0: no member has had the target lately; 1: a member
         # has, but it is not here; 2: a reset; 3: an override that is in force here.
-        def worth(subject: Subject) -> tuple[int, ...]:
-            entry, is_incumbent = self._latest[subject], subject not in added
+        def worth(target: OverrideTarget) -> tuple[int, ...]:
+            entry, is_incumbent = self._latest[target], target not in added
             override = entry.override
             if self.locate(override) is None:
                 if entry.was_in_use and entry.absent_s < BRIEF_ABSENCE_S:
@@ -327,15 +329,15 @@ class Overrides:
         excess = len(self._latest) - OVERRIDES_MAX
         return heapq.nsmallest(excess, self._latest, key=worth) if excess > 0 else []
 
-    def _forget(self, subjects: Iterable[Subject]) -> None:
-        if ended := [self._latest.pop(subject).override for subject in subjects]:
+    def _forget(self, targets: Iterable[OverrideTarget]) -> None:
+        if ended := [self._latest.pop(target).override for target in targets]:
             self._is_saved = False
             self.on_ended(ended)
 
     def review(self, elapsed_s: int, *, hears_all: bool = True) -> list[Override]:
-        """Expire overrides whose subjects are long gone; return the overrides to refresh now.
+        """Expire overrides whose targets are long gone; return the overrides to refresh now.
 
-        If `hears_all` is false, an unheard member may have a subject, so nothing expires.
+        If `hears_all` is false, an unheard member may have a target, so nothing expires.
         """
         due, last_hour_s = [], ABSENT_S_MAX - BRIEF_ABSENCE_S
         for entry in self._latest.values():
@@ -359,8 +361,8 @@ class Overrides:
 
     def note_discovery(self, pool: PoolName) -> None:
         """Look for the backends of `pool` now, as one may go and return between two reviews."""
-        for subject, entry in self._latest.items():
-            if subject[-2] == pool:
+        for target, entry in self._latest.items():
+            if target[-2] == pool:
                 entry.see(self.locate(entry.override))
 
     def save_ages(self) -> None:
@@ -395,9 +397,9 @@ class Overrides:
                 "overrides", lambda: self._file.try_to_save(latest, _log.error, complaint), note
             )
 
-    def of(self, subject: Subject) -> Override | None:
-        """Return the latest override of a subject, or None."""
-        entry = self._latest.get(subject)
+    def of(self, target: OverrideTarget) -> Override | None:
+        """Return the latest override of a target, or None."""
+        entry = self._latest.get(target)
         return None if entry is None else entry.override
 
     def latest(self, pool: PoolName, backend: BackendName) -> BackendOverride | None:
@@ -421,7 +423,7 @@ class Overrides:
         ]
 
     def all(self) -> tuple[Override, ...]:
-        """Return the latest override of each subject, in the order in which subjects were added."""
+        """Return the latest override of each target, in the order in which targets were added."""
         return tuple([entry.override for entry in self._latest.values()])
 
     def known_in_use(self) -> list[Override]:

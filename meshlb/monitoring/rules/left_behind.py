@@ -11,7 +11,7 @@ an override that a new machine may have inherited by reusing a backend's name.
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
-from meshlb.cluster.backends.overrides import Overrides, Setting, subject_of
+from meshlb.cluster.backends.overrides import Overrides, Setting, target_of
 from meshlb.model import BackendName, BackendState, PoolName
 from meshlb.monitoring.facts.rollout_record import DRILL, LEASE_S, RolloutRecord, progress_in
 from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
@@ -83,7 +83,7 @@ class LeftBehind:
 
     def _inherited(self, *, but: set[tuple[str, str]]) -> Iterator[Finding]:
         for override in self._overrides.inherited():
-            pool, backend = subject_of(override)[-2:]
+            pool, backend = target_of(override)[-2:]
             if (pool, backend) not in but:
                 is_state = isinstance(override, BackendOverride)
                 order, undo = ("state", "ready") if is_state else ("weight", "weight --reset")

@@ -12,7 +12,7 @@ import trio.testing
 from structlog.testing import capture_logs
 
 from meshlb.cluster.backends.mute_overrides import MUTE
-from meshlb.cluster.backends.overrides import ABSENT_S_MAX, WEIGHT, subject_of
+from meshlb.cluster.backends.overrides import ABSENT_S_MAX, WEIGHT, target_of
 from meshlb.cluster.backends.split_overrides import SPLIT
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.advice import revoked_credentials
@@ -228,7 +228,7 @@ split = { app = 1, new = 1 }
             await scene.reloader.reload()
             mesh.review_overrides(ABSENT_S_MAX)
             assert (len(mesh.overrides.all()), [*scene.plane.splits.overrides]) == (count, splits)
-        assert [*map(subject_of, mesh.overrides.all())] == [(APP, "s1"), ("mute", "7", "")]
+        assert [*map(target_of, mesh.overrides.all())] == [(APP, "s1"), ("mute", "7", "")]
 
 
 async def test_an_order_does_not_end_while_discovery_fails(tmp_path: Path, monkeypatch) -> None:
