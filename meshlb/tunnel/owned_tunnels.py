@@ -37,7 +37,7 @@ from meshlb.tunnel.room_register import RoomPlace, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import Tunnel, TunnelHost, TunnelState, TunnelTerms
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.outcome import BackendVerdict
+from meshlb.upstream.outcome import HealthSignal
 
 SPLICED_FROM_BYTES: Final = 16 * READ_BYTES
 """After this much bulk data Python takes over and splices; less is not worth making objects."""
@@ -199,7 +199,7 @@ class TunnelPlan:
 
     def reached(self) -> None:
         """Record a successful connection to a backend that had been failing."""
-        self.backend.record(BackendVerdict.GOOD)
+        self.backend.record(HealthSignal.GOOD)
         self.backend.outage.end()
 
     def renew(self, key: SessionKey) -> None:

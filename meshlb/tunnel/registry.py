@@ -42,7 +42,7 @@ from meshlb.tunnel.room_register import RoomPlace, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelHost, TunnelState, TunnelTerms
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.outcome import BackendVerdict
+from meshlb.upstream.outcome import HealthSignal
 from meshlb.upstream.pool import Pool
 
 RENEWALS_PER_TTL = 4
@@ -243,7 +243,7 @@ class Tunnels:
         Returns:
             None if the C code owns the tunnel, which `needs_object` rules out.
         """
-        backend.record(BackendVerdict.GOOD)
+        backend.record(HealthSignal.GOOD)
         rule = decision.rule
         ttl_s, label = (None, "") if rule is None else (rule.ttl_s, rule.label)
         terms = self.terms_of(

@@ -47,7 +47,7 @@ from meshlb.net.sockets.connecting import known_place
 from meshlb.net.stream import ReactorStream, close_in_turns
 from meshlb.upstream.health.outage import Outage
 from meshlb.upstream.health.udp_port import UdpPort
-from meshlb.upstream.outcome import UNUSED, BackendOutcome, BackendVerdict
+from meshlb.upstream.outcome import UNUSED, BackendOutcome, HealthSignal
 from meshlb.upstream.queueing import Capacity, Queue
 
 NOT_PROBED: Final = "not probed yet"
@@ -66,7 +66,7 @@ FAILURE_STATUS_MIN: Final = 500
 UNSUPPORTED: Final = frozenset((501, 505))
 """Statuses of a healthy backend for unsupported requests, as in HAProxy's `observe layer7`."""
 
-_NONE: Final = BackendVerdict.NONE
+_NONE: Final = HealthSignal.NONE
 
 
 class DnsPresence(enum.Enum):
@@ -155,7 +155,7 @@ class Backend:
         reserved: the HTTP/2 connections in use, by the client that may send more requests there.
 
     Attributes for passive health checks:
-        failures: how many uses in a row have failed, not counting those without a verdict.
+        failures: how many uses in a row have failed, not counting those without a `HealthSignal`.
         patience: `on_failure` is called after this many failures in a row, and after each further
             multiple of it; 0: never.
         outage: the time in which the backend refuses connections, for instance while it restarts.
@@ -538,21 +538,21 @@ class Backend:
             configured_backend.capacity.wake_next()
         status = outcome.status
         if status >= FAILURE_STATUS_MIN and status not in UNSUPPORTED:
-            self.record(BackendVerdict.FAILED)
+            self.record(HealthSignal.FAILED)
         elif status:  # Any other response shows that the backend works.
             self.failures = 0
-        elif outcome.verdict is not _NONE:
-            self.record(outcome.verdict)
+        elif outcome.signal is not _NONE:
+            self.record(outcome.signal)
 
-    def record(self, verdict: BackendVerdict) -> None:
+    def record(self, signal: HealthSignal) -> None:
         """Record a result for passive health checks; `leave` calls this at the end of each use."""
-        if verdict is BackendVerdict.GOOD:
+        if signal is HealthSignal.GOOD:
             self.failures = 0
             return
         if self.is_cut_off:
             return  # The node has ended this use itself, so the backend is not to blame.
         self.failures += 1
-        if verdict is BackendVerdict.UNREACHED or self.is_exhausting:
+        if signal is HealthSignal.UNREACHED or self.is_exhausting:
             self.configured_backend.on_failure(self)
 
     @property

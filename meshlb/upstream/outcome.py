@@ -7,7 +7,7 @@ import enum
 from typing import Final, NamedTuple
 
 
-class BackendVerdict(enum.Enum):
+class HealthSignal(enum.Enum):
     """What an outcome says about the backend."""
 
     NONE = enum.auto()
@@ -33,13 +33,13 @@ class BackendOutcome(NamedTuple):
     """The size of the request body."""
     down_bytes: int = 0
     """The size of the response body."""
-    verdict: BackendVerdict = BackendVerdict.NONE
+    signal: HealthSignal = HealthSignal.NONE
     """What an outcome without a status says about the backend; `leave` judges a status itself."""
 
 
 UNUSED: Final = BackendOutcome()
 """An outcome that says nothing about the backend's health."""
 
-FAILED: Final = BackendOutcome(verdict=BackendVerdict.FAILED)
+FAILED: Final = BackendOutcome(signal=HealthSignal.FAILED)
 
-UNREACHED: Final = BackendOutcome(verdict=BackendVerdict.UNREACHED)
+UNREACHED: Final = BackendOutcome(signal=HealthSignal.UNREACHED)

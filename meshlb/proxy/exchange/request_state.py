@@ -53,7 +53,7 @@ from meshlb.proxy.traces.tracers import Tracer
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import Connector
 from meshlb.upstream.connections.http1 import BegunResponse
-from meshlb.upstream.outcome import BackendOutcome, BackendVerdict
+from meshlb.upstream.outcome import BackendOutcome, HealthSignal
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.queueing import QueuedRequest
 from meshlb.upstream.waits import Wait, Waits
@@ -117,7 +117,7 @@ NEXT: Final[Mapping[RequestPhase, Collection[RequestPhase]]] = MappingProxyType(
 )
 
 
-_NO_VERDICT: Final = BackendVerdict.NONE
+_NO_SIGNAL: Final = HealthSignal.NONE
 
 
 class RequestState:
@@ -471,7 +471,7 @@ class RequestState:
             self.context.reactor.now,
             self.received_bytes,
             self.sent_bytes,
-            _NO_VERDICT,
+            _NO_SIGNAL,
         )
         return tuple.__new__(BackendOutcome, fields)  # This saves a call of Python code.
 

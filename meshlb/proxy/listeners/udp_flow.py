@@ -76,7 +76,7 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.discovery.endpoint_affinity import best_endpoints
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.health.prober import ProbeTarget
-from meshlb.upstream.outcome import UNREACHED, UNUSED, BackendOutcome, BackendVerdict
+from meshlb.upstream.outcome import UNREACHED, UNUSED, BackendOutcome, HealthSignal
 from meshlb.upstream.pool import Pool
 
 KEPT_BYTES_MAX = 4_096
@@ -675,7 +675,7 @@ class UdpFlow:
                 backend.configured_backend.on_failure(backend)
         self._leave_backend(outcome)
         if outcome is UNUSED and backend.udp_port.stays_closed and not self._spares_tcp_clients:
-            backend.record(BackendVerdict.FAILED)  # This counts, but hurries no probe.
+            backend.record(HealthSignal.FAILED)  # This counts, but hurries no probe.
         self._deciding = True
         listener.counters.redispatches += 1
         if self._current_pool.name not in listener.pools.every:  # A reload has replaced the pool.
@@ -740,7 +740,7 @@ class UdpFlow:
                     self._backend.udp_port.answered_at = now
                 self._forget_failures()
             if self._backend is not None and self._backend.failures:
-                self._backend.record(BackendVerdict.GOOD)
+                self._backend.record(HealthSignal.GOOD)
             listener.reply(self.source, self._answering, size)
         if self._sock is not None and self._sent > sent_before + 1:  # One reply fills no queue.
             before, self._unread = self._unread, dropped_by_kernel(self._sock)

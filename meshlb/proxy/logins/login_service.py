@@ -44,7 +44,7 @@ from meshlb.proxy.rewriting.headers import HeaderEdits
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
 from meshlb.upstream.connections.reuse import release, take_idle, take_named
-from meshlb.upstream.outcome import FAILED, UNUSED, BackendOutcome, BackendVerdict
+from meshlb.upstream.outcome import FAILED, UNUSED, BackendOutcome, HealthSignal
 from meshlb.upstream.pool import Pool
 
 TRIES_MAX: Final = 3
@@ -155,7 +155,7 @@ class ServiceLogin:
             except UpstreamError as error:
                 reason = str(error)
         if timeout.cancelled_caught and subrequest.backend is not None:
-            subrequest.backend.record(BackendVerdict.FAILED)
+            subrequest.backend.record(HealthSignal.FAILED)
         if subrequest.is_forwarded:
             return None
         response = subrequest.response

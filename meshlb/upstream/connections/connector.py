@@ -86,7 +86,7 @@ from meshlb.upstream.connections.reuse import (
 from meshlb.upstream.discovery.endpoint_affinity import EndpointChooser
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.health.outage import RESTART_S_MAX
-from meshlb.upstream.outcome import UNUSED, BackendOutcome, BackendVerdict
+from meshlb.upstream.outcome import UNUSED, BackendOutcome, HealthSignal
 from meshlb.upstream.queueing import QueuedRequest
 from meshlb.upstream.session_learner import SessionLearner
 from meshlb.upstream.session_meter import SampleQueue, SessionMeter
@@ -656,7 +656,7 @@ class Connector:
                 min(outage.since, first_tried_at) if has_other else first_tried_at
             )
             backend.configured_backend.on_failure(backend)
-        backend.record(BackendVerdict.UNREACHED)
+        backend.record(HealthSignal.UNREACHED)
         if fields := self._log_fields("failure", backend, str(last_error)):
             log.info("cannot connect to a backend", **fields)
         raise last_error
