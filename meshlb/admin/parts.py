@@ -57,7 +57,9 @@ class AdminParts:
             mesh, cookies_last_s=lambda: serving.cookies_last_s, ahead_s=ahead_s
         )
         self.metrics = make_registry(monitor.metrics)
-        self.mutes = MuteCommands(mesh.overrides, monitor.verdict, partial(override_setting, mesh))
+        self.mutes = MuteCommands(
+            mesh.overrides, monitor.cluster_findings, partial(override_setting, mesh)
+        )
         self.orders = OrderLog(mesh)
         self.pins = PinCommands(mesh, store, serving)
         self.pool_rebalance = PoolRebalance(mesh, store, monitor.pools.usage)

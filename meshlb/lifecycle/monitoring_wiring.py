@@ -31,14 +31,19 @@ def build_monitor(
     node: Node, member: MemberParts, file: HistoryFile, notices: list[object]
 ) -> Monitor:
     """Return the monitoring of `node`; its webhook continues with the `notices` from `file`."""
-    mesh, serving, verdict, state = node.mesh, node.serving, node.verdict, node.parts.monitoring
+    mesh, serving, cluster_findings, state = (
+        node.mesh,
+        node.serving,
+        node.cluster_findings,
+        node.parts.monitoring,
+    )
     own, has_cluster = _status_sources(node), node.settings.cluster is not None
     traffic = Traffic(
         serving.counters,
         ClusterResponseStatistics(mesh, serving.counters),
         lambda: [*serving.pids, *(each.pid for each in serving.earlier.all if each.pid)],
     )
-    webhook = Webhook(mesh, node.reloader, verdict, file, notices)
+    webhook = Webhook(mesh, node.reloader, cluster_findings, file, notices)
     outages = OutageWatch(
         mesh,
         serving,
@@ -57,13 +62,13 @@ def build_monitor(
         own=own,
         state=state,
         serves=node.serves,
-        verdict=verdict,
+        cluster_findings=cluster_findings,
         health=Health(sources, outages, state.onsets),
         webhook=webhook,
         outages=outages,
         traffic=traffic,
         cluster_traffic=ClusterTraffic(mesh, traffic.periods),
-        details=MemberDetails(mesh, partial(own_report, own, traffic), verdict.current),
+        details=MemberDetails(mesh, partial(own_report, own, traffic), cluster_findings.current),
         rooms=RoomSurvey(mesh, serving.rooms.connections_of),
         sessions=sessions,
         rule_checks=rule_checks,
@@ -72,7 +77,7 @@ def build_monitor(
             node.store,
             serving,
             usage=node.usage,
-            verdict=verdict,
+            cluster_findings=cluster_findings,
             traffic=traffic,
             outages=outages,
             sessions=sessions,
@@ -80,9 +85,10 @@ def build_monitor(
         members=partial(
             member_views, mesh, node.programs, node.zones, node.wall_clocks, has_cluster=has_cluster
         ),
-        metrics=partial(current_metrics, own, verdict, node.rebalancer, node.lost_clients),
+        metrics=partial(current_metrics, own, cluster_findings, node.rebalancer, node.lost_clients),
     )
-    verdict.subscribe(FindingEvents().observe)  # This comes last, as a failed build is repeated.
+    # This comes last, as a failed build is repeated.
+    cluster_findings.subscribe(FindingEvents().observe)
     return monitor
 
 

@@ -68,7 +68,7 @@ async def serve_operators(node: Node, ready: "Callable[[AdminParts], None] | Non
         await nursery.start(keep_running, "start of monitoring", api.build)
         if not api.is_built.is_set():
             with Contained("findings"):
-                node.verdict.report_failure()
+                node.cluster_findings.report_failure()
         await nursery.start(keep_running, "admin API", api.serve)
         if ready is not None:
             await api.is_built.wait()

@@ -54,7 +54,7 @@ from meshlb.monitoring.facts.client_outcomes import (
     missing_port_outcomes,
     pack_port_outcomes,
 )
-from meshlb.monitoring.findings.verdict import ClusterVerdict
+from meshlb.monitoring.findings.cluster_findings import ClusterFindings
 from meshlb.monitoring.history_files import keep_events, restore_events
 from meshlb.monitoring.state import MonitoringState
 from meshlb.native import is_compiled
@@ -224,7 +224,7 @@ class Node:
         self.usage = self._new_usage()
         self._limits = ClusterLimits(self.mesh, self.serving.limits)
         self.programs, self.zones = self._new_tags()
-        self.verdict = ClusterVerdict(self.mesh)
+        self.cluster_findings = ClusterFindings(self.mesh)
         self.voting = values = self._open_values()
         self.values = values if settings.redis is not None and settings.redis.sessions else None
         self.certificates = self._new_certificates(values)

@@ -21,9 +21,9 @@ from meshlb.monitoring.facts.pool_states import PoolStates
 from meshlb.monitoring.facts.room_survey import RoomSurvey
 from meshlb.monitoring.facts.stickiness import RuleChecks, SessionFigures
 from meshlb.monitoring.facts.traffic import Traffic
+from meshlb.monitoring.findings.cluster_findings import EVALUATE_EVERY_S, ClusterFindings
 from meshlb.monitoring.findings.health import Health
 from meshlb.monitoring.findings.merging import limited
-from meshlb.monitoring.findings.verdict import EVALUATE_EVERY_S, ClusterVerdict
 from meshlb.monitoring.messages.webhook import Webhook
 from meshlb.monitoring.pool_views import PoolViews
 from meshlb.monitoring.state import MonitoringState
@@ -45,7 +45,7 @@ class Monitor:
     own: StatusSources
     state: MonitoringState
     serves: trio.Event
-    verdict: ClusterVerdict
+    cluster_findings: ClusterFindings
     health: Health
     webhook: Webhook
     outages: OutageWatch
@@ -87,7 +87,7 @@ class Monitor:
                 with Contained("checks of stickiness"):
                     self._check_stickiness()
                 self._evaluate(states)
-            self.verdict.publish()
+            self.cluster_findings.publish()
             with trio.move_on_at(next_tick(trio.current_time() + EVALUATE_EVERY_S - TICK_S)):
                 await keep_running("notifications", self.webhook.wait_for_news)
 
@@ -98,7 +98,7 @@ class Monitor:
             yield
         except Exception:
             report_bug("findings", "internal error while looking for findings")
-            self.verdict.report_failure()
+            self.cluster_findings.report_failure()
 
     def _check_stickiness(self) -> None:
         plane, now = self.own.serving.plane, time.monotonic()
@@ -117,19 +117,19 @@ class Monitor:
         facts = status_view(self.own, states, unserved)
         with self._keeping_findings():
             every = [*unserved, *states.unserved.values()]
-            self.verdict.report(
+            self.cluster_findings.report(
                 self.health.findings(facts, self.members(), every, states.degraded_pools)
             )
         return facts
 
     def status(self) -> StatusView:
         """Return an overview of the node, with what is wrong in the cluster."""
-        facts, found = self._evaluate(), self.verdict.current()
+        facts, found = self._evaluate(), self.cluster_findings.current()
         return replace(
             facts,
             findings=tuple(it.view() for it in limited(f for f in found if not f.is_muted)),
             muted=tuple(it.view() for it in limited(f for f in found if f.is_muted)),
-            unreported=self.verdict.unreported(),
+            unreported=self.cluster_findings.unreported(),
             internal_errors=tuple(map(_bug_view, bugs.all())),
         )
 
@@ -137,7 +137,7 @@ class Monitor:
         """Return all findings of the cluster, also the muted ones."""
         with self._keeping_findings():
             self._evaluate()
-        return [each.view() for each in self.verdict.current()]
+        return [each.view() for each in self.cluster_findings.current()]
 
     def events(self, match: str, limit: int) -> list[EventView]:
         """Return the latest `limit` events that contain `match`, oldest first."""

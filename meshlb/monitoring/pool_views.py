@@ -16,8 +16,8 @@ from meshlb.monitoring.facts.pool_states import PoolStates
 from meshlb.monitoring.facts.response_statistics import ResponseStatistics
 from meshlb.monitoring.facts.stickiness import SessionFigures
 from meshlb.monitoring.facts.traffic import Traffic, quantile
+from meshlb.monitoring.findings.cluster_findings import ClusterFindings
 from meshlb.monitoring.findings.merging import failing_backends
-from meshlb.monitoring.findings.verdict import ClusterVerdict
 from meshlb.monitoring.pool_filter import first_pools, matching_pools
 from meshlb.monitoring.rules.unserved import protocols_by_pool, why_pool
 from meshlb.monitoring.split_views import covered_pools
@@ -50,13 +50,13 @@ class PoolViews:
         serving: Serving,
         *,
         usage: BackendUsage,
-        verdict: ClusterVerdict,
+        cluster_findings: ClusterFindings,
         traffic: Traffic,
         outages: OutageWatch,
         sessions: SessionFigures,
     ) -> None:
         self._mesh, self._store, self._serving = mesh, store, serving
-        self.usage, self._verdict = usage, verdict
+        self.usage, self._cluster_findings = usage, cluster_findings
         self._traffic, self._outages, self._sessions = traffic, outages, sessions
 
     def all(self) -> tuple[PoolView, ...]:
@@ -65,7 +65,7 @@ class PoolViews:
 
     def matching(self, match: str, limit: int | None) -> tuple[tuple[PoolView, ...], int]:
         """Return at most `limit` pools that contain `match`, and the total number of matches."""
-        failing = failing_backends(self._verdict.current())
+        failing = failing_backends(self._cluster_findings.current())
         matching = matching_pools(self._serving.plane.pools.values(), match, failing)
         return self._views_of(first_pools(matching, limit, failing), with_loads=True), len(matching)
 
@@ -74,7 +74,7 @@ class PoolViews:
         loads = self.usage.everywhere() if with_loads else {}
         lately, waiting = self._traffic.answers.everywhere(), self._serving.backend_counts.waiting()
         protocols = protocols_by_pool(plane.settings.listeners)
-        failing = failing_backends(self._verdict.current() if with_loads else ())
+        failing = failing_backends(self._cluster_findings.current() if with_loads else ())
         of_pool = self._outages.clients.by("pool") if with_loads else {}
         of_backend = self._outages.clients.by("pool", "backend") if with_loads else {}
         sessions = self._sessions.views(pools) if with_loads else {}

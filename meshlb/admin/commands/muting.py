@@ -10,11 +10,11 @@ from meshlb.cluster.backends.mute_overrides import MUTE, MUTE_S_MAX, Mute
 from meshlb.cluster.backends.overrides import Overrides, Setting
 from meshlb.cluster.transport.broadcasts import Receipt, merged
 from meshlb.errors import AdminError
+from meshlb.monitoring.findings.cluster_findings import ClusterFindings
 from meshlb.monitoring.findings.dead_backends import summaries
 from meshlb.monitoring.findings.earlier_releases import former_ids
 from meshlb.monitoring.findings.finding import KINDS, WARNING
 from meshlb.monitoring.findings.mutes import MUTES_MAX, free_slot, mutes_in_force
-from meshlb.monitoring.findings.verdict import ClusterVerdict
 from meshlb.monitoring.rules.backends import after_grace
 from meshlb.views import iso_time
 
@@ -48,10 +48,14 @@ class MuteCommands:
     def __init__(
         self,
         overrides: Overrides,
-        verdict: ClusterVerdict,
+        cluster_findings: ClusterFindings,
         override: Callable[[Setting[Mute], str, str, Mute | None], Awaitable[Receipt]],
     ) -> None:
-        self._overrides, self._verdict, self._override = overrides, verdict, override
+        self._overrides, self._cluster_findings, self._override = (
+            overrides,
+            cluster_findings,
+            override,
+        )
 
     def all(self) -> list[MuteView]:
         """Return the mutes in force."""
@@ -62,7 +66,10 @@ class MuteCommands:
         if type(for_s) is not int or not 1 <= for_s <= MUTE_S_MAX:
             message = f"a mute must last from 1 second to {MUTE_S_MAX // 86_400} days"
             raise AdminError(400, "bad_request", f"{message} (`for_s`, in whole seconds)")
-        found = [after_grace(it).with_incident(muted_until=None) for it in self._verdict.current()]
+        found = [
+            after_grace(it).with_incident(muted_until=None)
+            for it in self._cluster_findings.current()
+        ]
         former = former_ids(found)
         matching = [each for each in found if target in (each.id, each.kind, former[each.id])]
         matching += [each for each, _ in summaries(found) if each.id == target]

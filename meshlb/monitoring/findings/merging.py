@@ -1,4 +1,4 @@
-"""The verdict of the cluster: the findings of all its nodes, as one list.
+"""Merges the findings of all nodes of the cluster into one list.
 
 If three nodes report that web1 is down, the findings have the same id, and become one that lists
 all three nodes. "This node" in another node's text is replaced by that node's name.

@@ -32,10 +32,10 @@ from meshlb.core.monitoring.webhook_outbox import Notice, Outbox, PostFailure, S
 from meshlb.errors import AdminError
 from meshlb.logs.bugs import report_bug
 from meshlb.model import NodeName
+from meshlb.monitoring.findings.cluster_findings import PASSING_KINDS, PASSING_S, ClusterFindings
 from meshlb.monitoring.findings.dead_backends import summed_up
 from meshlb.monitoring.findings.earlier_releases import still_open, unless_posted
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, FindingType
-from meshlb.monitoring.findings.verdict import PASSING_KINDS, PASSING_S, ClusterVerdict
 from meshlb.monitoring.history_files import HistoryFile
 from meshlb.monitoring.messages.formats import BUNDLE_BYTES_MAX, body_of, firing_alerts, fitting
 from meshlb.monitoring.messages.webhook_messages import (
@@ -109,12 +109,17 @@ class Webhook:
         self,
         mesh: Mesh,
         reloader: Reloader,
-        verdict: ClusterVerdict,
+        cluster_findings: ClusterFindings,
         file: HistoryFile,
         saved: list[Any],
     ) -> None:
         """Continue with the `saved` rows of `file`."""
-        self._mesh, self._reloader, self._verdict, self._file = mesh, reloader, verdict, file
+        self._mesh, self._reloader, self._cluster_findings, self._file = (
+            mesh,
+            reloader,
+            cluster_findings,
+            file,
+        )
         cluster = reloader.settings.cluster.name if reloader.settings.cluster else None
         self._source = Source(cluster, self._mesh.name)
         self._outbox = Outbox(mesh.name, trio.current_time())
@@ -132,7 +137,7 @@ class Webhook:
         self._unusable, self._failure, self._failing_since = "", "", math.inf
         self._mesh.broadcasts.handle(WEBHOOK, self._receive, gone=self._lose)
         self._mesh.best_effort.watch(opened=self._send_all, closed=self._lose)
-        verdict.subscribe(self._observe)
+        cluster_findings.subscribe(self._observe)
 
     @property
     def _settings(self) -> WebhookSettings | None:
@@ -175,7 +180,7 @@ class Webhook:
 
     def _has_news(self) -> bool:
         return trio.current_time() >= self._outbox.observe_at or any(
-            each.id not in self._observed for each in self._verdict.current()
+            each.id not in self._observed for each in self._cluster_findings.current()
         )
 
     async def run(self) -> None:

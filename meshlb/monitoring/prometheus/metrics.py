@@ -22,7 +22,7 @@ from meshlb.logs import log_output
 from meshlb.logs.bugs import bugs
 from meshlb.model import BackendState
 from meshlb.monitoring.facts.client_outcomes import client_outcomes
-from meshlb.monitoring.findings.verdict import ClusterVerdict
+from meshlb.monitoring.findings.cluster_findings import ClusterFindings
 from meshlb.monitoring.prometheus.exposition import MetricFamily, Numbers, collect, process_usage
 from meshlb.monitoring.status import StatusSources, members_by_state, sync_views
 from meshlb.node.config.parts import ConfigParts
@@ -272,18 +272,20 @@ STATUS_CLASSES: Final = range(1, 6)
 
 def current_metrics(
     own: StatusSources,
-    verdict: ClusterVerdict,
+    cluster_findings: ClusterFindings,
     rebalancer: rebalancing.Rebalancer,
     lost_clients: LostClients,
 ) -> Iterator[Metric]:
     """Return all metrics with their current values."""
     return collect(
         FAMILIES,
-        _numbers(own, verdict) | _of_program(own, rebalancer) | _of_addresses(own, lost_clients),
+        _numbers(own, cluster_findings)
+        | _of_program(own, rebalancer)
+        | _of_addresses(own, lost_clients),
     )
 
 
-def _numbers(own: StatusSources, verdict: ClusterVerdict) -> dict[str, Numbers]:
+def _numbers(own: StatusSources, cluster_findings: ClusterFindings) -> dict[str, Numbers]:
     counted = own.serving.counters()
     return {
         "meshlb_finding": [
@@ -297,7 +299,7 @@ def _numbers(own: StatusSources, verdict: ClusterVerdict) -> dict[str, Numbers]:
                 ),
                 1,
             )
-            for it in verdict.current(names_this_node=True)
+            for it in cluster_findings.current(names_this_node=True)
         ],
         **_of_workers(own.serving),
         "meshlb_limit_reached": [((each.limit, each.where), 1) for each in own.limits.view()],

@@ -3,9 +3,9 @@
 from types import SimpleNamespace
 from typing import Any
 
+from meshlb.monitoring.findings.cluster_findings import ClusterFindings
 from meshlb.monitoring.findings.finding import ERROR, Finding, Wording
 from meshlb.monitoring.findings.finding_reports import FindingReports
-from meshlb.monitoring.findings.verdict import ClusterVerdict
 
 FULL = Finding(ERROR, "disk", Wording("The disk is full"))
 
@@ -29,9 +29,9 @@ class Echo:
             self.receive("b", topic.unpack(self.payloads[-1]))
 
 
-def verdict_with(echo: Echo, members: Any = ()) -> ClusterVerdict:
+def verdict_with(echo: Echo, members: Any = ()) -> ClusterFindings:
     overrides = SimpleNamespace(settings=lambda _: [])
-    return ClusterVerdict(
+    return ClusterFindings(
         SimpleNamespace(
             name="a",
             broadcasts=echo,

@@ -9,9 +9,9 @@ import trio
 from trio.testing import MockClock
 
 from meshlb.model import Address, MemberState
+from meshlb.monitoring.findings.cluster_findings import KEPT_OF_A_KIND_MAX, SHARED_OF_A_KIND_MAX
 from meshlb.monitoring.findings.finding import ERROR, Finding, Incident, Wording
 from meshlb.monitoring.findings.finding_reports import DETAILS_EVERY_S, FINDINGS, PAGES_MAX, STALE_S
-from meshlb.monitoring.findings.verdict import KEPT_OF_A_KIND_MAX, SHARED_OF_A_KIND_MAX
 from meshlb.views import iso_time
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.topics import pack

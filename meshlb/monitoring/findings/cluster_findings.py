@@ -1,6 +1,6 @@
 """The findings of the whole cluster, as this node knows them.
 
-Every node has a `ClusterVerdict` from its start, even a witness that has not loaded its admin API.
+Every node has a `ClusterFindings` from its start, even a witness that has not loaded its admin API.
 """
 
 import time
@@ -42,7 +42,7 @@ OUTDATED: Final = FindingType(
 )
 
 
-class ClusterVerdict:
+class ClusterFindings:
     """Merges this node's findings with those of the other members, and applies mutes."""
 
     def __init__(self, mesh: Mesh) -> None:
