@@ -2,8 +2,8 @@
 
 Members agree on each value separately. So a commit first writes a *claim* into each value that it
 changes: the old value, the new value, and the name of the commit. Then it has the members agree on
-one more value, its *verdict*. After that, the new values are in force. A node that finds a claim
-asks for the verdict. If there is none for some time, because the node of the commit has failed, it
+one more value, its decision. After that, the new values are in force. A node that finds a claim
+asks for the decision. If there is none for some time, because the node of the commit has failed, it
 decides that nothing was changed.
 
 Commands read values through `Commits`, which resolves claims, so they never see one.
@@ -47,16 +47,16 @@ CLAIM_VERSION: Final = 16
 _CLAIM_PREFIX: Final = bytes([0x93, CLAIM_VERSION])
 """The first bytes of every claim: a list of three items, and this version."""
 
-VERDICT_PREFIX: Final = b"\xff"
-"""The first byte of the keys of verdicts; no database has this number."""
+DECISION_PREFIX: Final = b"\xff"
+"""The first byte of the keys of decisions; no database has this number."""
 
 CLAIM_S_MAX: Final = 3.0
-"""How long a node waits for the verdict on a claim before it aborts the commit."""
+"""How long a node waits for the decision on a claim before it aborts the commit."""
 
 ABORTED_TTL_S: Final = 3600
-"""How long the verdict on a commit that was aborted is kept.
+"""How long the decision on a commit that was aborted is kept.
 
-The committing node may only be stalled, and must find the verdict when it resumes.
+The committing node may only be stalled, and must find the decision when it resumes.
 """
 
 BATCH_MAX: Final = 512
@@ -72,8 +72,8 @@ A later commit changes fewer at a time. The limit is below that of consensus, so
 request is refused.
 """
 
-VERDICTS_MAX: Final = 4_096
-"""Verdicts that a node caches; it asks for others."""
+DECISIONS_MAX: Final = 4_096
+"""Decisions that a node caches; it asks for others."""
 
 PAUSE_S_MAX: Final = 0.008
 """The longest pause before a claim is checked again."""
@@ -99,7 +99,7 @@ class _UndecidedError(MeshlbError):
 
 @dataclass(frozen=True, slots=True)
 class _Job:
-    """A change that waits for the verdict on a claim."""
+    """A change that waits for the decision on a claim."""
 
     change: Change[Any]
     take: Callable[[Any], None]
@@ -123,9 +123,9 @@ class Commits(ValueLayer[SharedValues]):
 
     def __init__(self, values: SharedValues) -> None:
         super().__init__(values)
-        self._verdicts = RecentCache[bytes, bool](VERDICTS_MAX, unused_s=UNUSED_S)
+        self._decisions = RecentCache[bytes, bool](DECISIONS_MAX, unused_s=UNUSED_S)
         self._first_seen_at: dict[bytes, float] = {}
-        """When this node first found a claim of each commit that has no verdict."""
+        """When this node first found a claim of each commit that has no decision."""
         self._waiting: dict[bytes, deque[_Job]] = {}
         """The waiting changes by key, in their order."""
         self._releasing: set[trio.Event] = set()
@@ -185,22 +185,22 @@ class Commits(ValueLayer[SharedValues]):
         """Return the value that `stored` stands for if it is a claim, or else `stored` itself.
 
         Raises:
-            _UndecidedError: this node does not know the verdict on the claim.
+            _UndecidedError: this node does not know the decision on the claim.
         """
         if not stored.data.startswith(_CLAIM_PREFIX):
             return stored
         claim = _unpacked(stored)
-        verdict = self._verdicts.get(claim.commit)
-        if verdict is None:
+        decision = self._decisions.get(claim.commit)
+        if decision is None:
             raise _UndecidedError(claim.commit)
-        value = claim.after if verdict else claim.before
+        value = claim.after if decision else claim.before
         return None if value is None or is_past(value.expires_at_ms, self.clock_ms()) else value
 
     async def _retry_waiting(self, key: bytes, commit: bytes) -> None:
-        """Resume the changes of `key` once the commit has a verdict, or the claim is gone."""
+        """Resume the changes of `key` once the commit has a decision, or the claim is gone."""
         error: Exception | None = None
         try:
-            await self._look_for_verdict(commit)
+            await self._ask_for_decision(commit)
         except ValuesError as refusal:
             error = refusal
         except Exception as bug:
@@ -214,29 +214,29 @@ class Commits(ValueLayer[SharedValues]):
                 else:
                     job.take(error)
 
-    async def _look_for_verdict(self, commit: bytes) -> None:
-        """Ask for the verdict once. A change that finds the claim again afterwards asks again."""
+    async def _ask_for_decision(self, commit: bytes) -> None:
+        """Ask for the decision once. A change that finds the claim again afterwards asks again."""
         now = trio.current_time()
         is_late = now > self._first_seen_at.setdefault(commit, now) + CLAIM_S_MAX
         decide = self._proposing(_ABORTED) if is_late else _read
-        verdict = await self._values.change(VERDICT_PREFIX + commit, decide)
-        if verdict is None:
+        decision = await self._values.change(DECISION_PREFIX + commit, decide)
+        if decision is None:
             await trio.sleep(random.uniform(PAUSE_S_MAX / 8, PAUSE_S_MAX))
         else:
-            self._cache_verdict(commit, is_done=verdict.data == _DONE)
-        empty_if_over(self._first_seen_at, VERDICTS_MAX)
+            self._cache_decision(commit, is_done=decision.data == _DONE)
+        empty_if_over(self._first_seen_at, DECISIONS_MAX)
 
-    def _cache_verdict(self, commit: bytes, *, is_done: bool) -> None:
+    def _cache_decision(self, commit: bytes, *, is_done: bool) -> None:
         self._first_seen_at.pop(commit, None)
-        self._verdicts.put(commit, is_done)
+        self._decisions.put(commit, is_done)
 
     def _proposing(self, proposal: bytes) -> Change[Value]:
-        """Return a change that gives a commit this verdict, unless it has one."""
+        """Return a change that gives a commit this decision, unless it has one."""
         expires_at_ms = 0 if proposal == _DONE else self.clock_ms() + ABORTED_TTL_S * 1_000
 
         def decide(present: Value | None) -> tuple[Value | None, Value]:
-            verdict = Value(proposal, expires_at_ms) if present is None else present
-            return verdict, verdict
+            decision = Value(proposal, expires_at_ms) if present is None else present
+            return decision, decision
 
         return decide
 
@@ -291,7 +291,7 @@ class Commits(ValueLayer[SharedValues]):
         changed = {key: value for key, value in after.items() if value is not seen[key].answer}
         only_read = [key for key in seen if key not in changed]
         claimed = [key for key, (_, version) in seen.items() if version is None]
-        # A read-only or single-key transaction needs no verdict, unless it has claimed keys.
+        # A read-only or single-key transaction needs no decision, unless it has claimed keys.
         if not changed and not claimed:
             return len(only_read) == 1 or await self._are_unchanged(commit, only_read, seen)
         if len(seen) == 1 and not claimed:
@@ -351,13 +351,13 @@ class Commits(ValueLayer[SharedValues]):
 
     async def _conclude(self, commit: bytes) -> bool:
         """Complete a commit whose claims are all written; return False if it was aborted."""
-        # Complete it even if the client has left: others wait for the verdict, and write after it.
+        # Complete it even if the client has left: others wait for the decision, and write after it.
         token = ASKER.set(None)
         try:
-            verdict = await self._values.change(VERDICT_PREFIX + commit, self._proposing(_DONE))
+            decision = await self._values.change(DECISION_PREFIX + commit, self._proposing(_DONE))
         finally:
             ASKER.reset(token)
-        return verdict.data == _DONE
+        return decision.data == _DONE
 
     async def _compare_and_set(
         self, commit: bytes, seen: _ReadSet, values: Mapping[bytes, Value | None]
@@ -410,7 +410,7 @@ class Commits(ValueLayer[SharedValues]):
 
     def release_claims_soon(self, commit: bytes, keys: Sequence[bytes], *, is_done: bool) -> None:
         """Replace the claims of a commit with values, in a task of its own."""
-        self._cache_verdict(commit, is_done=is_done)
+        self._cache_decision(commit, is_done=is_done)
         end = trio.Event()
         self._releasing.add(end)
         trio.lowlevel.spawn_system_task(
@@ -420,7 +420,7 @@ class Commits(ValueLayer[SharedValues]):
     async def _release_claims(
         self, commit: bytes, keys: Sequence[bytes], is_done: bool, end: trio.Event
     ) -> None:
-        """Replace claims with values, and then delete the verdict, which nobody needs any more."""
+        """Replace claims with values, and then delete the decision, which nobody needs any more."""
 
         def release(present: Value | None) -> tuple[Value | None, bool]:
             if present is not None and present.data.startswith(_CLAIM_PREFIX):
@@ -432,9 +432,9 @@ class Commits(ValueLayer[SharedValues]):
         try:
             await self._run_all([partial(self._values.change_soon, key, release) for key in keys])
             if is_done:
-                await self._values.change(VERDICT_PREFIX + commit, lambda present: (None, None))
+                await self._values.change(DECISION_PREFIX + commit, lambda present: (None, None))
         except ValuesError:
-            pass  # The verdict stays, for nodes that find one of the claims.
+            pass  # The decision stays, for nodes that find one of the claims.
         except Exception:
             report_bug(
                 "Redis server",
