@@ -157,12 +157,12 @@ class NameServer:
         if port in ECHOING_PORTS:
             self._count(DnsOutcome.IGNORED, client)
             return b""
-        verdict = self._limits.judge(client, trio.current_time())
-        if verdict is RateLimitAction.NOTHING:
+        action = self._limits.judge(client, trio.current_time())
+        if action is RateLimitAction.NOTHING:
             self._count(DnsOutcome.DROPPED, client)
             return b""
         return self._answer(
-            wire, client, by_tcp=False, is_too_much=verdict is RateLimitAction.BY_TCP
+            wire, client, by_tcp=False, is_too_much=action is RateLimitAction.BY_TCP
         )
 
     # TCP ---------------------------------------------------------------------------------

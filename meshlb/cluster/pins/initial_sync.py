@@ -260,7 +260,7 @@ class TableSync:
             others.sort(key=lambda member: replication.stuck[member.name])
         if not self._is_in_sync:
             self._warn_of_stalls(others)
-            verdict = judge(
+            decision = judge(
                 SyncSituation(
                     age_s=now - self._started_at - self._stood_still_s,
                     untried=self._join_attempts.left,
@@ -275,15 +275,15 @@ class TableSync:
                     gaps=replication.gaps,
                 )
             )
-            self.reason = self._stalled(verdict) or verdict.reason
-            if not verdict.reason:
+            self.reason = self._stalled(decision) or decision.reason
+            if not decision.reason:
                 self._is_in_sync = True
                 _log.info(
                     "this node is in sync with the cluster",
                     after_s=round(now - self._started_at, 3),
                 )
                 self._on_synced(now)
-            pull_from = verdict.pull_from
+            pull_from = decision.pull_from
         else:
             pull_from = gap_filler(
                 replication.gaps, [member for member in others if member.name in linked]
@@ -291,9 +291,9 @@ class TableSync:
         if pull_from is not None and replication.pulling_from is None:
             self._pins.pull(pull_from.name, is_synced=pull_from.synced)
 
-    def _stalled(self, verdict: SyncDecision) -> str:
+    def _stalled(self, decision: SyncDecision) -> str:
         """Return what to check if the pull from the awaited member has stalled; otherwise empty."""
-        member = verdict.waits_for
+        member = decision.waits_for
         if member is None or member.name not in self._pins.replication.stuck:
             return ""
         return f"connected to {member.name}, but nothing large arrives: check {MTU_CHECK}"

@@ -3,7 +3,7 @@
 After an upgrade, the old processes stay until those connections end, but are no longer in the
 cluster. So the current process acts for them, over a control channel to each: it keeps their
 pins alive, makes their claims, counts their connections at listeners and backends, checks their
-clients against the current access rules (a *verdict*), tells them when to end, and kills those that
+clients against the current access rules, tells them when to end, and kills those that
 do not. The messages are in `meshlb.workers.upgrade.control_channel`.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
@@ -92,7 +92,7 @@ class EarlierProcessRecord:
         logins: the terms on which its logged-in clients send further requests.
         answers: its latest answers, by the number of the query.
         lasting_clients: its tunnels and long requests by local address, as of its last answer.
-        needs_review: whether a slow password check has failed since its last verdicts.
+        needs_review: whether a slow password check has failed since its last decisions.
         gone_by: when it has to have exited, on the same clock; infinite until it is told to end.
     """
 
@@ -135,7 +135,7 @@ class EarlierProcessRecord:
         self.waiting = {str(at): int(count) for at, count in payload.get("waiting", {}).items()}
         self.logins = [LoginTerms(name, mark, _place(at)) for name, mark, at in payload["logins"]]
 
-    def revoke_verdicts(self) -> None:
+    def revoke_access_decisions(self) -> None:
         """Make the process have its clients checked against the access rules again soon."""
         self.needs_review = True
 
@@ -247,11 +247,16 @@ class EarlierProcesses:
                 queries = unpack_queries(payload["questions"])
                 self._nursery.start_soon(run_once, _PART, self._answer, process, queries)
             case "judge":
-                verdicts = [
-                    judge(self._plane, listener, Admission.unpack(packed), process.revoke_verdicts)
+                access_decisions = [
+                    judge(
+                        self._plane,
+                        listener,
+                        Admission.unpack(packed),
+                        process.revoke_access_decisions,
+                    )
                     for listener, packed in payload["admissions"]
                 ]
-                process.channel.put("verdicts", verdicts=verdicts)
+                process.channel.put("verdicts", verdicts=access_decisions)
             case "answer":
                 number = int(payload["number"])
                 keep_newest(process.answers, number, bool(payload["is_busy"]), ANSWERS_MAX)

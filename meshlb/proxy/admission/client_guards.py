@@ -281,9 +281,9 @@ class Guards:
         A password whose hash has changed takes a while to check. Its request is admitted meanwhile,
         and `refuse_later` is called if the password is wrong.
         """
-        verdict = self._judge_request(admission)
-        if isinstance(verdict, bool):
-            return verdict
+        decision = self._judge_request(admission)
+        if isinstance(decision, bool):
+            return decision
         if not self._undecided:
             self._context.nursery.start_soon(keep_running, "access rules", self._check_passwords)
         self._undecided[admission, refuse_later] = None
@@ -295,15 +295,15 @@ class Guards:
             admission, refuse = next(iter(self._undecided))
             await trio.lowlevel.checkpoint()
             with Contained("access rules") as check:
-                while isinstance(verdict := self._judge_request(admission), PasswordCheck):
+                while isinstance(decision := self._judge_request(admission), PasswordCheck):
                     try:
-                        await verdict.users.check(
-                            verdict.credentials, self._context.reactor.scheduler
+                        await decision.users.check(
+                            decision.credentials, self._context.reactor.scheduler
                         )
                     except UpstreamError:
                         await trio.sleep(BUSY_S)
             self._context.reactor.catch_up()
-            if check.has_failed or not verdict:
+            if check.has_failed or not decision:
                 with Contained("access rules") as refusal:
                     refuse()
                 if refusal.has_failed:  # Try the other clients first.

@@ -135,12 +135,12 @@ class ServiceLogin:
     async def decide(self, login: LoginRequest) -> LoginDecision | None:
         """Ask the service; see `RouteLogin`."""
         path, mark, query = login.request.target.partition(b"?")
-        verdict: LoginDecision | None = None
+        login_decision: LoginDecision | None = None
         for reading in readings(path):
-            verdict = await self._decide(login, reading + mark + query)
-            if verdict is None or verdict.status:
+            login_decision = await self._decide(login, reading + mark + query)
+            if login_decision is None or login_decision.status:
                 break
-        return verdict
+        return login_decision
 
     async def _decide(self, login: LoginRequest, target: bytes) -> LoginDecision | None:
         """Do as `decide`, for one reading of the requested path."""

@@ -96,38 +96,38 @@ class DelegatedGuards(Guards):
 
     Attributes:
         queries: the admissions that have to be judged.
-        verdicts: the result of `judge` for each admission.
+        access_decisions: the result of `judge` for each admission.
     """
 
     def __init__(self, listener: StreamListener) -> None:
         super().__init__(listener.context, listener.tls)
         self.queries: set[Admission] = set()
-        self.verdicts: dict[Admission, Sequence[Any]] = {}
+        self.access_decisions: dict[Admission, Sequence[Any]] = {}
 
     def admit_connection(self, admission: Admission) -> bool:
-        """Return the new process's verdict on the connection; True until there is one."""
-        return bool(self._verdict(admission)[0])
+        """Return the new process's decision on the connection; True until there is one."""
+        return bool(self._access_decision(admission)[0])
 
     def admit_request(self, admission: Admission, refuse_later: Callable[[], None]) -> bool:
-        """Return the new process's verdict on the request; True until there is one."""
-        return bool(self._verdict(admission)[1])
+        """Return the new process's decision on the request; True until there is one."""
+        return bool(self._access_decision(admission)[1])
 
     def pools_for(self, admission: Admission) -> Sequence[str]:
         """Return the pools that the new process has named; releases up to 0.6.1 name none."""
-        verdict = self._verdict(admission)
-        return list(verdict[2]) if len(verdict) > 2 else ()
+        access_decision = self._access_decision(admission)
+        return list(access_decision[2]) if len(access_decision) > 2 else ()
 
-    def _verdict(self, admission: Admission) -> Sequence[Any]:
-        verdict = self.verdicts.get(admission)
-        if verdict is None:
+    def _access_decision(self, admission: Admission) -> Sequence[Any]:
+        access_decision = self.access_decisions.get(admission)
+        if access_decision is None:
             self.queries.add(admission)
-        return verdict or (True, True)
+        return access_decision or (True, True)
 
 
 def judge(
     plane: DataPlane, listener: str, admission: Admission, revoke: Callable[[], None]
 ) -> tuple[bool, bool, Sequence[str]]:
-    """Return the verdict of `plane` for `DelegatedGuards`; a removed listener refuses nobody.
+    """Return the decision of `plane` for `DelegatedGuards`; a removed listener refuses nobody.
 
     `revoke` is called if the client's password later turns out to be wrong.
     """
@@ -235,10 +235,10 @@ class StayingConnections:
 
     # Access rules
 
-    def forget_verdicts(self) -> None:
+    def forget_access_decisions(self) -> None:
         """Have every client checked again, because the access rules may have changed."""
         for guards in self._guards.values():
-            guards.verdicts.clear()
+            guards.access_decisions.clear()
         self.review()
 
     def review(self) -> None:
@@ -253,8 +253,10 @@ class StayingConnections:
             self._guards[name].queries.remove(admission)
         return taken
 
-    def note_verdict(self, listener: str, admission: Admission, verdict: Sequence[Any]) -> None:
+    def note_access_decision(
+        self, listener: str, admission: Admission, access_decision: Sequence[Any]
+    ) -> None:
         """Store the answer to a query; `review` acts on it."""
         guards = self._guards[listener]
-        guards.verdicts[admission] = verdict
+        guards.access_decisions[admission] = access_decision
         guards.queries.discard(admission)

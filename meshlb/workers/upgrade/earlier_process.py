@@ -7,7 +7,7 @@ reports begin when it stops accepting clients, while the upgrade may still fail.
 
 `pause` starts `run`, which reports during the handover. Then the caller either calls `give_up`, or
 `linger`, after which `_serve_rest` runs until the last connection has ended. An *admission* is what
-access rules know about a client, and a *verdict* is the current process's decision on it.
+access rules know about a client.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -113,7 +113,7 @@ class EarlierProcess:
         self._is_reviewed = False
         self._renew_at = -math.inf
         self._asked: deque[list[tuple[str, Admission]]] = deque()
-        """The batches of (listener, admission) that wait for verdicts."""
+        """The batches of (listener, admission) that wait for decisions."""
         self._has_refusals = False
         self._scope = trio.CancelScope()
         self._stops = trio.Event()
@@ -171,7 +171,7 @@ class EarlierProcess:
         )
         self._since = trio.current_time()
         self._lingering.stand_down()
-        self._lingering.forget_verdicts()
+        self._lingering.forget_access_decisions()
         self._greet()
         self._nursery.start_soon(self._drain_when_told)
         self._nursery.start_soon(run_once, PART, _give_memory_back)
@@ -294,12 +294,12 @@ class EarlierProcess:
                 if not (self._is_reviewed or payload.get("answers_questions")):
                     self._plane.table.ask_again(is_unheard=True)
                 self._is_reviewed = True
-                self._lingering.forget_verdicts()
+                self._lingering.forget_access_decisions()
                 self._ask()
             case "pins":
                 note_answers(self._plane.table, payload["answers"])
             case "verdicts":
-                self._note_verdicts(payload["verdicts"])
+                self._note_access_decisions(payload["verdicts"])
             case "dismiss":
                 logins = self._lingering.logins()
                 for listener, fingerprint, place in payload["logins"]:
@@ -343,11 +343,13 @@ class EarlierProcess:
         name = None if backend is None else backend.name
         self._plane.cut_offs.reset_connections(CutOffServer(place.pool, name, place.address, ips))
 
-    def _note_verdicts(self, verdicts: Sequence[Sequence[Any]]) -> None:
-        for (listener, admission), verdict in zip(self._asked.popleft(), verdicts, strict=True):
-            self._lingering.note_verdict(listener, admission, verdict)
-            # A verdict begins with (connection admitted, request admitted).
-            self._has_refusals = self._has_refusals or not all(verdict[:2])
+    def _note_access_decisions(self, access_decisions: Sequence[Sequence[Any]]) -> None:
+        for (listener, admission), access_decision in zip(
+            self._asked.popleft(), access_decisions, strict=True
+        ):
+            self._lingering.note_access_decision(listener, admission, access_decision)
+            # A decision begins with (connection admitted, request admitted).
+            self._has_refusals = self._has_refusals or not all(access_decision[:2])
         if self._plane.tunnels.rooms.places:  # Their routes may lead to other pools now.
             self._has_refusals = True
         self._ask()
