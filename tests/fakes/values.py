@@ -56,7 +56,7 @@ class ValuesInMemory(SharedValues):
         return time.time_ns() // 1_000_000
 
     may_divide = True
-    is_lasting = True
+    is_final = True
 
     def delete_hidden(self, key: bytes) -> None:
         """Do nothing, because the time is never a guess here."""

@@ -143,8 +143,8 @@ SIGNS_S: Final = 0.25
 A client that has left meanwhile may have retried elsewhere, so its queued writes are refused; see
 `meshlb.redis.clients.liveness`."""
 
-LASTING_AFTER_S: Final = 2.0
-"""How long after the majority returns `is_lasting` stays false: until then, an answer may still
+FINAL_AFTER_S: Final = 2.0
+"""How long after the majority returns `is_final` stays false: until then, an answer may still
 rest on provisional data from the time without a majority."""
 
 UNSENT_MAX: Final = 65_536
@@ -430,7 +430,7 @@ class ReplicatedValues(Machine[Effect]):
             ValuesError: too few members answer, or this member does not have all keys.
         """
         upto, machine = await self.sync_keys(after, RANGE_KEYS_MAX), self.machine
-        if machine.abstains or machine.is_alone or not (machine.has_all and self.is_lasting):
+        if machine.abstains or machine.is_alone or not (machine.has_all and self.is_final):
             keys = self.keys(after, RANGE_KEYS_MAX, upto)
             upto = keys[-1] if len(keys) == RANGE_KEYS_MAX else upto
             return ValueRange([(key, None) for key in keys], upto)
@@ -488,9 +488,9 @@ class ReplicatedValues(Machine[Effect]):
         return self.machine.is_alone
 
     @property
-    def is_lasting(self) -> bool:
+    def is_final(self) -> bool:
         """Whether answers are final, so that no majority can override them later."""
-        return self.clock() >= self._alone_at + LASTING_AFTER_S and not self.frame.is_guess
+        return self.clock() >= self._alone_at + FINAL_AFTER_S and not self.frame.is_guess
 
     def _refusal(self, key: bytes) -> ValuesError | None:
         if not 1 <= len(key) <= KEY_BYTES_MAX:

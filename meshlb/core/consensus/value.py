@@ -213,7 +213,7 @@ class SharedValues(Protocol):
         """Whether all members can read a key whose elements are split among several values."""
 
     @property
-    def is_lasting(self) -> bool:
+    def is_final(self) -> bool:
         """Whether answers are final; otherwise a majority may have newer values later."""
 
     def known(self, key: bytes) -> Value | None:

@@ -190,7 +190,7 @@ class Parts:
 
         async def store_one(name: bytes) -> None:
             content = rewriting.contents[name]
-            if not self._values.is_lasting:
+            if not self._values.is_final:
                 self._passing.add(name)
             if isinstance(name, ChunkName):
                 expires_at_ms = self._values.clock_ms() + (CHUNK_S + CHUNK_MARGIN_S) * 1_000
@@ -225,7 +225,7 @@ class Parts:
 
         While this node is in a minority, parts that the majority may still refer to are kept.
         """
-        if self._values.is_lasting:
+        if self._values.is_final:
             self._passing.clear()
         else:
             names = self._passing.intersection(names)
@@ -240,7 +240,7 @@ class Parts:
         unused: set[bytes] = set()
         while True:
             await trio.sleep(SWEEP_S)
-            if not self._values.is_lasting:
+            if not self._values.is_final:
                 unused = set()
                 continue
             with suppress(MeshlbError):  # The next sweep or another node removes them.

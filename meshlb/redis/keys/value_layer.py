@@ -52,6 +52,6 @@ class ValueLayer(SharedValues, Generic[Below]):
         self._values.delete_hidden(key)
 
     @property
-    def is_lasting(self) -> bool:
+    def is_final(self) -> bool:
         """See `SharedValues`."""
-        return self._values.is_lasting
+        return self._values.is_final

@@ -141,7 +141,7 @@ async def test_a_minority_removes_no_part_to_which_the_majority_may_refer() -> N
     client = RedisClient(values)
     await client.ask("SADD", "s", *range(5_000))
     before = {key for key in values.stored if key.startswith(parts.PREFIX)}
-    values.is_lasting = False
+    values.is_final = False
     for start in range(5_000, 25_000, 5_000):
         await client.ask("SADD", "s", *range(start, start + 5_000))
     await client.ask("DEL", "s")

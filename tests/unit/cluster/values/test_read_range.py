@@ -83,7 +83,7 @@ async def two_of_three(folder: Path) -> AsyncIterator[tuple[Member, Member]]:
                 each.values.receive(PeerConnected(each.peer.name))
             while True:
                 await trio.sleep(0.01)
-                if all(it.values.machine.has_all and it.values.is_lasting for it in (a, b)):
+                if all(it.values.machine.has_all and it.values.is_final for it in (a, b)):
                     break
             yield a, b
 
