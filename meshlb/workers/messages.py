@@ -142,7 +142,7 @@ class CutAddresses(NamedTuple):
     delivery_s: float
 
 
-class CountLasting(NamedTuple):
+class CountLongLived(NamedTuple):
     """A query about tunnels and long requests; the worker answers `LastingClients`."""
 
 
@@ -420,7 +420,7 @@ Message = (
     | CloseAfterResponse
     | DrainAddresses
     | CutAddresses
-    | CountLasting
+    | CountLongLived
     | LastingClients
     | KeepConnections
     | CloseSurplus

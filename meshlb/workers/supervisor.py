@@ -213,10 +213,10 @@ class Supervisor:
         """Make all workers carry out a command, wait for them, and return the errors."""
         return await obey(dict.fromkeys(self.slots, (command, ())), timeout_s=timeout_s)
 
-    async def count_lasting(self, *, timeout_s: float) -> list[dict[str, int]]:
+    async def count_long_lived(self, *, timeout_s: float) -> list[dict[str, int]]:
         """Return the number of each worker's tunnels and long requests, by local IP address."""
-        await obey(dict.fromkeys(self.slots, (messages.CountLasting(), ())), timeout_s=timeout_s)
-        return [slot.lasting_clients for slot in self.slots if slot.channel is not None]
+        await obey(dict.fromkeys(self.slots, (messages.CountLongLived(), ())), timeout_s=timeout_s)
+        return [slot.long_lived_clients for slot in self.slots if slot.channel is not None]
 
     def _receive_news(self, sender: WorkerSlot, news: messages.News) -> None:
         match news:

@@ -314,8 +314,8 @@ class Worker:
                 self._nursery.start_soon(
                     run_once, "upgrade", handover.receive_connections, self._plane, channel
                 )
-            case messages.CountLasting():
-                self._nursery.start_soon(self._report_lasting, self._command_number)
+            case messages.CountLongLived():
+                self._nursery.start_soon(self._report_long_lived, self._command_number)
             case messages.CommandNumber(number):
                 self._command_number = number
             case _ if isinstance(message, control.Notice):
@@ -372,10 +372,10 @@ class Worker:
             self._apply_states(found.backends)
         self._channel.put(messages.Applied(found.serial))
 
-    async def _report_lasting(self, number: int) -> None:
+    async def _report_long_lived(self, number: int) -> None:
         counts: dict[str, int] = {}
         with Contained("workers"):
-            counts.update(await self._plane.clients.count_lasting(LONG_S))
+            counts.update(await self._plane.clients.count_long_lived(LONG_S))
         self._channel.put(messages.LastingClients(number, counts))
 
     async def _obey(self, number: int, command: control.Command, channels: list[FdChannel]) -> None:

@@ -81,7 +81,7 @@ class WorkerSlot:
         self._silent_ticks = self._disk_ticks = 0
         self._command_number = 0
         self.fault = ""
-        self.lasting_clients: dict[str, int] = {}
+        self.long_lived_clients: dict[str, int] = {}
         self.obeyed = trio.Event()
         self.turn = trio.Lock()
         self.tried = trio.Event()
@@ -188,7 +188,7 @@ class WorkerSlot:
         if isinstance(answer, messages.Done):
             self.fault = answer.fault
         else:
-            self.lasting_clients = answer.counts
+            self.long_lived_clients = answer.counts
         self.obeyed.set()
 
     def send_command(self, command: messages.Message, fds: Sequence[int]) -> None:

@@ -71,12 +71,12 @@ class AddressDrain:
             nursery.start_soon(partial(ask, "leave", cuts=True))
             await self._planes.carry_out(command, timeout_s=CUT_S_MAX)
 
-    async def count_lasting(self) -> Counter[str]:
+    async def count_long_lived(self) -> Counter[str]:
         """Return the number of tunnels and long requests at each IP address of this machine."""
-        counts = await self._planes.own.clients.count_lasting(LONG_S)
-        for of_worker in await self._planes.workers.count_lasting(timeout_s=FIND_S_MAX):
+        counts = await self._planes.own.clients.count_long_lived(LONG_S)
+        for of_worker in await self._planes.workers.count_long_lived(timeout_s=FIND_S_MAX):
             counts.update(of_worker)
         await self._earlier.ask("long", timeout_s=0, hosts=[], for_s=LONG_S, counts=True)
         for process in self._earlier.all:
-            counts.update(process.lasting_clients)
+            counts.update(process.long_lived_clients)
         return counts

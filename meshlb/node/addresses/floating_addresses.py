@@ -133,7 +133,7 @@ class _NodeClients:
         return self.serving.handover.is_paused or self.is_taking_over()
 
     async def least_used(self, hosts: Sequence[str]) -> str:
-        cuts = await self.serving.address_drain.count_lasting()
+        cuts = await self.serving.address_drain.count_long_lived()
         cuts.update(client.host for client in self.redis.clients_at(hosts))
         flows = await count_flows(self.serving.plane)
         # UDP flows only break a tie, because they continue at the next holder.

@@ -91,7 +91,7 @@ class EarlierProcessRecord:
         waiting: the number of its requests in the queue of each backend, by `pool/backend`.
         logins: the terms on which its logged-in clients send further requests.
         answers: its latest answers, by the number of the query.
-        lasting_clients: its tunnels and long requests by local address, as of its last answer.
+        long_lived_clients: its tunnels and long requests by local address, as of its last answer.
         needs_review: whether a slow password check has failed since its last decisions.
         gone_by: when it has to have exited, on the same clock; infinite until it is told to end.
     """
@@ -107,7 +107,7 @@ class EarlierProcessRecord:
         self.waiting: dict[str, int] = {}
         self.logins: list[LoginTerms] = []
         self.answers: dict[int, bool] = {}
-        self.lasting_clients: dict[str, int] = {}
+        self.long_lived_clients: dict[str, int] = {}
         self.gone_by = math.inf
         self.needs_review = False
 
@@ -260,7 +260,7 @@ class EarlierProcesses:
             case "answer":
                 number = int(payload["number"])
                 keep_newest(process.answers, number, bool(payload["is_busy"]), ANSWERS_MAX)
-                process.lasting_clients = payload.get("lasting", process.lasting_clients)
+                process.long_lived_clients = payload.get("lasting", process.long_lived_clients)
 
     async def _answer(self, process: EarlierProcessRecord, queries: dict[int, PinQuery]) -> None:
         await self._plane.accepting.wait()  # Before that, the table may not be in sync.

@@ -356,7 +356,7 @@ class ClientRegister:
         await self.in_turns(there, lambda each: tunnels.append(tunnel_of(each)))
         return [each for each in tunnels if each is not None]
 
-    async def count_lasting(self, so_long_s: float) -> Counter[str]:
+    async def count_long_lived(self, so_long_s: float) -> Counter[str]:
         """Count, by local address, the tunnels and the requests that have taken `so_long_s`."""
         self._reactor.catch_up()
         at = self._reactor.now - so_long_s

@@ -359,7 +359,7 @@ class EarlierProcess:
         is_busy = await clients.has_requests_for(payload["for_s"], payload["hosts"])
         answer = {"number": payload["number"], "is_busy": is_busy}
         if payload.get("counts"):
-            answer["lasting"] = dict(await clients.count_lasting(payload["for_s"]))
+            answer["lasting"] = dict(await clients.count_long_lived(payload["for_s"]))
         self._channel.put("answer", **answer)
 
     async def _leave(self, payload: dict[str, Any]) -> None:

@@ -89,7 +89,7 @@ async def test_clients_of_all_workers_go_before_an_address_moves(tmp_path, nurse
             await client.gone()
         serving.address_drain.keep_connections()
         clients = await clients_at_every_worker(team)
-        assert await serving.address_drain.count_lasting() == {}, (
+        assert await serving.address_drain.count_long_lived() == {}, (
             "a move costs idle clients nothing"
         )
         await serving.address_drain.cut_addresses([team.address.host], delivery_s=0)

@@ -159,7 +159,7 @@ async def test_a_websocket_in_an_http2_stream_is_at_the_address_of_its_connectio
         client = await Http2Client.at(rig)
         _, backend = await opened_websocket(rig, client)
         await eventually(lambda: len(rig.plane.tunnels) == 1)
-        assert await rig.plane.clients.count_lasting(PATIENCE_S) == {"127.0.0.2": 1}
+        assert await rig.plane.clients.count_long_lived(PATIENCE_S) == {"127.0.0.2": 1}
         await cut_addresses(rig.plane, ["127.0.0.2"], delivery_s=0)
         await backend.gone()
 
@@ -190,7 +190,7 @@ async def test_a_tcp_connection_is_reset_at_both_ends_only_with_its_own_address(
     async with tcp(tmp_path) as rig:
         client, backend = await tcp_tunnel(rig)
         owned = rig.plane.tunnels.owned.count
-        assert await rig.plane.clients.count_lasting(PATIENCE_S) == {"127.0.0.1": 1}
+        assert await rig.plane.clients.count_long_lived(PATIENCE_S) == {"127.0.0.1": 1}
         await cut_addresses(rig.plane, ["127.0.0.2"], delivery_s=0)
         rig.plane.backend_closing.close(rig.backend(), 0, {b"another key"})
         assert rig.plane.tunnels.owned.count == owned, "it keeps the fast path"
@@ -246,7 +246,7 @@ async def test_a_udp_flow_is_found_by_the_address_that_its_client_sends_to(tmp_p
             owned = rig.plane.listeners.current[0].clients.owned
             owned_before = len(owned)
             assert await count_flows(rig.plane) == {host: 1}
-            assert await rig.plane.clients.count_lasting(0) == {}
+            assert await rig.plane.clients.count_long_lived(0) == {}
             await cut_addresses(rig.plane, [host], delivery_s=0)
             await end_flows(rig.plane, ["127.0.0.3"])
             rig.plane.backend_closing.close(rig.backend(), 0, {b"another key"})
