@@ -163,7 +163,7 @@ class IngressController:
         if self._settings.config_map is not None:
             name = Name(*self._settings.config_map.split("/"))
             mirror.retained.add((config_map_named(name.name), name))
-        mirror.lasting.update(scopes)
+        mirror.permanent.update(scopes)
         mirror.follow(scopes)
 
     @property

@@ -228,7 +228,7 @@ class Mirror:
         listeners: called for each object that is added, changed or removed, just before that. If
             one fails, all are called again after the next list.
         on_unlisted: called when the result of `unlisted` may have changed.
-        lasting: the collections that are followed for as long as the node runs.
+        permanent: the collections that are followed for as long as the node runs.
         retained: the objects whose last version stays when they are deleted, also on the disk.
         deleted: those of them that no longer exist.
     """
@@ -239,7 +239,7 @@ class Mirror:
         self._folder = folder
         self.listeners: list[Listener] = []
         self.on_unlisted: Callable[[], None] = lambda: None
-        self.lasting: set[WatchScope] = set()
+        self.permanent: set[WatchScope] = set()
         self.retained: set[tuple[Kind, Name]] = set()
         self.deleted: set[tuple[Kind, Name]] = set()
         self._collections: dict[WatchScope, MirroredCollection] = {}
@@ -314,8 +314,8 @@ class Mirror:
         return list(found.values())
 
     def forget(self, scopes: Iterable[WatchScope]) -> None:
-        """Stop following these collections, unless they are `lasting`."""
-        for scope in set(scopes) - self.lasting:
+        """Stop following these collections, unless they are `permanent`."""
+        for scope in set(scopes) - self.permanent:
             if (collection := self._collections.pop(scope, None)) is not None:
                 collection.task_cancel.cancel()
                 self._replace(collection, {})
@@ -564,7 +564,7 @@ class Mirror:
         A node that is refused a kind in all namespaces stays unready: it would replace a good one.
         """
         kind = collection.kind
-        return (kind, collection.namespace) in self.lasting and (
+        return (kind, collection.namespace) in self.permanent and (
             kind is INGRESS_CLASSES
             or any(each.kind is kind and each.heard_at for each in self._collections.values())
         )

@@ -143,7 +143,7 @@ class GatewayServices:
         self._round_errors: list[str] = []
         """The errors that the round in progress has met so far."""
         self.fault = ""
-        mirror.lasting.add((SERVICES, self._model.namespace))
+        mirror.permanent.add((SERVICES, self._model.namespace))
         mirror.follow([(SERVICES, self._model.namespace)])
 
     async def run(self, gateways: Callable[[], Mapping[Name, Gateway] | None]) -> None:

@@ -162,8 +162,8 @@ def permanent_among(
     `there` are all addresses that the machine has now.
     """
     hosts = {address.ip for address in floating}
-    lasting = [each for each in there if not each.is_leased]
-    primaries = [each for each in lasting if each.has_network and each.is_dependable]
+    unleased = [each for each in there if not each.is_leased]
+    primaries = [each for each in unleased if each.has_network and each.is_dependable]
 
     def stays_without(other: InterfaceAddress, listed: InterfaceAddress) -> bool:
         if other.address.ip not in hosts:
@@ -174,25 +174,25 @@ def permanent_among(
 
     permanent = (
         str(each.address.ip)
-        for each in lasting
+        for each in unleased
         if each.address.ip in hosts
         and not any(
-            _replaces(other, each, lasting) and stays_without(other, each) for other in primaries
+            _replaces(other, each, unleased) and stays_without(other, each) for other in primaries
         )
     )
     return list(dict.fromkeys(permanent))
 
 
 def _replaces(
-    other: InterfaceAddress, listed: InterfaceAddress, lasting: Sequence[InterfaceAddress]
+    other: InterfaceAddress, listed: InterfaceAddress, unleased: Sequence[InterfaceAddress]
 ) -> bool:
-    """Return whether `other` keeps the machine in the network of `listed`; both are `lasting`."""
+    """Return whether `other` keeps the machine in the network of `listed`; both are `unleased`."""
     if listed.address.ip not in other.address.network:
         return False
     if other.interface == listed.interface:
         # The kernel lists an interface's primary IPv4 addresses oldest first. A wider network that
         # was there first is the machine's own; a later one is a slip in a copy's prefix.
-        is_older = listed.address.version == 4 and lasting.index(listed) < lasting.index(other)
+        is_older = listed.address.version == 4 and unleased.index(listed) < unleased.index(other)
         is_wider = listed.address.network.prefixlen < other.address.network.prefixlen
         return not (is_older and is_wider)
     # keepalived may use a separate interface. But an interface's routes go with its last address.
@@ -203,7 +203,7 @@ def _replaces(
             and each.address.version == listed.address.version
             and each.address.ip != listed.address.ip
             and not each.address.ip.is_link_local
-            for each in lasting
+            for each in unleased
         )
     is_stale = listed.is_connected and not other.is_connected
     return other.address.ip in listed.address.network and not (listed.has_default_route or is_stale)

@@ -34,7 +34,7 @@ EVERYWHERE: list[WatchScope] = [(INGRESSES, ""), (INGRESS_CLASSES, "")]
 @asynccontextmanager
 async def mirrored(server: FakeApiServer, places: list[WatchScope]) -> AsyncIterator[Mirror]:
     mirror = Mirror(server, None)
-    mirror.lasting.update(places)
+    mirror.permanent.update(places)
     mirror.follow(places)
     async with running_tasks(mirror.run):
         yield mirror
