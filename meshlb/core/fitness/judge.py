@@ -4,11 +4,11 @@ Suppose this node's disk is full and another's is not. This node gives up servin
 resumes a minute after its disk has recovered. If all disks are full, nothing moves.
 
 Such a job is a *duty*; `checks` says which duties a failing check *costs*. A
-node that holds a duty is *fit* if none of its failing checks costs that duty. The *calm* is a
-hold-down time: `CALM_S`, doubled by each relapse up to `CALM_S_MAX`.
+node that holds a duty is *fit* if none of its failing checks costs that duty. The hold-down time is
+`HOLD_DOWN_S`, doubled by each relapse up to `HOLD_DOWN_S_MAX`.
 
     held      → given up   a check has cost the duty for some seconds, and another holder is fit
-    given up  → held       that has not been so for the calm; or at once, if no fit holder is left
+    given up  → held       not so for the hold-down time; or at once, if no fit holder is left
 
 A node decides only about itself. Failing checks are not ranked: between two sick nodes nothing
 moves, so some node always keeps each duty.
@@ -37,14 +37,14 @@ from meshlb.core.membership.members import Member
 from meshlb.model import MemberState, NodeName
 from meshlb.records import dataclass
 
-CALM_S: Final = 60.0
-CALM_S_MAX: Final = 3_600.0
+HOLD_DOWN_S: Final = 60.0
+HOLD_DOWN_S_MAX: Final = 3_600.0
 """The first and the longest hold-down time before a duty returns; each relapse doubles it.
 
 It starts again whenever a holder of the duty is fitter than this node.
 """
 
-RELAPSE_S: Final = 2 * CALM_S_MAX
+RELAPSE_S: Final = 2 * HOLD_DOWN_S_MAX
 """How long a duty must have been held for the next failure not to be a relapse."""
 
 ONE_CABLE_S: Final = 7.0
@@ -70,7 +70,7 @@ _Key = tuple[tuple[NodeName, ...], Check, str]
 class _DutyState:
     reasons: list[Diagnosis] = field(default_factory=list)
     """Why the duty is given up; empty while it is held."""
-    calm_s: float = 0.0
+    hold_down_s: float = 0.0
     """The hold-down time that was set when the duty was last given up."""
     quiet_s: float = 0.0
     """For how long no holder has been fitter, or the duty has been held again."""
@@ -148,8 +148,8 @@ class Judge:
         lag_s = (self._reports[self._me].load or Load()).lag_ms / 1_000
         extra_s = 0.0 if any(each.check is Check.CPU for each in reasons) else LAGS_AWAITED * lag_s
         if round(state.unfit_s - extra_s, 1) >= min(_after_s(each, duty) for each in reasons):
-            doubled_s = 2 * state.calm_s if state.quiet_s < RELAPSE_S else 0.0
-            state.calm_s = min(max(CALM_S, doubled_s), CALM_S_MAX)
+            doubled_s = 2 * state.hold_down_s if state.quiet_s < RELAPSE_S else 0.0
+            state.hold_down_s = min(max(HOLD_DOWN_S, doubled_s), HOLD_DOWN_S_MAX)
             state.reasons, state.quiet_s, state.unfit_s = reasons, 0.0, None
 
     def _consider_return(self, duty: Duty, state: _DutyState) -> None:
@@ -159,7 +159,11 @@ class Judge:
                 state.reasons, state.quiet_s = reasons, 0.0
                 return
         is_needed = all(self._is_unfit(holder, duty) for holder in holders)
-        if is_needed or state.quiet_s >= state.calm_s or all(map(self._is_cleared, state.reasons)):
+        if (
+            is_needed
+            or state.quiet_s >= state.hold_down_s
+            or all(map(self._is_cleared, state.reasons))
+        ):
             state.reasons, state.quiet_s = [], 0.0
 
     # Comparing nodes.
@@ -273,13 +277,15 @@ class Judge:
 
     def timers(self) -> list[tuple[int, float, float]]:
         """Return (duty, hold-down time, time elapsed) for each duty, to pass to `restore`."""
-        return [(int(duty), state.calm_s, state.quiet_s) for duty, state in self._states.items()]
+        return [
+            (int(duty), state.hold_down_s, state.quiet_s) for duty, state in self._states.items()
+        ]
 
     def restore(self, report: Report, timers: Iterable[Sequence[float]]) -> None:
         """Continue from the last report and the `timers` of this node's previous process."""
-        times = {bit: (calm_s, quiet_s) for bit, calm_s, quiet_s in timers}
+        times = {bit: (hold_down_s, quiet_s) for bit, hold_down_s, quiet_s in timers}
         for duty, state in self._states.items():
-            state.calm_s, state.quiet_s = times.get(duty, (0.0, 0.0))
+            state.hold_down_s, state.quiet_s = times.get(duty, (0.0, 0.0))
             # Releases up to 0.5.0 give up duties for more checks.
             state.reasons = [
                 each for each in report.reasons if duty in each.given_up & RULES[each.check].costs

@@ -33,8 +33,8 @@ REPORT_VALID_S: Final = 4.0
 SETTLE_S: Final = 2.0
 """The time in which a stream is replaced, and in which all reports of one fault arrive."""
 
-CALM_S: Final = 20.0
-CALM_S_MAX: Final = 640.0
+HOLD_DOWN_S: Final = 20.0
+HOLD_DOWN_S_MAX: Final = 640.0
 """The first and the longest time for which the link must work before the losers return. A relapse
 within the longest time doubles it."""
 
@@ -87,7 +87,7 @@ class TieBreaker:
         self._absences: dict[NodeName, _Absence] = {}
         self._report_at = self._aside_at = self._mended_at = -math.inf
         self._losing_since = self._majority_since = math.inf
-        self._calm_s = CALM_S
+        self._hold_down_s = HOLD_DOWN_S
         self.tie = NO_TIE
         self.relays: dict[NodeName, NodeName] = {}
         self.count_pools: Callable[[], int] = lambda: 0
@@ -156,19 +156,21 @@ class TieBreaker:
             return is_losing or not self._may_return(keepers, now)
         if not (is_losing and self._must_yield(keepers, now)):
             return False
-        is_relapse = now < self._aside_at + CALM_S_MAX
-        self._calm_s = min(2 * self._calm_s, CALM_S_MAX) if is_relapse else CALM_S
+        is_relapse = now < self._aside_at + HOLD_DOWN_S_MAX
+        self._hold_down_s = (
+            min(2 * self._hold_down_s, HOLD_DOWN_S_MAX) if is_relapse else HOLD_DOWN_S
+        )
         return True
 
     def _note_absences(
         self, keepers: Collection[NodeName], cut: Collection[NodeName], now: float
     ) -> tuple[NodeName, ...]:
-        """Return the members to report. An absence is kept for the calm, as the link may flap."""
+        """Return the members to report; an absence is held down, as the link may flap."""
         me, unreached = self._view.me.name, []
         self._absences = {
             name: absence
             for name, absence in self._absences.items()
-            if name in keepers and now < absence.until + self._calm_s
+            if name in keepers and now < absence.until + self._hold_down_s
         }
         for name in keepers:
             if name != me and (name in cut or name not in self._outbox.streams):
@@ -211,7 +213,7 @@ class TieBreaker:
         return False
 
     def _may_return(self, keepers: dict[NodeName, Member], now: float) -> bool:
-        """Return whether all winners are within reach: for the calm, unless none of them serves."""
+        """Return whether all winners are within reach: for the hold-down time, if one serves."""
         if now < self._majority_since + self._dial_s:
             return False  # The witness may be just back, so not all members have been met.
         winners = [name for name, each in keepers.items() if not each.stands_aside]

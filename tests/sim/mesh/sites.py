@@ -12,7 +12,7 @@ from itertools import combinations, product
 from random import Random
 
 from meshlb.core.fitness.checks import Duty
-from meshlb.core.membership.ties import CALM_S
+from meshlb.core.membership.ties import HOLD_DOWN_S
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.model import BackendName, BootId, KeySource, NodeName, SessionKey
 from meshlb.wire.messages import Rank
@@ -131,10 +131,10 @@ class SiteJudge:
         self._mixed: Counter[BootId] = Counter()
 
     @property
-    def calm_s(self) -> float:
+    def hold_down_s(self) -> float:
         """How long a process that has stood aside may wait before it returns."""
         changes = max(self._changes.values(), default=0)
-        return CALM_S * 2 ** ((changes - 1) // 2) if changes else 0.0
+        return HOLD_DOWN_S * 2 ** ((changes - 1) // 2) if changes else 0.0
 
     def check(self) -> None:
         """Check what must hold at all times."""

@@ -130,7 +130,7 @@ class Trial:
     def _rest(self, since: float) -> None:
         """Wait until the mesh is at rest (invariant 10)."""
         while why := unrest(self.mesh, self.judge):
-            if self.world.now > since + REST_S_MAX + self.sites.calm_s:
+            if self.world.now > since + REST_S_MAX + self.sites.hold_down_s:
                 self.judge.fail(10, f"no rest {REST_S_MAX:.0f} s after the last fault: {why}")
             self._run_until(self.world.now + CHECK_INTERVAL_S)
 

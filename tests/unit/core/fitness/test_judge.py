@@ -1,7 +1,7 @@
 import pytest
 
 from meshlb.core.fitness.checks import ENTRY_DUTIES, Check, Diagnosis, Duty, Reading
-from meshlb.core.fitness.judge import CALM_S, Judge
+from meshlb.core.fitness.judge import HOLD_DOWN_S, Judge
 from meshlb.core.fitness.reports import Report
 from meshlb.model import MemberState
 from tests.fakes.fit_cluster import CLIENT_DUTIES, FitCluster
@@ -92,11 +92,11 @@ def test_an_upgrade_takes_back_the_clients_that_an_older_release_gave_up_for_its
 
 def test_each_relapse_doubles_the_calm() -> None:
     cluster = FitCluster("ab")
-    for calm_s in (CALM_S, 2 * CALM_S, 4 * CALM_S):
+    for hold_down_s in (HOLD_DOWN_S, 2 * HOLD_DOWN_S, 4 * HOLD_DOWN_S):
         cluster.fail("a", Check.CLIENT_LINK)
         assert cluster.run(5) == "a"
         cluster.fail("a")
-        assert cluster.run(calm_s - 2) == "a"
+        assert cluster.run(hold_down_s - 2) == "a"
         assert [each.is_over for each in cluster.nodes["b"].diagnoses()] == [True]
         assert cluster.run(4) == ""
 
@@ -125,7 +125,7 @@ def test_a_short_pause_of_a_network_fault_is_no_recovery(check: Check) -> None:
 
 def test_a_trouble_that_follows_the_clients_does_not_cut_the_calm_short() -> None:
     cluster, holder, other, moves = FitCluster("ab"), "a", "b", 0
-    for _ in range(int(CALM_S)):
+    for _ in range(int(HOLD_DOWN_S)):
         cluster.fail(holder, Check.DESCRIPTORS)
         cluster.fail(other)
         if cluster.run(1, Duty.DNS) == holder:

@@ -8,7 +8,7 @@ import pytest
 from meshlb.core.membership.events import Effect, StreamClosed, StreamReceived
 from meshlb.core.membership.gossip import Outbox
 from meshlb.core.membership.members import Member, View
-from meshlb.core.membership.ties import CALM_S, NO_TIE, UNREACHED, TieBreaker, TieReport
+from meshlb.core.membership.ties import HOLD_DOWN_S, NO_TIE, UNREACHED, TieBreaker, TieReport
 from meshlb.core.membership.timings import LAN
 from meshlb.wire.messages import Ack, Ping, PingRequest
 from meshlb.wire.versions import ALL_FEATURES, WITNESS, Feature, announced_by
@@ -132,11 +132,11 @@ def test_a_loser_skips_the_calm_if_the_link_works_and_no_winner_serves() -> None
 
 def test_each_relapse_doubles_the_time_until_the_return() -> None:
     west = West()
-    for calm_s in (CALM_S, 2 * CALM_S):
+    for hold_down_s in (HOLD_DOWN_S, 2 * HOLD_DOWN_S):
         assert west.stands_aside_after(8)
         for name in "ab":
             open_stream(west.node, name, west.now)
-        assert west.stands_aside_after(calm_s - 1)
+        assert west.stands_aside_after(hold_down_s - 1)
         assert not west.stands_aside_after(2)
         for name in "ab":
             west.node.receive(StreamClosed(name), west.now)
