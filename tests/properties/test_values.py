@@ -75,7 +75,7 @@ def test_a_comparison_leaves_nothing_out(
         copying.receive(PEER, source.answer(pull.message), 0.0, is_hurried=True)
     disk.commit()
     assert accepted(disk) == accepted(a_member(mine + theirs)[2])
-    assert copying.is_whole()
+    assert copying.is_caught_up()
 
 
 @given(ballots, ballots)

@@ -5,7 +5,7 @@ voter, and `ChangeDone` follows once a majority has stored it. `Agreement` dispa
 these parts, and saves their state before it returns effects; `events` describes how to drive it.
 
 A member is *alone* if it reaches no majority, and *abstains* if it stops voting, as when its disk
-fails. It is *whole* once it has caught up with a majority. For *stray* records, see `state`.
+fails. `is_whole` says that it has caught up with a majority. For *stray* records, see `state`.
 
 A *step* is one call of `receive_all`, `handle_timer` or `abstain`; `_finished` collects its
 effects. An effect that is `at_once` need not wait for the disk. The other parts are:
@@ -843,7 +843,7 @@ class Agreement:
         if not self._acceptor.is_voter or (member.abstains and not may_catch_up):
             return
         self._copying.pull_next(sorted(self._electorate.others(), key=self._sickness), now)
-        if not self._copying.is_whole():
+        if not self._copying.is_caught_up():
             return
         member.is_behind = self._has_gap = False
         if member.abstains:

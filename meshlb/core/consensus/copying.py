@@ -8,12 +8,12 @@ Most of the time goes into reading the keys. So a request has the ballots *packe
 on disk, and the other voter compares bytes. Hashes of ranges would need the same reading, and more
 round trips wherever a write was missed. Releases up to 0.5.1 get decoded ballots.
 
-Once it has compared with a majority of the list, counting itself, a member is *whole*: it has all
-that was agreed on under earlier lists. It still continues with the other voters, and starts again
-with each new stream, since messages may have been lost with the old one. But it goes slowly
+Once it has compared with a majority of the list, counting itself, a member has caught up: it has
+all that was agreed on under earlier lists. It still continues with the other voters, and starts
+again with each new stream, since messages may have been lost with the old one. But it goes slowly
 unless its readiness depends on that, because clients have to wait while a range is compared.
 
-Even a whole member may lack a recent value. So before keys are listed for a client, `Listing` gets
+Even such a member may lack a recent value. So before keys are listed for a client, `Listing` gets
 the newer records of that range from enough other voters for a majority.
 
 Spec: protocol/spec/values.md, "Copies and upkeep".
@@ -104,7 +104,7 @@ class Copying:
         if self._peer == peer:
             self._peer, self.is_busy = None, False
 
-    def is_whole(self) -> bool:
+    def is_caught_up(self) -> bool:
         """Return whether a majority, including this member, has been compared."""
         quorum = self._member.quorum
         return len(self._compared & set(quorum.names)) + 1 >= quorum.needed
@@ -141,7 +141,7 @@ class Copying:
         self._asked_at, self.is_busy = now, True
         after = self._after.get(self._peer)
         # After a majority, the peer is rarely ahead, and would only send its older records.
-        if self._peer in self._know_packed and not self.is_whole():
+        if self._peer in self._know_packed and not self.is_caught_up():
             pull = self._acceptor.packed_pull(self._request, after, keys)
         else:
             pull = self._acceptor.pull(self._request, after, min(keys, KEY_BALLOTS_PER_MESSAGE_MAX))
@@ -186,9 +186,9 @@ class Copying:
         """Store the received records that are newer; they show that more may be missing."""
         unapplied, self.unapplied, self.due_at = self.unapplied, (), math.inf
         for record in unapplied:
-            # At a whole member, a newer record without a stamp may be of a change under way.
+            # Once caught up, a newer record without a stamp may be of a change under way.
             is_missed = record.accepted.stamp or not self._member.state.is_whole
-            if self._acceptor.learn(record) and is_missed and not self.is_whole():
+            if self._acceptor.learn(record) and is_missed and not self.is_caught_up():
                 self._member.is_behind = True
 
 

@@ -23,7 +23,7 @@ A voter that stops keeps its vote, however long it is away, until another member
 Only an even number of voters can do without one: any majority of four members includes two of any
 three, so whatever could be decided with the fourth can be decided without it, and one more may be
 lost. A list changes by one voter at a time, so majorities of consecutive lists overlap; and it
-changes only once a majority of its voters is *whole*, that is, has caught up (see `copying`). So
+changes only once a majority of its voters has caught up (see `copying`). So
 each majority knows all that was agreed on under any earlier list, and a minority cannot change the
 list.
 
@@ -483,7 +483,7 @@ class Electorate:
     def may_rely_on_others(self) -> bool:
         """Whether a majority of voters has caught up, so that this member may drop its records."""
         quorum = self._member.quorum
-        has_all = len(self._whole().intersection(quorum.names)) >= quorum.needed
+        has_all = len(self._caught_up().intersection(quorum.names)) >= quorum.needed
         return self._members.has_majority and has_all
 
     def is_alone(self, now: float) -> bool:
@@ -635,7 +635,7 @@ class Electorate:
         left = [voter for voter in voters if not self._is_lost(voter)]
         if len(left) < quorum.needed or self._member.state.founding.accepted != ZERO:
             return self._of_those_left(left)
-        if len(self._whole().intersection(quorum.names)) < quorum.needed:
+        if len(self._caught_up().intersection(quorum.names)) < quorum.needed:
             return None
         # Members adopt only later lists, so ours needs a higher number for others to join.
         rival = self._highest_of_others()
@@ -663,7 +663,7 @@ class Electorate:
 
     def _to_outdate(self) -> Voter | None:
         """Return an overdue voter marked `OUTDATED`, if the others are a majority without it."""
-        if len(self._whole() - self._absent.keys()) < self._member.quorum.needed:
+        if len(self._caught_up() - self._absent.keys()) < self._member.quorum.needed:
             return None
         for name, store in self._member.state.voters:
             if name in self._overdue and not store & OUTDATED:
@@ -716,9 +716,9 @@ class Electorate:
         named = sorted(kept) or sorted(Voter(*spare) for spare in stores.items())
         if not named:
             return None
-        whole = len(self._whole().intersection(voter.name for voter in (*left, *renamed)))
+        caught_up = len(self._caught_up().intersection(voter.name for voter in (*left, *renamed)))
         # With so few caught-up voters left, some majority may have included none of them.
-        is_loss_possible = whole <= len(voters) - self._member.quorum.needed
+        is_loss_possible = caught_up <= len(voters) - self._member.quorum.needed
         number = (self.number // LEAP + 1) * LEAP
         # The new origin tells a voter that has survived unseen that it was left out.
         origin = self._member.state.store ^ number
@@ -820,7 +820,7 @@ class Electorate:
         """Return the voter's failure domain: its zone, or itself if it has none."""
         return self._members.zones.get(voter.name) or f"{voter.name}/"
 
-    def _whole(self) -> set[NodeName]:
+    def _caught_up(self) -> set[NodeName]:
         """Return the members that have all that was agreed on before this list."""
         return {name for name, said in self._under_this_list().items() if said.is_whole}
 

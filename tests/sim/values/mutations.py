@@ -252,7 +252,7 @@ def strays_keep_their_records(put: Patch) -> None:
 @mutation
 def lists_follow_before_records_are_copied(put: Patch) -> None:
     """Nobody waits until a majority is whole."""
-    put(Electorate, "_whole", lambda self: {*self._under_this_list()})
+    put(Electorate, "_caught_up", lambda self: {*self._under_this_list()})
 
 
 # Deletions --------------------------------------------------------------------------------

@@ -66,10 +66,10 @@ def copy(to: CopyingVoter, voter: NodeName, source: CopyingVoter) -> None:
 
 def test_an_empty_member_gets_everything_and_is_whole_with_a_majority() -> None:
     empty, full = CopyingVoter(range(0)), CopyingVoter(range(3_000))
-    assert not empty.copying.is_whole()
+    assert not empty.copying.is_caught_up()
     copy(empty, B, full)
     assert empty.contents() == full.contents()
-    assert empty.copying.is_whole()
+    assert empty.copying.is_caught_up()
 
 
 def test_each_side_gets_the_others_newer_records_and_keeps_the_rest() -> None:
@@ -131,7 +131,7 @@ def test_an_unhurried_member_requests_one_range_per_call() -> None:
         assert not member.asks()
         member.copying.pull_next([B], 0.0)
     assert ranges == math.ceil(1_000 / KEYS_AT_LEISURE)
-    assert member.copying.is_whole()
+    assert member.copying.is_caught_up()
 
 
 def test_a_hurried_pull_lists_no_more_keys_than_a_message_takes() -> None:
@@ -187,7 +187,7 @@ def copy_packed(to: CopyingVoter, source: CopyingVoter) -> list[RoundTrip]:
         (answer,) = decode(encode([source.copying.answer(pull)]))
         trips.append(RoundTrip(ballots=len(pull.packed), records=len(answer.records)))
         to.copying.receive(B, answer, 0.0, is_hurried=True)
-    assert to.copying.is_whole()
+    assert to.copying.is_caught_up()
     return trips
 
 
@@ -256,7 +256,7 @@ def test_a_new_list_or_stream_starts_the_comparison_over(reset) -> None:
     assert not member.copying.is_busy
     copy(member, B, CopyingVoter(range(1)))
     reset(member.copying)
-    assert not member.copying.is_whole()
+    assert not member.copying.is_caught_up()
     member.copying.pull_next([B], 0.0)
     member.copying.pull_next([B], SILENCE_S)
     answer = Records(sent_pull(member).request, key_of(5), ())
@@ -307,7 +307,7 @@ def test_only_the_first_answer_of_the_voter_that_was_asked_is_used() -> None:
     request = sent_pull(member).request
     for sender, upto in ((C, None), (B, key_of(1)), (B, None)):
         member.copying.receive(sender, Records(request, upto, ()), 0.0, is_hurried=False)
-    assert not member.copying.is_whole()
+    assert not member.copying.is_caught_up()
 
 
 @pytest.mark.parametrize(
