@@ -37,7 +37,7 @@ from meshlb.cluster.values.peers import VALUES_MESSAGES, ValuePeers
 from meshlb.core.consensus.electorate import are_unrelated
 from meshlb.core.consensus.events import VotersProven
 from meshlb.core.fitness.checks import Duty
-from meshlb.core.fitness.lines import Way
+from meshlb.core.fitness.peer_paths import Way
 from meshlb.core.fitness.reports import FITNESS
 from meshlb.core.membership import events as swim
 from meshlb.core.membership.membership import Membership

@@ -2,7 +2,7 @@
 
 A node with a starved CPU still answers probes, but delays all that wait for it. So it gives up
 *duties*, such as being the primary of session keys. Each member reports the *readings* of its
-sensors, also about its *lines*: the network links to its peers.
+sensors, also about the network paths to its peers.
 
 `Fitness` reads the sensors, lets `meshlb.core.fitness` judge, and tells its watchers and the log
 when a duty moves. `ReportExchange` gets the reports to all members, even if a network link is bad.
@@ -11,9 +11,9 @@ Nothing here waits, so the simulator runs it too.
 Fitness is a hint: members may disagree for a moment, and no promise depends on it.
 
 A member's *report* has its readings, the duties that it *offers* to take over, and those that it
-has given up. The judge blames each failing check on a member or a line. In a
+has given up. The judge blames each failing check on a member or a path. In a
 *tie*, two sides reach a third member but not each other (see `meshlb.core.membership.ties`). `tick`
-sends the pings that test lines, and calls `review`, which judges and publishes the report.
+sends the pings that test paths, and calls `review`, which judges and publishes the report.
 
 Spec: protocol/spec/fitness.md.
 """
@@ -36,8 +36,8 @@ from meshlb.core.fitness.checks import (
     depends_on_load,
 )
 from meshlb.core.fitness.judge import Judge
-from meshlb.core.fitness.lines import FIRST_TEST_PING, LineSensor, UsualLine, Way
 from meshlb.core.fitness.load import LoadMeter
+from meshlb.core.fitness.peer_paths import FIRST_TEST_PING, PeerPathSensor, UsualPath, Way
 from meshlb.core.fitness.reports import FITNESS, Load, Report, WireReport, bounded
 from meshlb.core.membership.members import Member
 from meshlb.core.membership.membership import Membership
@@ -51,7 +51,7 @@ _log = structlog.get_logger("meshlb.cluster")
 
 ROUND_S: Final = 0.4
 REVIEW_S: Final = 0.85
-"""The minimum intervals of line tests (one tick) and of calls of `review` (two ticks)."""
+"""The minimum intervals of path tests (one tick) and of calls of `review` (two ticks)."""
 
 DRIFT_S: Final = 3.0
 """The least time between two reports that differ only in their numbers."""
@@ -102,9 +102,9 @@ class Fitness:
         self._name = name = membership.me.name
         self._live = {name: membership.me}
         self._judge, self._meter = Judge(name), LoadMeter()
-        self._lines = LineSensor(name, membership.timings, self._is_far)
+        self._peer_paths = PeerPathSensor(name, membership.timings, self._is_far)
         self._exchange = ReportExchange(membership.me, transport)
-        self._sensors: list[Sensor] = [self._lines.readings, self._cpu_readings]
+        self._sensors: list[Sensor] = [self._peer_paths.readings, self._cpu_readings]
         self._offers: dict[Duty, Callable[[], bool]] = {MEMBER_DUTIES: lambda: membership.me.synced}
         self._watchers: list[Callable[[], object]] = []
         self._given_up: dict[NodeName, Duty] = {}
@@ -193,9 +193,9 @@ class Fitness:
         )
         own = Report(own.offered, judge.given_up, own.readings, judge.reasons, own.load)
         self._exchange.publish(own, self._live, now)
-        if own.load is not None or self._lines.is_busy:
-            self._lines.leave_to_others(judge.blame.known_without(self._name))
-            self._exchange.bypass(self._live, self._lines.tests, now)
+        if own.load is not None or self._peer_paths.is_busy:
+            self._peer_paths.leave_to_others(judge.blame.known_without(self._name))
+            self._exchange.bypass(self._live, self._peer_paths.tests, now)
         if judge.given_up != self.given_up(self._name):
             self._follow_reports()
 
@@ -281,7 +281,7 @@ class Fitness:
         self._round_at, transport = now + ROUND_S, self._transport
         self._meter.note_lag(self._lag_s, now)
         self._lag_s = 0.0
-        for member, way, seq in self._lines.next_round(transport.is_linked, now):
+        for member, way, seq in self._peer_paths.next_round(transport.is_linked, now):
             ping = Ping(seq, member.name)
             if way is Way.STREAM:
                 transport.stream(member.name, (ping,))
@@ -292,7 +292,9 @@ class Fitness:
 
     def cut_peers(self) -> list[NodeName]:
         """Return the live members that answer no ping of this node."""
-        return [name for name, test in self._lines.tests.items() if test.fault is Check.LINE_CUT]
+        return [
+            name for name, test in self._peer_paths.tests.items() if test.fault is Check.LINE_CUT
+        ]
 
     def lagged(self, lag_s: float) -> None:
         """Note that a timer of this process was late by `lag_s`."""
@@ -300,30 +302,30 @@ class Fitness:
 
     @property
     def is_tested(self) -> bool:
-        """Whether a line of this node is being tested.
+        """Whether a path of this node is being tested.
 
         Its lag is then measured more often, as regular stalls can fall between regular ticks.
         """
-        return bool(self._lines.tests) or self._round_at < self._tested_at + DRIFT_S
+        return bool(self._peer_paths.tests) or self._round_at < self._tested_at + DRIFT_S
 
     def sent(self, peer: NodeName, way: Way, messages: Iterable[Message]) -> None:
         """Time the pings among the membership's `messages`."""
         for message in messages:
             if type(message) is Ping:
-                self._lines.pinged(peer, way, message.seq, self._now())
+                self._peer_paths.pinged(peer, way, message.seq, self._now())
 
     def heard(self, peer: NodeName, way: Way, messages: Iterable[Message]) -> None:
         """Note the answers to pings among `messages`."""
         for message in messages:
             if type(message) is Ack:
-                self._lines.answered(peer, way, message.seq, self._now())
+                self._peer_paths.answered(peer, way, message.seq, self._now())
             elif way is Way.STREAM and type(message) is Ping and message.seq >= FIRST_TEST_PING:
                 self._tested_at = self._now()
 
     def takes_datagram(
         self, peer: NodeName, source: Address, messages: tuple[Message, ...]
     ) -> bool:
-        """Note a datagram; return whether it only tests a line, and is not for the membership."""
+        """Note a datagram; return whether it only tests a path, and is not for the membership."""
         self.heard(peer, Way.DATAGRAM, messages)
         first = messages[0]
         if len(messages) > 1 or not isinstance(first, Ping | Ack) or first.seq < FIRST_TEST_PING:
@@ -338,7 +340,7 @@ class Fitness:
         peers = {each.name: each for each in members[1:] if each.is_live}
         arrived = [it for name, it in peers.items() if not _is_same(it, self._live.get(name))]
         self._live, self._review_at = {self._name: members[0], **peers}, -math.inf
-        self._lines.set_peers(peers)
+        self._peer_paths.set_peers(peers)
         self._exchange.keep_only(members)
         for member in arrived:
             self._exchange.greet(member)
@@ -363,7 +365,7 @@ class Fitness:
 
     def pack(self) -> dict[str, Any]:
         """Return what the next process needs to continue."""
-        now, usual = self._now(), self._lines.usual
+        now, usual = self._now(), self._peer_paths.usual
         return {
             "report": FITNESS.pack(self._exchange.own),
             "timers": self._judge.timers(),
@@ -381,7 +383,7 @@ class Fitness:
         self._inherited = report = FITNESS.unpack(packed["report"]).report()
         self._judge.restore(report, packed["timers"])
         for name, trip_s, age_s, large_age_s in packed["lines"]:
-            self._lines.usual[name] = UsualLine(trip_s, now - age_s, now - large_age_s)
+            self._peer_paths.usual[name] = UsualPath(trip_s, now - age_s, now - large_age_s)
         self._exchange.publish(report, self._live, now)
         self._follow_reports(is_news=False)
 

@@ -1,10 +1,10 @@
 """Works out from the reports of all members which machine is at fault.
 
-If A's pings to C are slow, that only shows a bad network link (a *line* in the code), and either
-end may be the cause. If B's link to C is slow too, and that between A and B is fine, C is blamed:
-it has the most bad links. One member's report alone never costs another member a duty.
+If A's pings to C are slow, that only shows a bad network path, and either
+end may be the cause. If B's path to C is slow too, and that between A and B is fine, C is blamed:
+it has the most bad paths. One member's report alone never costs another member a duty.
 
-A delay that the *lag* of an event loop at either end explains does not count against the link. The
+A delay that the *lag* of an event loop at either end explains does not count against the path. The
 result is the failing checks that count against each member, on which `judge` acts.
 It must not depend on time: the same reports give the same result on every node.
 
@@ -15,25 +15,25 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
-from meshlb.core.fitness.checks import LINE_CHECKS, RULES, Check, Diagnosis, Reading
-from meshlb.core.fitness.lines import typical
+from meshlb.core.fitness.checks import PEER_PATH_CHECKS, RULES, Check, Diagnosis, Reading
+from meshlb.core.fitness.peer_paths import typical
 from meshlb.core.fitness.reports import Load, Report
 from meshlb.model import NodeName
 
 LAGS_PER_ROUND_TRIP: Final = 4
-"""A slow round trip counts against a link only if it is this many times the lag at either end."""
+"""A slow round trip counts against a path only if it is this many times the lag at either end."""
 
 STARVED_FACTOR: Final = 8
 """A starved member has at least this many times the others' median lag. Nodes that share a starved
 machine differ by less."""
 
 ACCUSERS_MAX: Final = 3
-"""The number of members that keep testing their links to one sick member."""
+"""The number of members that keep testing their paths to one sick member."""
 
 _OTHER_NETWORKS: Final = frozenset({Check.CLIENT_NETWORK_POOR, Check.BACKEND_NETWORK_POOR})
-"""The checks that show which end of a single link is bad; most machines have only one cable."""
+"""The checks that show which end of a single path is bad; most machines have only one cable."""
 
-_Lines = dict[tuple[NodeName, ...], list[Reading]]
+_Paths = dict[tuple[NodeName, ...], list[Reading]]
 
 
 class Blame:
@@ -51,7 +51,7 @@ class Blame:
         self._accusers: defaultdict[NodeName, set[NodeName]] = defaultdict(set)
         self.diagnoses: list[Diagnosis] = []
         self.failing_checks: defaultdict[NodeName, list[Diagnosis]] = defaultdict(list)
-        kinds: defaultdict[tuple[Check, str], _Lines] = defaultdict(dict)
+        kinds: defaultdict[tuple[Check, str], _Paths] = defaultdict(dict)
         proven = {r[1:3] for each in reports.values() for r in each.readings if not r.is_failing}
         for author, reading in self._failing():
             if RULES[reading.check].needs_proof and reading[1:3] not in proven:
@@ -63,13 +63,13 @@ class Blame:
                 if reading.check is not Check.CPU or self._lags_alone(author, reading.amount):
                     self._add((author,), reading, against=author)
                 continue
-            kind = Check.LINE_SLOW if reading.check in LINE_CHECKS else reading.check
+            kind = Check.LINE_SLOW if reading.check in PEER_PATH_CHECKS else reading.check
             if kind is Check.LINE_SLOW:
                 self._accusers[reading.member].add(author)
             ends = tuple(sorted((author, reading.member)))
             kinds[kind, reading.subject].setdefault(ends, []).append(reading)
-        for (kind, _), lines in kinds.items():
-            self._blame_ends(kind, lines)
+        for (kind, _), paths in kinds.items():
+            self._blame_ends(kind, paths)
 
     def _failing(self) -> Iterator[tuple[NodeName, Reading]]:
         for author in sorted(self._reports):
@@ -83,18 +83,18 @@ class Blame:
         if against is not None:
             self.failing_checks[against].append(diagnosis)
 
-    def _blame_ends(self, kind: Check, bad: _Lines) -> None:
-        """Blame the members with the most bad links, until no member has more than one left."""
-        lines = {ends: bad[ends] for ends in bad if not self._is_explained(kind, ends, bad[ends])}
-        while (most := max((counts := _count_ends(lines)).values(), default=0)) > 1:
+    def _blame_ends(self, kind: Check, bad: _Paths) -> None:
+        """Blame the members with the most bad paths, until no member has more than one left."""
+        paths = {ends: bad[ends] for ends in bad if not self._is_explained(kind, ends, bad[ends])}
+        while (most := max((counts := _count_ends(paths)).values(), default=0)) > 1:
             worst = [member for member, count in counts.items() if count == most]
             for member in worst:
-                seen = [each for ends in lines if member in ends for each in lines[ends]]
+                seen = [each for ends in paths if member in ends for each in paths[ends]]
                 self._add((member,), typical(seen), against=member)
-            lines = {ends: lines[ends] for ends in lines if not any(end in worst for end in ends)}
+            paths = {ends: paths[ends] for ends in paths if not any(end in worst for end in ends)}
         counts = _count_ends(bad)
         has_third = sum(report.load is not None for report in self._reports.values()) > 2
-        for ends, readings in lines.items():
+        for ends, readings in paths.items():
             suspects = [end for end in ends if self._own[end] & _OTHER_NETWORKS]
             if kind is Check.LINE_SLOW and len(suspects) == 1:
                 self._add((suspects[0],), typical(readings), against=suspects[0])
@@ -106,10 +106,13 @@ class Blame:
             self._add(ends, typical(readings), against=yielding if must_yield else None)
 
     def _is_explained(self, kind: Check, ends: tuple[NodeName, ...], seen: list[Reading]) -> bool:
-        if any(self._own[end] & (LINE_CHECKS if kind in LINE_CHECKS else {kind}) for end in ends):
+        if any(
+            self._own[end] & (PEER_PATH_CHECKS if kind in PEER_PATH_CHECKS else {kind})
+            for end in ends
+        ):
             return True
-        if any(self._has_yielded_for(end, LINE_CHECKS) for end in ends):
-            return False  # Lag hides whether the line has recovered.
+        if any(self._has_yielded_for(end, PEER_PATH_CHECKS) for end in ends):
+            return False  # Lag hides whether the path has recovered.
         is_starved = any(
             each.check is Check.CPU for end in ends for each in self.failing_checks.get(end, ())
         )
@@ -138,8 +141,8 @@ class Blame:
         return bool(lags) and lag_ms >= STARVED_FACTOR * lags[len(lags) // 2]
 
     def known_without(self, me: NodeName) -> set[NodeName]:
-        """Return the members whose bad links are known without the readings of `me`."""
-        causes = LINE_CHECKS | {Check.CPU}
+        """Return the members whose bad paths are known without the readings of `me`."""
+        causes = PEER_PATH_CHECKS | {Check.CPU}
         return {member for member, checks in self._own.items() if checks & causes} | {
             member
             for member, accusers in self._accusers.items()
@@ -147,5 +150,5 @@ class Blame:
         }
 
 
-def _count_ends(lines: _Lines) -> Counter[NodeName]:
-    return Counter(end for ends in lines for end in ends)
+def _count_ends(paths: _Paths) -> Counter[NodeName]:
+    return Counter(end for ends in paths for end in ends)

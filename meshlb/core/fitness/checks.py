@@ -2,7 +2,7 @@
 
 A node with a full disk, for example, should stop serving Redis clients, but can still proxy. Each
 job that can move is a `Duty`. A sensor reports the result of a `Check` as a `Reading`. A
-`Diagnosis` attributes a failing check to a machine or to a network link (a *line*). `RULES` lists
+`Diagnosis` attributes a failing check to a machine or to a network path. `RULES` lists
 the duties that each failing check *costs*, which a healthy node then takes over.
 
 Moving a floating address cuts every connection on it. So only a node that cannot serve its clients
@@ -97,7 +97,7 @@ class Check(enum.StrEnum):
     """It has run out of file descriptors."""
 
 
-LINE_CHECKS: Final = frozenset(
+PEER_PATH_CHECKS: Final = frozenset(
     {Check.LINE_SLOW, Check.LINE_LOSS, Check.LINE_NARROW}
     | {Check.LINE_CUT, Check.NO_STREAM, Check.LARGE_PACKETS}
 )
@@ -167,7 +167,7 @@ RULES: Final[Mapping[Check, CheckRule]] = {
 
 def depends_on_load(check: Check) -> bool:
     """Return whether the judge needs the members' lags; a flood can even silence a link."""
-    return RULES[check].may_be_load or check in LINE_CHECKS
+    return RULES[check].may_be_load or check in PEER_PATH_CHECKS
 
 
 class Reading(NamedTuple):

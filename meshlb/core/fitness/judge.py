@@ -24,8 +24,8 @@ from typing import Final
 from meshlb.core.fitness.blame import Blame
 from meshlb.core.fitness.checks import (
     ENTRY_DUTIES,
-    LINE_CHECKS,
     NO_DUTY,
+    PEER_PATH_CHECKS,
     RULES,
     Check,
     Diagnosis,
@@ -206,7 +206,7 @@ class Judge:
     def _is_cleared(self, reason: Diagnosis) -> bool:
         """Return whether `reason` is a bad link whose other end has turned out sick, or is gone."""
         return any(
-            end not in self._members or any(map(_is_of_line_or_cpu, self.blame.failing_checks[end]))
+            end not in self._members or any(map(_is_of_path_or_cpu, self.blame.failing_checks[end]))
             for end in reason.members
             if end != self._me
         )
@@ -262,7 +262,7 @@ class Judge:
         self._ages_s = {
             key: self._ages_s.get(key, -step_s) + step_s
             for key, each in present.items()
-            if not (_is_of_line_or_cpu(each) and self._is_of_start(each))
+            if not (_is_of_path_or_cpu(each) and self._is_of_start(each))
         }
         self._over_at = {key: at for key, at in self._over_at.items() if at > now}
         self._over_at |= {key: now + RULES[each.check].over_s for key, each in present.items()}
@@ -293,14 +293,14 @@ class Judge:
         self._sum_up()
 
 
-def _is_of_line_or_cpu(failing_check: Diagnosis) -> bool:
-    return failing_check.check in LINE_CHECKS or failing_check.check is Check.CPU
+def _is_of_path_or_cpu(failing_check: Diagnosis) -> bool:
+    return failing_check.check in PEER_PATH_CHECKS or failing_check.check is Check.CPU
 
 
 def _kind(failing_check: Diagnosis) -> tuple[Check, str]:
     """Return what identifies a failing check; one bad link may fail one check after another."""
     return (
-        Check.LINE_SLOW if failing_check.check in LINE_CHECKS else failing_check.check,
+        Check.LINE_SLOW if failing_check.check in PEER_PATH_CHECKS else failing_check.check,
         failing_check.subject,
     )
 

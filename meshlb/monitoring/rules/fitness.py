@@ -1,7 +1,7 @@
 """Turns the diagnoses of `meshlb.core.fitness` into findings, such as "The disk of lb2 is slow".
 
 A *sick* member runs, but has a fault, and may leave *duties* such as its floating addresses to
-other members. A `line` is the network link between two members.
+other members.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -278,9 +278,9 @@ def _stands_out(diagnosis: Diagnosis, evidence: Evidence) -> bool:
 def _finding(alike: Sequence[Diagnosis], symptom: Symptom | None = None) -> Finding:
     worst = alike[0]
     symptom = symptom or SYMPTOMS[worst.check]
-    member, is_line = " or ".join(worst.members), len(worst.members) > 1
+    member, is_path = " or ".join(worst.members), len(worst.members) > 1
     given_up = reduce(or_, (each.given_up for each in alike), NO_DUTY)
-    ends = " and ".join(worst.members) if is_line else f"{member} and the other members"
+    ends = " and ".join(worst.members) if is_path else f"{member} and the other members"
     same = (it for it in alike if (it.check, it.is_over) == (worst.check, worst.is_over))
     text = symptom.text.format(
         member=member,
@@ -288,15 +288,15 @@ def _finding(alike: Sequence[Diagnosis], symptom: Symptom | None = None) -> Find
         subjects=some([each.subject for each in same]),
     )
     if worst.is_over:
-        clauses = [f'the trouble was "{text}"', _effect(given_up, is_line=is_line)]
-        subject = f"The network between {ends}" if is_line else f"Member {member}"
+        clauses = [f'the trouble was "{text}"', _effect(given_up, is_path=is_path)]
+        subject = f"The network between {ends}" if is_path else f"Member {member}"
         text = f"{subject} has recovered; duties return after a waiting time"
     else:
         measure = symptom.measure.format(worst.amount) if worst.amount else ""
-        clauses = [measure, worst.detail, _effect(given_up, is_line=is_line), symptom.remedy]
+        clauses = [measure, worst.detail, _effect(given_up, is_path=is_path), symptom.remedy]
     return SICK(
         severity=WARNING if worst.is_over else symptom.severity,
-        member="" if is_line else member,
+        member="" if is_path else member,
         members=" ".join(worst.members),
         part=symptom.part,
         symptom=text,
@@ -304,8 +304,8 @@ def _finding(alike: Sequence[Diagnosis], symptom: Symptom | None = None) -> Find
     )
 
 
-def _effect(given_up: Duty, *, is_line: bool) -> str:
-    if is_line:
+def _effect(given_up: Duty, *, is_path: bool) -> str:
+    if is_path:
         effect = "one of them has given up duties" if given_up else "both keep their duties"
         return f"either end may be at fault, and {effect}"
     if not given_up:

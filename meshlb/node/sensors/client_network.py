@@ -1,8 +1,8 @@
 """Finds out whether this node is well connected to the networks of the floating addresses.
 
 The members ping each other at their own addresses there, whichever network the cluster uses. A
-*line* (the path between two members) is bad only if both ends say so: then it is not a dead
-machine, nor a firewall that drops pings. A node whose lines are all bad asks the gateway, or else
+path between two members is bad only if both ends say so: then it is not a dead
+machine, nor a firewall that drops pings. A node whose paths are all bad asks the gateway, or else
 other neighbours, which end is at fault. The members also probe each other's TCP ports, which a
 firewall may have closed. If a port is closed in both directions, the gateway again shows at which
 end. A port that has never answered is *unopened*: its firewall rule may have been forgotten.
@@ -80,7 +80,7 @@ class ClientNetwork:
         self._mesh, self._floating, self._pings = mesh, floating, pings
         self._told: dict[str, NetworkEnd] = {}
         self._neighbours: dict[str, Sequence[str]] = {}
-        """The further machines that are pinged, on networks whose lines are all bad."""
+        """The further machines that are pinged, on networks whose paths are all bad."""
         self.without_pings: dict[str, list[bool]] = {}
         """The networks on which no pings pass, with the results of port probes, both ways."""
         self._reports = Reports[Mapping[str, NetworkEnd]](
@@ -144,9 +144,9 @@ class ClientNetwork:
         is_open = await is_port_open(place.host, place.port, timeout_s=PORTS_EVERY_S / 2)
         if is_open:
             self._pings.note_working(str(place))
-        # A firewall that closes a port often drops pings too, so a silent line is no excuse.
-        is_line_poor = self._pings.state(place.host) in (PathState.LOSSY, PathState.SLOW)
-        if is_open is not None and not is_line_poor:
+        # A firewall that closes a port often drops pings too, so a silent path is no excuse.
+        is_path_poor = self._pings.state(place.host) in (PathState.LOSSY, PathState.SLOW)
+        if is_open is not None and not is_path_poor:
             found[place] = is_open
 
     def _has_answered(self, end: NetworkEnd, port: int) -> bool:
@@ -195,7 +195,7 @@ class ClientNetwork:
                 yield Reading(me, Check.CLIENT_PORT, subject)
 
     def update(self) -> list[str]:
-        """Report this node's lines if they have changed; return the machines to ping."""
+        """Report this node's paths if they have changed; return the machines to ping."""
         told, wanted, before, self._neighbours = {}, [], self._neighbours, {}
         me, pings, self.without_pings = self._mesh.name, self._pings, {}
         for network, own in self._own().items():

@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 
 from meshlb.cluster.fitness import PADDING, Fitness, Transport
 from meshlb.core.fitness.checks import ALL_DUTIES, Check, Reading
-from meshlb.core.fitness.lines import FIRST_TEST_PING
+from meshlb.core.fitness.peer_paths import FIRST_TEST_PING
 from meshlb.core.fitness.reports import Load, WireReport
 from meshlb.core.membership.ties import Tie
 from meshlb.core.membership.timings import LAN

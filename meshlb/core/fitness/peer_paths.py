@@ -1,15 +1,15 @@
-"""Detects network links to other members that are bad although SWIM finds the members alive.
+"""Detects network paths to other members that are bad although SWIM finds the members alive.
 
-With a wrong MTU, for example, small pings pass while replication stalls. The code calls the network
-link to a member a *line*. `blame` decides which end of it is at fault.
+With a wrong MTU, for example, small pings pass while replication stalls. `blame` decides
+which end of a path is at fault.
 
 The sensor times the pings that the membership sends anyway, and adds an occasional large one. A
-late or missing answer begins a *line test*: about twice a second, pings go to that member in small
-datagrams, on the TCP stream, and now and then in a large datagram. Their answers tell delay, loss,
-a blocked protocol and a wrong MTU apart. A test ends once the link has been good for a while. A
-node tests only a few links at a time, so its traffic does not grow with the cluster.
+late or missing answer begins a test of the path: about twice a second, pings go to that member in
+small datagrams, on the TCP stream, and now and then in a large datagram. Their answers tell delay,
+loss, a blocked protocol and a wrong MTU apart. A test ends once the path has been good for a while.
+A node tests only a few paths at a time, so its traffic does not grow with the cluster.
 
-The caller reports pings to `LineSensor.pinged` and `answered`, sends those that `next_round`
+The caller reports pings to `PeerPathSensor.pinged` and `answered`, sends those that `next_round`
 returns, and collects the faults from `readings`.
 
 Spec: protocol/spec/fitness.md, "Sensors".
@@ -36,22 +36,22 @@ FIRST_TEST_PING: Final = 1 << 40
 """The first sequence number of these pings; those of the membership never get this far."""
 
 TESTS_MAX: Final = 4
-"""The number of links that are tested at a time; others wait for their next late answer."""
+"""The number of paths that are tested at a time; others wait for their next late answer."""
 
 RECENT_MAX: Final = 9
-"""How many of the most recently pinged links serve as a sample of all, in a large cluster."""
+"""How many of the most recently pinged paths serve as a sample of all, in a large cluster."""
 
 SLOW_S_MIN: Final = 0.075
 """The shortest round trip that is slow. A busy but healthy machine causes shorter ones."""
 
 USUAL_KEPT_S: Final = 86_400.0
-"""How long a short round trip, or a delivered large datagram, serves as a link's baseline."""
+"""How long a short round trip, or a delivered large datagram, serves as a path's baseline."""
 
 WINDOW_S: Final = 15.0
 """How long a test remembers a ping."""
 
 GOOD_S: Final = 6.0
-"""How long a link has to be good for its test to end."""
+"""How long a path has to be good for its test to end."""
 
 ROUNDS: Final = 7
 """The number of rounds of a test that show a fault."""
@@ -61,13 +61,13 @@ SMALL_PINGS: Final = 4
 
 LOSSES_MIN: Final = 4
 LOSS_SPAN_S: Final = 3.0
-"""A lossy link has lost pings this many separate times, over at least this long."""
+"""A lossy path has lost pings this many separate times, over at least this long."""
 
 LARGE_EVERY_S: Final = 5.0
 """How often a large ping goes to one member: the membership itself sends only small ones."""
 
 DIAL_S: Final = 2.0
-"""How long a new member may be without a stream before its link is tested."""
+"""How long a new member may be without a stream before its path is tested."""
 
 
 class Way(enum.IntEnum):
@@ -78,7 +78,7 @@ class Way(enum.IntEnum):
     LARGE = 2
 
 
-class LinePing(NamedTuple):
+class PathPing(NamedTuple):
     """A ping to send."""
 
     to: Member
@@ -86,8 +86,8 @@ class LinePing(NamedTuple):
     seq: int
 
 
-class UsualLine(NamedTuple):
-    """The baseline of a link, as measured while it was healthy."""
+class UsualPath(NamedTuple):
+    """The baseline of a path, as measured while it was healthy."""
 
     round_trip_s: float = math.inf
     seen_at: float = -math.inf
@@ -104,11 +104,11 @@ class _Sample:
 
 
 @dataclass(slots=True)
-class _LineTest:
-    """The test of one link. It counts rounds, not seconds, because this process may be paused."""
+class _PathTest:
+    """The test of one path. It counts rounds, not seconds, because this process may be paused."""
 
     looked_bad_at: float
-    """When the link last looked bad; the test ends `GOOD_S` later."""
+    """When the path last looked bad; the test ends `GOOD_S` later."""
     samples: dict[int, _Sample] = field(default_factory=dict)
     unanswered: list[int] = field(default_factory=lambda: [0] * len(Way))
     """By transport: the rounds since its last answer in which another transport was answered."""
@@ -155,12 +155,12 @@ class _LineTest:
         return [run[0].sent_at for run in runs], 100 * sum(map(len, runs)) // max(1, len(small))
 
 
-class LineSensor:
-    """The links from this node to all other live members.
+class PeerPathSensor:
+    """The paths from this node to all other live members.
 
     Attributes:
-        usual: what the link to each member is usually like.
-        tests: the links that are being tested.
+        usual: what the path to each member is usually like.
+        tests: the paths that are being tested.
     """
 
     def __init__(self, me: NodeName, timings: Timings, is_far: Callable[[Member], bool]) -> None:
@@ -176,10 +176,10 @@ class LineSensor:
         """When each member was last sent a routine large ping; -inf if its first one is due."""
         self._next_large_at = -math.inf
         self._settled: Collection[NodeName] = ()
-        """The members whose links are not tested; see `leave_to_others`."""
+        """The members whose paths are not tested; see `leave_to_others`."""
         self._sequence = itertools.count(FIRST_TEST_PING)
-        self.usual: dict[NodeName, UsualLine] = {}
-        self.tests: dict[NodeName, _LineTest] = {}
+        self.usual: dict[NodeName, UsualPath] = {}
+        self.tests: dict[NodeName, _PathTest] = {}
 
     def set_peers(self, peers: Mapping[NodeName, Member]) -> None:
         """Watch these live members, and forget the pings to processes that are gone."""
@@ -194,11 +194,11 @@ class LineSensor:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any link is being tested, or is left to others."""
+        """Whether any path is being tested, or is left to others."""
         return bool(self.tests or self._settled)
 
     def leave_to_others(self, members: Collection[NodeName]) -> None:
-        """Do not test the links to `members`, whose fault is known without this node."""
+        """Do not test the paths to `members`, whose fault is known without this node."""
         is_needed = len(self._peers) <= TESTS_MAX or self._are_most_late()
         self._settled = () if is_needed else members
         for name in self._settled:
@@ -230,11 +230,11 @@ class LineSensor:
             self._keep_testing(peer, now)
 
     def _learn(self, peer: NodeName, sample: _Sample, now: float) -> None:
-        """Update the link's baseline, and schedule the first large ping to a new peer."""
-        known = usual = self.usual.get(peer) or UsualLine()
+        """Update the path's baseline, and schedule the first large ping to a new peer."""
+        known = usual = self.usual.get(peer) or UsualPath()
         trip_s, age_s = sample.round_trip_s, now - usual.seen_at
         if trip_s < usual.round_trip_s or age_s > USUAL_KEPT_S:
-            usual = UsualLine(trip_s, now, usual.large_at)
+            usual = UsualPath(trip_s, now, usual.large_at)
         elif age_s > WINDOW_S and trip_s < usual.round_trip_s + self._slow_s:
             usual = usual._replace(seen_at=now)
         if sample.way is Way.LARGE:
@@ -248,7 +248,7 @@ class LineSensor:
         return Feature.FITNESS in self._peers[peer].versions.features
 
     def _limit_s(self, peer: NodeName) -> float:
-        """Return the round trip from which the link to `peer` is slow."""
+        """Return the round trip from which the path to `peer` is slow."""
         is_far = self._is_far(self._peers[peer]) and peer in self.usual
         return self._slow_s + (2 * self.usual[peer].round_trip_s if is_far else 0.0)
 
@@ -256,17 +256,17 @@ class LineSensor:
         return peer in self.usual and now < self.usual[peer].large_at + USUAL_KEPT_S
 
     def _keep_testing(self, peer: NodeName, now: float) -> None:
-        """Prolong the test of the link to `peer`, or begin one if that is allowed."""
+        """Prolong the test of the path to `peer`, or begin one if that is allowed."""
         if peer in self.tests:
             self.tests[peer].looked_bad_at = now
         elif len(self.tests) < TESTS_MAX and peer not in self._settled:
-            self.tests[peer] = _LineTest(now)
+            self.tests[peer] = _PathTest(now)
 
     def _are_most_late(self) -> bool:
         return sum(self._was_late.values()) >= majority_of(len(self._was_late))
 
-    def next_round(self, is_linked: Callable[[NodeName], bool], now: float) -> Sequence[LinePing]:
-        """Judge the links, and return the pings to send; call it about twice a second."""
+    def next_round(self, is_linked: Callable[[NodeName], bool], now: float) -> Sequence[PathPing]:
+        """Judge the paths, and return the pings to send; call it about twice a second."""
         for (peer, way), sample in list(self._timed.items()):
             if now - sample.sent_at >= self._limit_s(peer):
                 del self._timed[peer, way]
@@ -282,7 +282,7 @@ class LineSensor:
             test.fault, test.amount = self._fault(peer, test, now)
             if test.fault is not None:
                 test.looked_bad_at = now
-                if not had_fault:  # The other lines show whether the fault is at this end.
+                if not had_fault:  # The other paths show whether the fault is at this end.
                     for other in itertools.islice(self._peers, TESTS_MAX):
                         self._keep_testing(other, now)
             if now > test.looked_bad_at + GOOD_S:
@@ -292,10 +292,10 @@ class LineSensor:
                 for way in test.next_round(now, may_pad=self._knows_tests(peer)):
                     seq = next(self._sequence)
                     test.samples[seq] = _Sample(way, seq, now)
-                    pings.append(LinePing(self._peers[peer], way, seq))
+                    pings.append(PathPing(self._peers[peer], way, seq))
         return pings
 
-    def _large_ping(self, now: float) -> list[LinePing]:
+    def _large_ping(self, now: float) -> list[PathPing]:
         """Return a large ping for the member that has had none for longest."""
         if not self._large_at:
             return []
@@ -304,9 +304,9 @@ class LineSensor:
         if -math.inf not in self._large_at.values():
             self._next_large_at = now + LARGE_EVERY_S
         self.pinged(peer, Way.LARGE, seq, now)
-        return [LinePing(self._peers[peer], Way.LARGE, seq)]
+        return [PathPing(self._peers[peer], Way.LARGE, seq)]
 
-    def _fault(self, peer: NodeName, test: _LineTest, now: float) -> tuple[Check | None, int]:
+    def _fault(self, peer: NodeName, test: _PathTest, now: float) -> tuple[Check | None, int]:
         """Return the fault that explains a test's answers best, and its amount."""
         if test.silent_rounds > ROUNDS:  # A suspect may simply have died.
             is_alive = self._peers[peer].state is MemberState.ALIVE
@@ -332,7 +332,7 @@ class LineSensor:
         return None if has_datagrams else Check.NO_DATAGRAMS, 0
 
     def readings(self) -> list[Reading]:
-        """Return the bad links. In a large cluster, also blame this node if most links are late."""
+        """Return the bad paths. In a large cluster, also blame this node if most paths are late."""
         bad = [
             Reading(peer, test.fault, amount=test.amount)
             for peer, test in self.tests.items()

@@ -3,7 +3,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from meshlb.core.fitness.checks import Check
-from meshlb.core.fitness.lines import SMALL_PINGS, TESTS_MAX, LineSensor, Way
+from meshlb.core.fitness.peer_paths import SMALL_PINGS, TESTS_MAX, PeerPathSensor, Way
 from meshlb.core.membership.timings import LAN
 from meshlb.wire.versions import NO_FEATURES, Versions
 from tests.fakes.mesh import a_member
@@ -11,9 +11,9 @@ from tests.fakes.mesh import a_member
 PEERS = {f"n{number}": a_member(f"n{number}") for number in range(127)}
 
 
-def probed(round_trip_s: Callable[[str], float]) -> LineSensor:
+def probed(round_trip_s: Callable[[str], float]) -> PeerPathSensor:
     """Return a sensor that has seen ten seconds of probes."""
-    sensor = LineSensor("me", LAN, lambda member: False)
+    sensor = PeerPathSensor("me", LAN, lambda member: False)
     sensor.set_peers(PEERS)
     for number, peer in enumerate(itertools.islice(PEERS, 20)):
         sensor.pinged(peer, Way.DATAGRAM, number, now := number / 2)
@@ -39,7 +39,7 @@ def test_a_healthy_node_among_128_stops_testing_members_that_are_known_to_be_sic
 
 
 def test_an_older_member_gets_no_large_ping() -> None:
-    sensor = LineSensor("me", LAN, lambda member: False)
+    sensor = PeerPathSensor("me", LAN, lambda member: False)
     sensor.set_peers({"n1": replace(PEERS["n1"], versions=Versions(2, 2, NO_FEATURES))})
     sensor.pinged("n1", Way.DATAGRAM, 1, 0.0)
     ways = {way for _, way, _ in sensor.next_round(lambda peer: True, 1.0)}
