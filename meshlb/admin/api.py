@@ -1,6 +1,6 @@
 """The admin API as an ASGI application, made of the functions in `meshlb.admin.routes`.
 
-Around each route, this module checks the token's role, writes a change to the audit log (`orders`),
+Around each route, this module checks the token's role, writes a change to the `audit_log`,
 has the nodes confirm it (`confirming`), and encodes the response as JSON.
 
 docs/admin-api.md and docs/openapi.json describe the API for its users.
@@ -130,9 +130,9 @@ async def _logged(route: AdminRoute, call: Call) -> object:
     by = f"token {token.name} ({caller()})" if token and token.name else caller()
     answer = await route.handler(call)
     if not route.is_step:
-        call.parts.orders.note(call.request, call.parsed_body, by)
-    elif route.role is EVERYTHING or route.stands_alone:  # These need no earlier order.
-        call.parts.orders.note_page(call.request, token.name if token else "", by)
+        call.parts.audit_log.note(call.request, call.parsed_body, by)
+    elif route.role is EVERYTHING or route.stands_alone:  # These need no earlier request.
+        call.parts.audit_log.note_page(call.request, token.name if token else "", by)
     return answer
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from meshlb.admin.audit_log import AuditLog
 from meshlb.admin.commands.backup import SessionStores
 from meshlb.admin.commands.draining import DrainCommands
 from meshlb.admin.commands.inviting import Inviter
@@ -16,7 +17,6 @@ from meshlb.admin.commands.rollouts import RolloutCommands
 from meshlb.admin.commands.route_lookup import routes_at
 from meshlb.admin.commands.splits import SplitCommands
 from meshlb.admin.confirming import Confirmations
-from meshlb.admin.orders import OrderLog
 from meshlb.cluster.membership.tags import Tag
 from meshlb.cluster.membership.wall_clocks import WallClocks
 from meshlb.cluster.rebalancing import Rebalancer
@@ -60,7 +60,7 @@ class AdminParts:
         self.mutes = MuteCommands(
             mesh.overrides, monitor.cluster_findings, partial(override_setting, mesh)
         )
-        self.orders = OrderLog(mesh)
+        self.audit_log = AuditLog(mesh)
         self.pins = PinCommands(mesh, store, serving)
         self.pool_rebalance = PoolRebalance(mesh, store, monitor.pools.usage)
         self.rebalance = RebalanceCommands(rebalancer)

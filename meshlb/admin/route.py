@@ -81,7 +81,7 @@ def route(
         confirm: how its change is confirmed; required for every method but GET.
         is_step: whether a waiting command repeats it, so that the audit log omits it. With
             the role `EVERYTHING` it is logged now and then.
-        stands_alone: whether no logged order precedes such a step, so that it is logged likewise.
+        stands_alone: whether no logged change precedes such a step, so that it is logged likewise.
         body: the fields of a JSON body, or the media type of another one.
         errors: its error codes by status, separated by spaces. Leave out those that any route may
             give, and those for an unknown name in its path.

@@ -1,4 +1,4 @@
-"""The audit log: every node logs each *order* (a change through the admin API), and who sent it.
+"""The audit log: every node logs each change through the admin API, and who sent it.
 
 Queries and most of a body are left out, as they may hold session keys and secrets.
 
@@ -19,7 +19,7 @@ from meshlb.wire.topics import Topic
 
 PUBLIC_KEYS: Final = ("state", "weight", "weights", "for_s", "credential", "finish")
 CHARACTERS_MAX: Final = 300
-"""The longest text of an order that is logged, since the caller chooses it."""
+"""The longest text of a request that is logged, since the caller chooses it."""
 
 PAGES_QUIET_S: Final = 60.0
 """For how long further pages of a backup or a restore are not logged."""
@@ -33,27 +33,27 @@ class GivenOrder(NamedTuple):
     claims: str
 
 
-ORDERS: Final = Topic("orders", GivenOrder, in_lockdown=True)
+AUDIT_ENTRIES: Final = Topic("orders", GivenOrder, in_lockdown=True)
 
 log = structlog.get_logger()
 
 
-class OrderLog:
-    """Logs the orders that this node and the other members accept."""
+class AuditLog:
+    """Logs the changes that this node and the other members accept."""
 
     def __init__(self, mesh: Mesh) -> None:
         self._mesh = mesh
         self._quiet_until: dict[tuple[str, str | None], float] = {}
-        mesh.broadcasts.handle(ORDERS, _log)
+        mesh.broadcasts.handle(AUDIT_ENTRIES, _log)
 
     def note(self, request: Request, body: Mapping[str, object], by: str) -> None:
         """Log a request that has been carried out, and tell the members."""
         values = (f"{key}={body[key]}" for key in PUBLIC_KEYS if key in body)
-        order = " ".join((request.method, request.scope["path"], *values))
+        text = " ".join((request.method, request.scope["path"], *values))
         claims = request.query_params.get("by") or request.headers.get("x-forwarded-for", "")
-        given = GivenOrder(*(legible(it)[:CHARACTERS_MAX] for it in (order, by, claims)))
-        _log(self._mesh.name, given)
-        self._mesh.best_effort.post(ORDERS, given)
+        entry = GivenOrder(*(legible(it)[:CHARACTERS_MAX] for it in (text, by, claims)))
+        _log(self._mesh.name, entry)
+        self._mesh.best_effort.post(AUDIT_ENTRIES, entry)
 
     def note_page(self, request: Request, token_name: str | None, by: str) -> None:
         """Log a step of a backup, restore or rebalance, once a minute per token and path."""
@@ -64,5 +64,5 @@ class OrderLog:
             self.note(request, {}, by)
 
 
-def _log(node: NodeName, given: GivenOrder) -> None:
-    log.info("order given", order=given.order, by=given.by, claims=given.claims, at_node=node)
+def _log(node: NodeName, entry: GivenOrder) -> None:
+    log.info("order given", order=entry.order, by=entry.by, claims=entry.claims, at_node=node)
