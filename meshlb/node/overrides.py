@@ -61,11 +61,11 @@ class AppliedOverrides:
     def _end(self, ended: Sequence[Override]) -> None:
         if any(isinstance(it, SettingOverride) and it.setting == SPLIT.name for it in ended):
             self._serving.override_splits(split_overrides(self._known))
-        if orders := [each for each in ended if not is_reset(each)]:
+        if removed := [each for each in ended if not is_reset(each)]:
             log.info(
                 "removed the overrides of backends, pools or splits that are gone",
-                count=len(orders),
-                first="/".join(filter(None, target_of(orders[0]))),
+                count=len(removed),
+                first="/".join(filter(None, target_of(removed[0]))),
             )
 
     def apply(self, override: Override) -> None:

@@ -1,8 +1,8 @@
 """Warns an operator of effects of a change that they may not expect, as one node sees them.
 
 For example, `meshlb drain web1` may leave a pool without a backend, and `meshlb ready web1` brings
-no new sessions while web1 has weight 0. An `order` here is the response of the route that made the
-change, such as `{"pool": "app", "backend": "web1", "state": "up"}`.
+no new sessions while web1 has weight 0. A `change` here is the response of the route that made
+it, such as `{"pool": "app", "backend": "web1", "state": "up"}`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -77,36 +77,36 @@ def _obstacle(pool: Pool, backend: Backend) -> str:
     return ""
 
 
-def _backends_in(plane: DataPlane, order: Mapping[str, Any]) -> Iterable[tuple[Pool, Backend]]:
-    pool = plane.pools.get(order.get("pool", ""))
+def _backends_in(plane: DataPlane, change: Mapping[str, Any]) -> Iterable[tuple[Pool, Backend]]:
+    pool = plane.pools.get(change.get("pool", ""))
     if pool is None:
         return ()
-    return [(pool, b) for name, b in pool.backends.items() if order.get("backend", name) == name]
+    return [(pool, b) for name, b in pool.backends.items() if change.get("backend", name) == name]
 
 
-def hidden_effects(plane: DataPlane, order: Mapping[str, Any]) -> Iterator[str]:
+def hidden_effects(plane: DataPlane, change: Mapping[str, Any]) -> Iterator[str]:
     """Yield warnings if a backend that was just enabled or weighted still gets no new sessions."""
-    if order.get("state") != BackendState.UP and not order.get("weight"):
+    if change.get("state") != BackendState.UP and not change.get("weight"):
         return
-    for pool, backend in _backends_in(plane, order):
+    for pool, backend in _backends_in(plane, change):
         if obstacle := _obstacle(pool, backend):
             yield f"{backend.name} of pool {pool.name} still gets no new sessions: {obstacle}"
     for split in plane.route_splits.values():
-        if split.name in plane.splits.overrides and split.weights.get(order.get("pool", "")) == 0:
+        if split.name in plane.splits.overrides and split.weights.get(change.get("pool", "")) == 0:
             yield (
-                f"pool {order['pool']} gets no new sessions from split {split.name}, until"
+                f"pool {change['pool']} gets no new sessions from split {split.name}, until"
                 " `meshlb split` gives it a weight again"
             )
 
 
-def overruled(plane: DataPlane, known: Overrides, order: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a warning for each state or weight for which a later override has beaten `order`."""
+def overruled(plane: DataPlane, known: Overrides, change: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a warning for each state or weight for which a later override has beaten `change`."""
     advice = "another override has a later time; repeat this command to replace it"
-    for pool, backend in _backends_in(plane, order):
+    for pool, backend in _backends_in(plane, change):
         name, latest = f"{backend.name} of pool {pool.name}", known.latest(pool.name, backend.name)
-        if latest is not None and order.get("state", latest.state) != latest.state:
+        if latest is not None and change.get("state", latest.state) != latest.state:
             yield f"{name} is set to {latest.state} by node {latest.by}: {advice}"
-        if order.get("weight", backend.weight) != backend.weight:
+        if change.get("weight", backend.weight) != backend.weight:
             yield f"{name} has weight {backend.weight}: {advice}"
 
 

@@ -84,7 +84,7 @@ class DrainCommands:
         return RemainderView(
             pool=pool.name,
             backend=backend.name,
-            order=self._order(pool, backend),
+            order=self._override_state(pool, backend),
             empty=not (missing or returning_s or is_saving) and all(map(_is_empty, uses)),
             in_flight=sum(use.in_flight for use in uses),
             tunnels=sum(use.tunnels for use in uses),
@@ -96,7 +96,7 @@ class DrainCommands:
             older=tuple(name for name in cluster.older if name not in ignored),
         )
 
-    def _order(self, pool: Pool, backend: Backend) -> BackendState:
+    def _override_state(self, pool: Pool, backend: Backend) -> BackendState:
         """Return the state that an operator has set, ignoring drains that DNS changes cause."""
         override = self._mesh.overrides.latest(pool.name, backend.name)
         return BackendState.UP if override is None else override.state
@@ -137,14 +137,14 @@ class DrainCommands:
 
         `onto` maps the target backends to weights. It is ignored if none takes new sessions.
         """
-        if (order := self._order(pool, backend)) is BackendState.UP:
+        if (state := self._override_state(pool, backend)) is BackendState.UP:
             message = f"expected {backend.name} to be draining or in maintenance; drain it first"
             raise AdminError(409, "not_draining", message)
         redirect = _to_backends(pool, backend, onto or {}) or _to_versions(pool, splits)
         if redirect is None:
             message = f"no other backend takes the new sessions of pool {pool.name}"
             raise AdminError(409, "no_backend", message)
-        if start == 0 and order is BackendState.DRAINING:
+        if start == 0 and state is BackendState.DRAINING:
             log.info(
                 "moving the sessions of a drained backend", pool=pool.name, backend=backend.name
             )

@@ -91,9 +91,11 @@ async def _begin_backup(call: Call) -> Records:
         with suppress(ValuesError):  # It has no vote, and so no values.
             if any(key[0] < backup.DATABASES for key in stores.voting.shared.keys(None, 1)):
                 raise _no_values()
-    orders = encode(stores.mesh.overrides.all())
+    overrides = encode(stores.mesh.overrides.all())
     cookie_keys = () if stores.mesh.keys is None else stores.mesh.keys.cookie_keys()
-    return _binary(backup.CLUSTER.pack(backup.SavedCluster(stores.hash_key(), orders, cookie_keys)))
+    return _binary(
+        backup.CLUSTER.pack(backup.SavedCluster(stores.hash_key(), overrides, cookie_keys))
+    )
 
 
 @_route("/v1/backup/files", confirm=READS, is_step=True)
@@ -179,19 +181,19 @@ async def _begin_restore(call: Call) -> RestoredOrders:
     saved, mesh = await _body(call, backup.CLUSTER), call.mesh
     _check_node(call)
     try:
-        orders = [each for each in decode(saved.orders) if isinstance(each, Override)]
+        overrides = [each for each in decode(saved.orders) if isinstance(each, Override)]
     except WireError as error:
         raise bad_request(f"the overrides are malformed: {error}") from None
-    has_settings = any(isinstance(it, SettingOverride) and not is_reset(it) for it in orders)
+    has_settings = any(isinstance(it, SettingOverride) and not is_reset(it) for it in overrides)
     if has_settings and (older := mesh.lacking(Feature.SETTINGS)):
         raise too_old(older, "the overrides in this backup")
     refusal = adopt_hash_key(call.parts.stores, saved, is_new=call.flag("new"))
     try:
-        copied = await mesh.restore_overrides(orders)
+        copied = await mesh.restore_overrides(overrides)
     except OverrideLimitError as error:
         raise AdminError(409, "too_many", str(error)) from None
     return {
-        "orders": {"copied": copied, "kept": len(orders) - copied},
+        "orders": {"copied": copied, "kept": len(overrides) - copied},
         "pins_refused": refusal,
         "fingerprint": backup.fingerprint_of(call.parts.stores.hash_key()),
     }

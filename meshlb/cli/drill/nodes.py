@@ -295,20 +295,20 @@ class DrillNodes:
         return "; ".join(lost_redundancy(status, members, pools))
 
     async def sign(
-        self, node: DrillNode, backend: str, order_at: str, *, is_over: bool = False
+        self, node: DrillNode, backend: str, override_at: str, *, is_over: bool = False
     ) -> None:
         """Record that this drill set an override, so that nodes can report it if the drill dies.
 
-        `order_at` is the override's timestamp; an empty string removes the note. The note goes into
-        the pool's rollout record, so nothing is written while a rollout may own that record.
+        `override_at` is the override's timestamp; an empty string removes the note. The note goes
+        into the pool's rollout record, so nothing is written while a rollout may own that record.
         """
         path = f"/v1/pools/{in_path(self.pool)}/rollout"
         with suppress(NodeRefusedError):  # Releases up to 0.3.2 keep no record.
             record = await node.ask("GET", path)
             progress = progress_in(record)
             if record["owner"].startswith(DRILL) or is_running(progress.process) is False:
-                progress.held[backend] = [order_at, DRILL]
-                if not order_at:
+                progress.held[backend] = [override_at, DRILL]
+                if not override_at:
                     del progress.held[backend]
                 progress.process = "" if is_over else process_name(os.getpid()) or self._owner
                 body = {**record, "owner": self._owner, "progress": progress.pack()}
@@ -381,8 +381,8 @@ class Override:
         self, node: DrillNode, ours: OverrideView | None, *, is_over: bool = False
     ) -> None:
         if ours is not None:
-            order_at = "" if is_over and not self.problem else ours.at
-            await self._nodes.sign(node, self._backend, order_at, is_over=is_over)
+            override_at = "" if is_over and not self.problem else ours.at
+            await self._nodes.sign(node, self._backend, override_at, is_over=is_over)
 
     async def _revoke(self, ours: OverrideView | None) -> None:
         reason = ""

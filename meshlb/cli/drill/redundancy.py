@@ -5,7 +5,7 @@ A pool of one backend or a single node never had redundancy, so it may still be 
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from meshlb.cli.rollout.cluster import is_failing, order_of
+from meshlb.cli.rollout.cluster import is_failing, override_state
 from meshlb.core.majorities import majority_of
 from meshlb.monitoring.findings.earlier_releases import with_facts
 from meshlb.views import BackendView, MemberView, PoolView, StatusView
@@ -24,7 +24,7 @@ def lost_redundancy(
         out = [
             each.name
             for each in pool.backends
-            if not (serves(each) or (each.standby and order_of(each) == "up"))
+            if not (serves(each) or (each.standby and override_state(each) == "up"))
         ]
         if out and len(pool.backends) - len(out) == 1:
             yield f"pool {pool.name} is down to its last backend, without {', '.join(out)}"

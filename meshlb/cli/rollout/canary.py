@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from meshlb.cli.client import in_path
 from meshlb.cli.exit_codes import CommandUsageError
-from meshlb.cli.rollout.cluster import RolloutCluster, is_failing, is_spare, order_of
+from meshlb.cli.rollout.cluster import RolloutCluster, is_failing, is_spare, override_state
 from meshlb.cli.rollout.journal import Journal
 from meshlb.cli.rollout.report import (
     BadReleaseError,
@@ -95,7 +95,9 @@ class CanaryRelease:
 
     def _in_service(self) -> list[str]:
         backends = self._cluster.backends(self._pool).items()
-        return [name for name, each in backends if order_of(each) == "up" and not is_spare(each)]
+        return [
+            name for name, each in backends if override_state(each) == "up" and not is_spare(each)
+        ]
 
     def _has_way_back(self) -> bool:
         pools = self._pools()

@@ -110,7 +110,7 @@ def unknown_at(missing: Mapping[str, str]) -> str:
     return "; ".join(f"nothing is known of node {node}, as {why}" for node, why in missing.items())
 
 
-def order_of(backend: BackendView) -> str:
+def override_state(backend: BackendView) -> str:
     """Return the state that an operator or a rollout has set for a backend."""
     return str(backend.order.state) if backend.order else "up"
 

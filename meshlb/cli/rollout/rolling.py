@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
-from meshlb.cli.rollout.cluster import is_failing, order_of
+from meshlb.cli.rollout.cluster import is_failing, override_state
 from meshlb.cli.rollout.journal import NAMES_BYTES_MAX, Journal
 from meshlb.cli.rollout.report import (
     BadReleaseError,
@@ -50,7 +50,9 @@ class RollingDeployment:
         self._trial_share = self._trial_at = 0.0
         # A backend that an earlier rollout has left in maintenance may have a bad release.
         backends = steering.backends()
-        self._suspects = {n for n, each in backends.items() if order_of(each) == "maintenance"}
+        self._suspects = {
+            n for n, each in backends.items() if override_state(each) == "maintenance"
+        }
 
     def plan(self) -> list[str]:
         """Return the backends left to deploy, or raise an error if the first cannot start."""
@@ -98,7 +100,7 @@ class RollingDeployment:
             if steering.is_foreign(backends[name]):
                 self._narrator.warn(f"{name} is skipped, as an operator has taken it out")
                 continue
-            is_up = order_of(backends[name]) == "up" and not is_failing(backends[name])
+            is_up = override_state(backends[name]) == "up" and not is_failing(backends[name])
             ranks[name] = name != self._progress.current, name in steering.spares, is_up
         return sorted(ranks, key=ranks.__getitem__)
 

@@ -13,7 +13,7 @@ from meshlb.cli.rollout.cluster import (
     RolloutCluster,
     is_failing,
     is_spare,
-    order_of,
+    override_state,
     unknown_at,
 )
 from meshlb.cli.rollout.journal import Journal
@@ -50,12 +50,14 @@ class PoolSteering:
 
     def is_held(self, backend: BackendView) -> bool:
         """Return whether a rollout's override keeps `backend` out of service."""
-        order, ours = backend.order, self._journal.progress.held.get(backend.name, [])
-        return bool(order and order.state != "up" and (order.at in ours or order.state in ours))
+        override, ours = backend.order, self._journal.progress.held.get(backend.name, [])
+        return bool(
+            override and override.state != "up" and (override.at in ours or override.state in ours)
+        )
 
     def is_foreign(self, backend: BackendView) -> bool:
         """Return whether an operator has taken `backend` out of service."""
-        return order_of(backend) != "up" and not self.is_held(backend)
+        return override_state(backend) != "up" and not self.is_held(backend)
 
     def own(self, name: str) -> BackendView:
         """Return a backend; stop the rollout if somebody has removed it or taken it out."""
@@ -67,7 +69,7 @@ class PoolSteering:
     def set_state(self, name: str, state: str) -> None:
         """Override a backend's state; journal it before and after, to recognise it as ours."""
         backend, held = self.own(name), self._journal.progress.held
-        if order_of(backend) != state:
+        if override_state(backend) != state:
             held[name] = [*held.get(name, ()), state]
             self._journal.save()
             self.cluster.send("PUT", state_path(self.pool, name), body={"state": state})
@@ -116,7 +118,7 @@ class PoolSteering:
     def empty(self, name: str, *, done: Collection[str], is_urgent: bool = False) -> None:
         """Drain a backend, move its sessions (to `done` first), and put it into maintenance."""
         onto: Mapping[str, int] = {}
-        if order_of(self.own(name)) != "maintenance":
+        if override_state(self.own(name)) != "maintenance":
             left_s = self.drain(name)
             left = self._until_empty(name, 0.0 if is_urgent else left_s)
             if not left.empty and (targets := self.targets(name)):
@@ -157,7 +159,7 @@ class PoolSteering:
         """Wait, and return the last remainder. Poll often, as other backends may fail meanwhile."""
 
         def close() -> None:
-            if order_of(self.own(name)) == "maintenance" and self.targets(name):
+            if override_state(self.own(name)) == "maintenance" and self.targets(name):
                 self.move(name, 1.0, 1.0, {})
 
         return wait_for_empty(
@@ -165,7 +167,7 @@ class PoolSteering:
         )[0]
 
     def _look(self, name: str) -> RemainderView:
-        if order_of(self.own(name)) == "up":
+        if override_state(self.own(name)) == "up":
             raise RolloutStopError("stopped", f"somebody else has put {name} back into service")
         if not self.targets(name):
             self.check_spare(name)

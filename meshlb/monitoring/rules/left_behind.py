@@ -68,10 +68,10 @@ class LeftBehind:
             if is_running or (known := self._pools().get(pool)) is None:
                 continue
             for name, ours in progress.held.items():
-                order = self._overrides.latest(pool, BackendName(name))
-                if order is None or order.state is BackendState.UP or name not in known.backends:
+                latest = self._overrides.latest(pool, BackendName(name))
+                if latest is None or latest.state is BackendState.UP or name not in known.backends:
                     continue
-                if {order.state, iso_time(order.stamp_ms / 1000)} & {*ours}:
+                if {latest.state, iso_time(latest.stamp_ms / 1000)} & {*ours}:
                     held.add((pool, name))
                     tool = "drill" if DRILL in ours else "rollout"
                     yield LEFT_OUT(tool=tool, pool=pool, backend=name)
