@@ -4,8 +4,8 @@ After a restart, a node has no WebSockets while the others keep theirs. A rebala
 the busier nodes, so that clients reconnect elsewhere.
 
 The node that got the command leads. At each step it *surveys* all nodes for their counts, and
-broadcasts the progress with an *order* for each: how many to close (see `core.load.rebalancing`).
-Nothing is closed without an order, so a rebalance ends with its leader. Every node has the
+broadcasts the progress with a command for each: how many to close (see `core.load.rebalancing`).
+Nothing is closed without a command, so a rebalance ends with its leader. Every node has the
 progress, so any node can show or stop the rebalance.
 
 Spec: protocol/spec/broadcast.md, B25 to B28, B90 and B91.
@@ -442,8 +442,8 @@ class Rebalancer:
                     self._end(ending)
                     return
                 closed = sum(load.ready[n].closed - was.closed for n, was in first.ready.items())
-                orders = rebalance.step(load.counts, closed=closed, now=trio.current_time())
-                nodes = _nodes(first.counts, load.counts, orders)
+                to_close = rebalance.step(load.counts, closed=closed, now=trio.current_time())
+                nodes = _nodes(first.counts, load.counts, to_close)
                 self._post(plan._replace(state="running", closed=max(0, closed), nodes=nodes))
                 if rebalance.ending is None:
                     await trio.sleep(STEP_S)
@@ -521,6 +521,6 @@ def _plan(load: ClusterLoad, *, rate: int) -> RebalanceProgress:
 
 
 def _nodes(
-    before: Mapping[NodeName, int], now: Mapping[NodeName, int], orders: Mapping[NodeName, int]
+    before: Mapping[NodeName, int], now: Mapping[NodeName, int], to_close: Mapping[NodeName, int]
 ) -> tuple[NodeProgress, ...]:
-    return tuple(NodeProgress(n, before[n], now[n], orders.get(n, 0)) for n in sorted(before))
+    return tuple(NodeProgress(n, before[n], now[n], to_close.get(n, 0)) for n in sorted(before))

@@ -2,8 +2,8 @@
 
 This happens when an operator drains a backend, or when the pin of a room moves (`room_register`). A
 drain goes in steps: each session key has a *position* from 0 to 65,535, and `close(web1, 16_384)`
-closes about a quarter of web1's tunnels. Such a call, an *order*, lapses unless it is repeated.
-The rebalance of a pool names single sessions instead. These have moved, so its orders stay.
+closes about a quarter of web1's tunnels. Such a command lapses unless it is repeated.
+The rebalance of a pool names single sessions instead. These have moved, so its commands stay.
 
 A WebSocket gets a Close frame when its backend pauses, or else after one of its next messages. It
 is cut if neither comes in time. Other tunnels are reset, and `end_streams` ends event streams.
@@ -29,8 +29,8 @@ from meshlb.tunnel.tunnel import Tunnel
 from meshlb.tunnel.websocket_closing import QUIET_LATE_S, QUIET_S, SWEEP_S, WebSocketClosing
 from meshlb.upstream.backend import ALL_ADDRESSES, Backend
 
-ORDER_S: Final = 1.0
-"""How long an order stays in force, so that closing ends soon after the operator stops it."""
+COMMAND_S: Final = 1.0
+"""How long a command stays in force, so that closing ends soon after the operator stops it."""
 
 INTERRUPT_S: Final = 0.5
 """How long a drain waits for a pause of the backend, in which no message would be lost."""
@@ -43,7 +43,7 @@ ROOM_CUT_S: Final = 0.5
 
 
 IsLeaving = Callable[[SessionKey | None, object], bool]
-"""Returns whether an order applies to a connection; it gets the session key and the connection."""
+"""Returns whether a command applies to a connection; it gets the session key and the connection."""
 
 
 class _ClosingTimes(NamedTuple):
@@ -55,7 +55,7 @@ class _ClosingTimes(NamedTuple):
 
 
 class BackendClosing:
-    """Carries out the orders to close a backend's tunnels in one process."""
+    """Carries out the commands to close a backend's tunnels in one process."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class BackendClosing:
         self._reactor, self._tunnels, self._end_streams = reactor, tunnels, end_streams
         self._closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
         self._due: dict[Tunnel, _ClosingTimes] = {}
-        self._has_order = trio.Event()
+        self._has_command = trio.Event()
 
     def close(self, backend: Backend, upto: int, keys: Collection[SessionKey] = ()) -> None:
         """Close the tunnels to `backend` with a position below `upto`, or with one of `keys`."""
@@ -77,43 +77,45 @@ class BackendClosing:
 
         quiet_s = QUIET_S if upto < POSITIONS else QUIET_LATE_S
         now = trio.current_time()
-        lapses_at = math.inf if keys else now + ORDER_S
+        lapses_at = math.inf if keys else now + COMMAND_S
         times = _ClosingTimes(quiet_s, now + INTERRUPT_S, now + CUT_S, lapses_at)
         self._reactor.catch_up()
         self._end_streams(backend, is_leaving)
 
-        def order_if_leaving(found: Tunnel | OwnedClient) -> None:
+        def schedule_if_leaving(found: Tunnel | OwnedClient) -> None:
             tunnel = tunnel_of(found)
             if tunnel is not None and is_leaving(tunnel.key, tunnel):
-                self._order(tunnel, times)
+                self._schedule_closing(tunnel, times)
 
         in_c = []
         for found in self._tunnels.to(backend):
             if isinstance(found, Tunnel):
-                order_if_leaving(found)
+                schedule_if_leaving(found)
                 continue
             key = self._tunnels.owned.key_of(found)
             # Without a key, only the Python object has a position.
             if (key is None and upto > 0) or is_leaving(key, found):
                 in_c.append(found)
-        self._reactor.in_turns(in_c, order_if_leaving)
+        self._reactor.in_turns(in_c, schedule_if_leaving)
 
     def close_quickly(self, tunnel: Tunnel) -> None:
         """Close a tunnel of a room that has moved, without waiting for a pause."""
         now = trio.current_time()
-        self._order(tunnel, _ClosingTimes(QUIET_LATE_S, now, now + ROOM_CUT_S, now + ORDER_S))
+        self._schedule_closing(
+            tunnel, _ClosingTimes(QUIET_LATE_S, now, now + ROOM_CUT_S, now + COMMAND_S)
+        )
         self._closing.hurry(tunnel, now + ROOM_CUT_S)  # The server saves once all have left.
 
-    def _order(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
-        """Schedule the closing of a tunnel; a repeated order can postpone only `lapses_at`."""
+    def _schedule_closing(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
+        """Schedule the closing of a tunnel; a repeated command can postpone only `lapses_at`."""
         earliest = _ClosingTimes._make(map(min, times, self._due.get(tunnel, times)))
         self._due[tunnel] = earliest._replace(lapses_at=times.lapses_at)
-        self._has_order.set()
+        self._has_command.set()
 
     async def run(self) -> None:
-        """Carry out orders until cancelled."""
+        """Carry out commands until cancelled."""
         while True:
-            await self._has_order.wait()
+            await self._has_command.wait()
             while self._due or self._closing.unanswered:
                 self._reactor.catch_up()  # Its clock stands still between events.
                 self._closing.end_unanswered()
@@ -121,7 +123,7 @@ class BackendClosing:
                     self._sweep()
                     await trio.lowlevel.checkpoint()
                 await trio.sleep(SWEEP_S)
-            self._has_order = trio.Event()
+            self._has_command = trio.Event()
 
     def _sweep(self) -> None:
         for tunnel in list(islice(self._due, LOOKS_MAX)):

@@ -1,7 +1,7 @@
 """Closes some tunnels of a process, so that their clients reconnect and spread over the nodes.
 
 After a node restarts, the others keep its long-lived clients. `core.load.rebalancing` decides how
-many each node sheds. One call of `close`, an *order*, is carried out in several passes (*sweeps*).
+many each node sheds. One `close` command is carried out in several passes (*sweeps*).
 
 The oldest go first, so a client that has just come back is the last to be asked again. A tunnel
 stays if its backend no longer serves its sessions, because the client would lose its session.
@@ -29,7 +29,7 @@ from meshlb.tunnel.websocket_closing import QUIET_S, SWEEP_S, WebSocketClosing
 from meshlb.upstream.backend import Backend
 
 SWEEPS: Final = 10
-"""One order's Close frames are spread over this many sweeps, which last until the next order."""
+"""One command's Close frames are spread over this many sweeps, which last until the next command."""
 
 LOOKS_MAX: Final = 256
 """The most tunnels that one sweep looks at, as each look takes system calls."""
@@ -45,7 +45,7 @@ def tunnel_kinds(listeners: Iterable[ListenerSettings]) -> dict[str, ConnectionK
 
 
 class SurplusClosing:
-    """Carries out the orders of a rebalance in one process."""
+    """Carries out the commands of a rebalance in one process."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class SurplusClosing:
         self._closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
         self._candidates: Iterator[Tunnel] = iter(())
         self._due = self._sweeps_left = 0
-        self._has_order = trio.Event()
+        self._has_command = trio.Event()
 
     def counts(self) -> Counter[str]:
         """Return the open tunnels that are not WebSockets, by `ConnectionKind`."""
@@ -96,25 +96,25 @@ class SurplusClosing:
             # The destinations of a forward proxy are in no pool, and have no state.
             return of_listener is ConnectionKind.FORWARD or is_serving(terms.backend)
 
-        # The previous order may have a sweep left. More than that must not pile up into a burst.
+        # The previous command may have a sweep left. More than that must not pile up into a burst.
         self._due = count + (min(self._due, count) if kind is self._kind else 0)
         self._kind, self._sweeps_left = kind, SWEEPS
         self._candidates = filter(may_close, self._tunnels)
         if kind is not ConnectionKind.WEBSOCKETS:
             self._candidates = _answered_first(self._candidates)
-        self._has_order.set()
+        self._has_command.set()
 
     async def run(self) -> None:
-        """Carry out orders until cancelled."""
+        """Carry out commands until cancelled."""
         while True:
-            await self._has_order.wait()
+            await self._has_command.wait()
             while self._sweeps_left or self._closing.unanswered:
                 self._reactor.catch_up()  # Its clock stands still between events.
                 self._tunnels.counters.websockets_rebalanced += self._closing.end_unanswered()
                 if self._sweeps_left:
                     self._sweep()
                 await trio.sleep(SWEEP_S)
-            self._candidates, self._due, self._has_order = iter(()), 0, trio.Event()
+            self._candidates, self._due, self._has_command = iter(()), 0, trio.Event()
 
     def _sweep(self) -> None:
         self._sweeps_left -= 1

@@ -38,18 +38,18 @@ def main(fd: str, main_pid: str, level: str, form: str) -> None:
     gc.collect()
     gc.freeze()
     gc.enable()
-    with socket.socket(fileno=int(fd)) as orders:
-        sock = _next_worker(orders)
+    with socket.socket(fileno=int(fd)) as commands:
+        sock = _next_worker(commands)
     if sock is not None:
         _work(sock, int(main_pid), level, form)
 
 
-def _next_worker(orders: socket.socket) -> socket.socket | None:
+def _next_worker(commands: socket.socket) -> socket.socket | None:
     """Fork for each received socket, and return it in the child; None at the end of file."""
     try:
-        orders.send(b"loaded")
+        commands.send(b"loaded")
         while True:
-            _, fds, _, _ = socket.recv_fds(orders, 1, 1)
+            _, fds, _, _ = socket.recv_fds(commands, 1, 1)
             if not fds:
                 return None
             if _fork():

@@ -147,8 +147,8 @@ class _Template:
             WorkerError: this machine cannot start a process now.
         """
         self._is_loaded = False
-        self._orders, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._orders.setblocking(False)
+        self._commands, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._commands.setblocking(False)
         python, kept = child_python("-P")
         program = [*python, "-m", "meshlb.workers"]
         level, form = log_output.chosen["level"], log_output.chosen["form"]
@@ -162,7 +162,7 @@ class _Template:
                     env=environment,
                 )
         except OSError as error:
-            self._orders.close()
+            self._commands.close()
             raise WorkerError(f"cannot start a worker: {error}") from error
 
     @property
@@ -178,7 +178,7 @@ class _Template:
         """
         if not self._is_loaded:
             progress = StartProgress(self._child.pid)
-            self._is_loaded = bool(await _hear(self._orders, LOAD_S_MAX, progress))
+            self._is_loaded = bool(await _hear(self._commands, LOAD_S_MAX, progress))
 
     async def fork(self) -> WorkerProcess:
         """Return a new worker; call this after `load`.
@@ -191,7 +191,7 @@ class _Template:
             # This takes milliseconds; if it were cancelled, it would leave a child behind.
             with _adopting(), trio.CancelScope(shield=True):
                 with theirs:
-                    socket.send_fds(self._orders, [b"+"], [theirs.fileno()])
+                    socket.send_fds(self._commands, [b"+"], [theirs.fileno()])
                 ours.setblocking(False)
                 (pid,) = _PID.unpack(await _hear(ours, FORK_S_MAX))
         except OSError as error:
@@ -204,7 +204,7 @@ class _Template:
 
     async def reap(self) -> None:
         """Kill the process, and wait for its end; workers that were forked from it continue."""
-        self._orders.close()
+        self._commands.close()
         self._child.kill()
         await _ends_soon(self)
 

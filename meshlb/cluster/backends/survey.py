@@ -94,7 +94,7 @@ class BackendSurvey:
         self._here, self._close = here, close
         mesh.broadcasts.handle(QUERY, self._answer)
         mesh.broadcasts.handle(REPORT, self._receive_report)
-        mesh.broadcasts.handle(CLOSE, self._receive_order)
+        mesh.broadcasts.handle(CLOSE, self._receive_close)
 
     async def ask(self, backend: BackendId) -> ClusterUse:
         """Return each node's requests, tunnels and pins at `backend`."""
@@ -124,7 +124,7 @@ class BackendSurvey:
             raise ValueError("a number in the report of a backend is negative")
         self._survey.answers_to(report.number)[sender] = use
 
-    def _receive_order(self, sender: NodeName, order: TunnelOrder) -> None:
-        if not 0 <= order.upto <= POSITIONS:
+    def _receive_close(self, sender: NodeName, command: TunnelOrder) -> None:
+        if not 0 <= command.upto <= POSITIONS:
             raise ValueError("the position in an order to close tunnels is out of range")
-        self._close((order.pool, order.backend), order.upto)
+        self._close((command.pool, command.backend), command.upto)

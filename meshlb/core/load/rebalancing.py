@@ -173,7 +173,7 @@ class Rebalance:
         self._size = max(ROUND_MIN, round(FIRST_ROUND_FRACTION * total))
         self._size_max = max(ROUND_MIN, round(ROUND_FRACTION_MAX * total))
         self._tries = max(tries, self._size_max)
-        self._to_order: dict[NodeName, int] = {}
+        self._left_to_close: dict[NodeName, int] = {}
         self._ordered_at, self._closed_before, self._closed_after = now, 0, 0
         self._latest_total = total
         self._return_mark = 0, total
@@ -189,26 +189,26 @@ class Rebalance:
             counts: the open connections of each node.
             closed: how many the nodes have closed since the start.
         """
-        if not (self.ending or self._to_order) and self._is_round_over(counts, closed, now):
+        if not (self.ending or self._left_to_close) and self._is_round_over(counts, closed, now):
             self.ending = self._judge_return(counts, closed) or self._judge_spread(counts, closed)
             if self.ending is None:
                 self._size = min(2 * self._size, self._size_max)
                 self._begin_round(counts, closed=closed)
         self._latest_total = sum(counts.values())
         passed_s, self._stepped_at = min(STEP_S, now - self._stepped_at), now
-        if not self._to_order:
+        if not self._left_to_close:
             return {}
         whole, self._allowance = divmod(self._allowance + self._rate * passed_s, 1)
-        orders = _shares(self._to_order, int(whole))
-        left = {name: count - orders.get(name, 0) for name, count in self._to_order.items()}
-        self._to_order = {name: count for name, count in left.items() if count}
+        to_close = _shares(self._left_to_close, int(whole))
+        left = {name: count - to_close.get(name, 0) for name, count in self._left_to_close.items()}
+        self._left_to_close = {name: count for name, count in left.items() if count}
         self._ordered_at = now
-        return orders
+        return to_close
 
     def _begin_round(self, counts: Counts, *, closed: int) -> None:
-        self._to_order = _shares(surplus_of(counts), self._size)
-        self._closed_before, self._closed_after = closed, closed + sum(self._to_order.values())
-        if not self._to_order:
+        self._left_to_close = _shares(surplus_of(counts), self._size)
+        self._closed_before, self._closed_after = closed, closed + sum(self._left_to_close.values())
+        if not self._left_to_close:
             self.ending = Ending("even")
 
     def _is_round_over(self, counts: Counts, closed: int, now: float) -> bool:

@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from meshlb.model import POSITIONS
-from meshlb.tunnel.backend_closing import ORDER_S
+from meshlb.tunnel.backend_closing import COMMAND_S
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.patience import NEVER_S
@@ -39,7 +39,7 @@ async def test_a_drain_waits_a_while_for_a_reply_that_is_on_its_way(tmp_path, un
         (tunnel,) = rig.plane.tunnels
         await eventually(lambda: tunnel.downstream.owed_bytes > 0)
         rig.plane.backend_closing.close(rig.backend(), POSITIONS)
-        await trio.sleep(ORDER_S / 2)
+        await trio.sleep(COMMAND_S / 2)
         assert not tunnel.closed
         rig.plane.backend_closing.close(rig.backend(), POSITIONS)
         assert await client.broken() == bytes(12_000)
