@@ -42,10 +42,10 @@ from meshlb.wire.versions import Feature
 ANSWER_S_MAX: Final = 5.0
 """How long a node may take to answer a survey; then the rebalance ends."""
 
-LOOK_S_MAX: Final = 10.0
+CHECK_S_MAX: Final = 10.0
 """The longest pause between two surveys that look for a reason to rebalance automatically."""
 
-SILENCE_S_MAX: Final = 2 * LOOK_S_MAX + ANSWER_S_MAX
+SILENCE_S_MAX: Final = 2 * CHECK_S_MAX + ANSWER_S_MAX
 """A leader that has been silent for longer is taken to lead no more."""
 
 STATES: Final = ("running", "even", "stopped", "failed")
@@ -227,15 +227,15 @@ class Rebalancer:
         """Lead the rebalances that operators begin here, and automatic ones, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
-            await keep_running("rebalancing", self._keep_looking)
+            await keep_running("rebalancing", self._keep_checking)
 
-    async def _keep_looking(self) -> None:
+    async def _keep_checking(self) -> None:
         while True:
             settings = self._settings()
             if settings.auto and not self._is_running and self._leads_automatic:
-                await self._look(settings)
+                await self._check(settings)
             if settings.auto:
-                await trio.sleep(min(LOOK_S_MAX, settings.delay_s / 2))
+                await trio.sleep(min(CHECK_S_MAX, settings.delay_s / 2))
             else:
                 await alarms.until(lambda: self._settings().auto, 1.0)
 
@@ -497,7 +497,7 @@ class Rebalancer:
         """Whether no node with a lower name looks for reasons to rebalance."""
         return not self._is_heard(*self._automatic_leader)
 
-    async def _look(self, settings: RebalanceSettings) -> None:
+    async def _check(self, settings: RebalanceSettings) -> None:
         load, now = await self._survey(ConnectionKind.WEBSOCKETS), trio.current_time()
         self._schedule.note_nodes(load.boots, silent=load.silent, now=now)
         is_due = self._schedule.is_due(now, delay_s=settings.delay_s)

@@ -35,7 +35,7 @@ from meshlb.testbed.judgement import Outages
 
 START_S: Final = 60.0
 """How long the mesh may take to start on a busy machine."""
-LOOK_S: Final = 0.2
+POLL_S: Final = 0.2
 REPORT_S: Final = 5.0
 """The time between two status lines, if the terminal cannot redraw."""
 FRAMES_PER_SECOND: Final = 4
@@ -174,7 +174,7 @@ class Director:
                 up = [backend["state"] == "up" for backend in watch.backends.values()]
                 if watch.is_whole and all(up):
                     return ""
-                await trio.sleep(LOOK_S)
+                await trio.sleep(POLL_S)
         words = [
             f"{node.name}: {node.child.log_tail()}"
             for node in self._stage.nodes

@@ -73,7 +73,7 @@ FRESH_S_MAX: Final = 3.0
 SAVE_EVERY_S: Final = 1.0
 """The shortest time between two saves."""
 
-LOOK_EVERY_S: Final = 10.0
+POLL_EVERY_S: Final = 10.0
 """The polling interval for GatewayClasses while their CRD is missing or forbidden.
 
 It also applies to BackendTLSPolicies once there is a Gateway. Other optional kinds are polled every
@@ -420,11 +420,11 @@ class Mirror:
         await self._has_tls_policies.wait()
 
     async def _pause_while_absent(self, kind: Kind, retry_after_s: float) -> None:
-        """Wait until an absent kind should be listed again; see `LOOK_EVERY_S`."""
+        """Wait until an absent kind should be listed again; see `POLL_EVERY_S`."""
         await trio.sleep(max(retry_after_s, 2 * RETRY_S_MIN))
-        if trio.current_time() > self._appeared_at + LOOK_EVERY_S:
+        if trio.current_time() > self._appeared_at + POLL_EVERY_S:
             is_needed = kind is BACKEND_TLS_POLICIES and any(self.all(GATEWAYS))
-            pause_s = LOOK_EVERY_S if kind is GATEWAY_CLASSES or is_needed else WATCH_S
+            pause_s = POLL_EVERY_S if kind is GATEWAY_CLASSES or is_needed else WATCH_S
             with trio.move_on_after(pause_s):
                 await self._appeared.wait()
 

@@ -44,7 +44,7 @@ WAIT_S: Final = 0.2
 """How long importing the admin API is put off while clients are not served yet, so that it does not
 compete for the CPU."""
 
-LOOK_EVERY_S: Final = 10.0
+CHECK_EVERY_S: Final = 10.0
 """How often a witness without monitoring looks for something to report."""
 
 log = structlog.get_logger()
@@ -132,7 +132,7 @@ async def _wait_until_needed(witness: Node) -> None:
     from meshlb.monitoring.rules.all_rules import RULES
 
     while True:
-        with trio.move_on_after(LOOK_EVERY_S):
+        with trio.move_on_after(CHECK_EVERY_S):
             await trio.lowlevel.wait_readable(witness.parts.listening.admin.sock)
             return
         member = _member_parts(witness)

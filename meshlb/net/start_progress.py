@@ -20,7 +20,7 @@ from typing import Final
 
 NOTIFY_SOCKET: Final = "NOTIFY_SOCKET"
 
-LOOK_EVERY_S: Final = 20.0
+CHECK_EVERY_S: Final = 20.0
 
 STALL_S_MAX: Final = 90.0
 """How long systemd is asked to wait after each advance; this is its default for a whole start."""
@@ -93,7 +93,7 @@ def has_start_ended() -> bool:
 
 def _extend() -> None:
     progress = StartProgress(os.getpid())
-    while not _has_ended.wait(LOOK_EVERY_S):
+    while not _has_ended.wait(CHECK_EVERY_S):
         if progress.has_advanced() and not _has_ended.is_set():
             with suppress(OSError), connect_to_supervisor() as sock:
                 sock.settimeout(STALL_S_MAX)  # Its queue may be full while the machine boots.

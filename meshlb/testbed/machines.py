@@ -31,7 +31,7 @@ START_S: Final = 180.0
 """How long the nodes may take to start on a busy machine."""
 MOVE_S: Final = 60.0
 """How long an address may be silent until it is considered lost."""
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 ANSWER_S: Final = 5.0
 """How long a client waits for a response."""
 
@@ -170,7 +170,7 @@ class DrillMachines:
                     if not machine.node.is_running:
                         tail = machine.node.log_tail()
                         raise MachinesError(f"{machine.node.name} exited during start-up\n{tail}")
-                await trio.sleep(LOOK_S)
+                await trio.sleep(POLL_S)
             return
         tail = self.machines[0].node.log_tail()
         raise MachinesError(f"the nodes did not come up within {START_S:g} s\n{tail}")
@@ -227,7 +227,7 @@ class DrillMachines:
             async with trio.open_nursery() as clients:
                 while True:
                     clients.start_soon(ask, address, clients.cancel_scope)
-                    await trio.sleep(LOOK_S)
+                    await trio.sleep(POLL_S)
 
         with trio.move_on_after(MOVE_S):
             async with trio.open_nursery() as nursery:

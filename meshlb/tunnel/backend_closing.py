@@ -24,7 +24,7 @@ from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_pair_of
 from meshlb.tunnel.registry import Tunnels, tunnel_of
-from meshlb.tunnel.surplus_closing import LOOKS_MAX
+from meshlb.tunnel.surplus_closing import EXAMINED_MAX
 from meshlb.tunnel.tunnel import Tunnel
 from meshlb.tunnel.websocket_closing import QUIET_LATE_S, QUIET_S, SWEEP_S, WebSocketClosing
 from meshlb.upstream.backend import ALL_ADDRESSES, Backend
@@ -119,14 +119,14 @@ class BackendClosing:
             while self._due or self._closing.unanswered:
                 self._reactor.catch_up()  # Its clock stands still between events.
                 self._closing.end_unanswered()
-                for _ in range(0, len(self._due), LOOKS_MAX):
+                for _ in range(0, len(self._due), EXAMINED_MAX):
                     self._sweep()
                     await trio.lowlevel.checkpoint()
                 await trio.sleep(SWEEP_S)
             self._has_command = trio.Event()
 
     def _sweep(self) -> None:
-        for tunnel in list(islice(self._due, LOOKS_MAX)):
+        for tunnel in list(islice(self._due, EXAMINED_MAX)):
             times = self._due.pop(tunnel)
             try:
                 if not tunnel.terms.is_websocket:

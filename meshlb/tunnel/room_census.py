@@ -15,7 +15,7 @@ from meshlb.core.affinity.table import StickTable
 from meshlb.core.clock.ticks import next_tick
 from meshlb.model import SessionKey, StickyBy
 from meshlb.tunnel.registry import Tunnels
-from meshlb.tunnel.surplus_closing import LOOKS_MAX
+from meshlb.tunnel.surplus_closing import EXAMINED_MAX
 from meshlb.tunnel.tunnel import TunnelTerms
 
 PAUSE_S_MIN: Final = 10.0
@@ -50,14 +50,14 @@ class RoomCensus:
             plan.is_shared = self._is_shared(plan.terms)
             if plan.is_shared or self._is_counted(plan.terms):
                 for number, client in enumerate(list(plan.tunnels)):
-                    if number % LOOKS_MAX == 0:
+                    if number % EXAMINED_MAX == 0:
                         await trio.lowlevel.checkpoint()
                     if plan.is_shared or self._seems_apart(owned.key_of(client), plan.terms):
                         plan.join_room(client)
 
     async def _look_at_others(self) -> None:
         for number, tunnel in enumerate(self._tunnels.outside_rooms()):
-            if number % LOOKS_MAX == 0:
+            if number % EXAMINED_MAX == 0:
                 await trio.lowlevel.checkpoint()
             is_apart = self._is_counted(terms := tunnel.terms) and self._seems_apart(
                 tunnel.key, terms

@@ -29,10 +29,10 @@ from meshlb.tunnel.websocket_closing import QUIET_S, SWEEP_S, WebSocketClosing
 from meshlb.upstream.backend import Backend
 
 SWEEPS: Final = 10
-"""One command's Close frames are spread over this many sweeps, which last until the next command."""
+"""One command's Close frames are spread over this many sweeps, which last until the next one."""
 
-LOOKS_MAX: Final = 256
-"""The most tunnels that one sweep looks at, as each look takes system calls."""
+EXAMINED_MAX: Final = 256
+"""The most tunnels that one sweep examines, as each takes system calls."""
 
 
 def tunnel_kinds(listeners: Iterable[ListenerSettings]) -> dict[str, ConnectionKind]:
@@ -119,8 +119,8 @@ class SurplusClosing:
     def _sweep(self) -> None:
         self._sweeps_left -= 1
         left = math.floor(self._due * self._sweeps_left / (self._sweeps_left + 1))
-        looks, busy = islice(filter(self._may_ask, self._candidates), LOOKS_MAX), []
-        while self._due > left and (tunnel := next(looks, None)) is not None:
+        examined, busy = islice(filter(self._may_ask, self._candidates), EXAMINED_MAX), []
+        while self._due > left and (tunnel := next(examined, None)) is not None:
             try:
                 if self._ask(tunnel):
                     self._due -= 1
@@ -154,10 +154,10 @@ class SurplusClosing:
 
 
 def _answered_first(tunnels: Iterable[Tunnel]) -> Iterator[Tunnel]:
-    """Yield `tunnels`, but move up to `LOOKS_MAX` whose client has spoken last to the end."""
+    """Yield `tunnels`, but move up to `EXAMINED_MAX` whose client has spoken last to the end."""
     waiting: list[Tunnel] = []
     for tunnel in tunnels:
-        if len(waiting) < LOOKS_MAX and not tunnel.closed and tunnel.awaits_answer():
+        if len(waiting) < EXAMINED_MAX and not tunnel.closed and tunnel.awaits_answer():
             waiting.append(tunnel)
         else:
             yield tunnel

@@ -378,8 +378,8 @@ class Capacity:
 
     def _check_later(self) -> None:
         self._will_check = True
-        look_s = ROOM_POLL_S if self.backend.processes == 1 else uniform(0, 2 * CONTEND_S)
-        self._check_at = self._reactor.now + min(look_s, self.wait_s or look_s)
+        poll_s = ROOM_POLL_S if self.backend.processes == 1 else uniform(0, 2 * CONTEND_S)
+        self._check_at = self._reactor.now + min(poll_s, self.wait_s or poll_s)
         self._reactor.schedule_exactly(self, self._check_at)
 
     def check_deadline(self, now: float) -> None:

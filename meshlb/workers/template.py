@@ -24,7 +24,7 @@ from meshlb.workers.upgrade.warm_up import warm_up
 from meshlb.workers.worker import serve
 from meshlb.workers.worker_process import end_with_parent
 
-_LOOK_S: Final = 0.0002
+_POLL_S: Final = 0.0002
 
 
 def main(fd: str, main_pid: str, level: str, form: str) -> None:
@@ -75,7 +75,7 @@ def _fork() -> bool:
     except OSError:
         os._exit(1)
     while os.getppid() == between:
-        select.select((), (), (), _LOOK_S)  # `time.sleep` fails under libfaketime.
+        select.select((), (), (), _POLL_S)  # `time.sleep` fails under libfaketime.
     return True
 
 

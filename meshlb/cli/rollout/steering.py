@@ -125,7 +125,7 @@ class PoolSteering:
                 onto = self._within_limit(destinations(left.pins, targets, done), name, targets)
                 self._narrator.say(f"{name}: moving its sessions to {', '.join(sorted(onto))}")
                 for start, end in paced_shares(left.pins, self._move_s):
-                    self._look(name)
+                    self._poll(name)
                     self.move(name, start, end, onto)
             self.check_spare(name)
             self.set_state(name, "maintenance")
@@ -163,10 +163,10 @@ class PoolSteering:
                 self.move(name, 1.0, 1.0, {})
 
         return wait_for_empty(
-            lambda: [self._look(name)], timeout_s, close_tunnels=close, pause_s_max=2 * POLL_S
+            lambda: [self._poll(name)], timeout_s, close_tunnels=close, pause_s_max=2 * POLL_S
         )[0]
 
-    def _look(self, name: str) -> RemainderView:
+    def _poll(self, name: str) -> RemainderView:
         if override_state(self.own(name)) == "up":
             raise RolloutStopError("stopped", f"somebody else has put {name} back into service")
         if not self.targets(name):

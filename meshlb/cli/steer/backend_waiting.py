@@ -1,6 +1,6 @@
 """Waits until backends are empty or up at all nodes, and moves their sessions at a deadline.
 
-This is `--wait` of `meshlb drain` and `meshlb ready`. Each *look* polls a backend's *remainder*:
+This is `--wait` of `meshlb drain` and `meshlb ready`. Each poll gets a backend's *remainder*:
 the requests, tunnels and pins that all nodes still have there. The command requests each step of a
 move, so the move stops if this process ends.
 
@@ -112,7 +112,7 @@ class BackendWait:
         ignored: Sequence[str],
         as_json: bool,
     ) -> None:
-        """Take a first look at the backends, which changes nothing.
+        """Poll the backends a first time, which changes nothing.
 
         Raises:
             NodeRefusedError: a backend is unknown, or a node is too old.
@@ -131,7 +131,7 @@ class BackendWait:
             _check_members(client, ignored)
 
     def in_service(self) -> list[BackendKey]:
-        """Return the backends that were neither draining nor in maintenance at the last look."""
+        """Return the backends that were neither draining nor in maintenance at the last poll."""
         return [_place(left) for left in self._left if left.order == "up"]
 
     def until_empty(self, *, timeout_s: float | None, move_s: float | None, finish_s: float) -> int:
@@ -183,7 +183,7 @@ class BackendWait:
 
     def _become_empty(self, timeout_s: float | None, close: Callable[[], None]) -> bool:
         lefts = wait_for_empty(
-            self._look_at_drained, timeout_s, close_tunnels=close, progress=self._print_progress
+            self._poll_drained, timeout_s, close_tunnels=close, progress=self._print_progress
         )
         return all(left.empty for left in lefts)
 
@@ -199,7 +199,7 @@ class BackendWait:
 
     def _are_up(self) -> bool:
         faults = self._admit()
-        self._look()
+        self._poll()
         if faults:
             for left in self._left:
                 self._amend(left, probes=faults.get(_place(left), {}))
@@ -246,11 +246,11 @@ class BackendWait:
         """Update fields of a backend's latest remainder, including its raw JSON for `--json`."""
         self._left[self._left.index(left)] = decode(ProbedRemainder, {**left.json, **changes})
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self._left = [self._remainder(place, self._send) for place in self._places]
 
-    def _look_at_drained(self) -> Sequence[RemainderView]:
-        self._look()
+    def _poll_drained(self) -> Sequence[RemainderView]:
+        self._poll()
         if back := self.in_service():
             names = ", ".join(name for _, name in back)
             raise NodeRefusedError(f"another command has put {names} back into service")
@@ -280,7 +280,7 @@ class BackendWait:
         )
         for start, end in paced_shares(max(left.pins for left in self._left), spread_s):
             self._move_part(start, end)
-            self._look_at_drained()
+            self._poll_drained()
             self._print_progress()
         # Only maintenance keeps away cookies that have no pin, or were pinned during the move.
         for place in self._places:

@@ -203,10 +203,10 @@ CONFIRM_EVERY_S = 1.0
 CONFIRM_BATCH_MAX = 256
 """How many provisional pins are claimed each time."""
 
-CONFIRM_LOOKS_MAX = 2_048
+CONFIRM_CHECKS_MAX = 2_048
 """How many provisional pins are looked at each time, including those that other nodes confirm."""
 
-CONFIRM_FOR_OTHERS_LOOKS = 5
+CONFIRM_FOR_OTHERS_CHECKS = 5
 """Any node claims a pin that it has found still provisional this many times, because its maker and
 the primary may have forgotten it in a restart."""
 
@@ -310,21 +310,21 @@ class Fallback:
         if self._confirm_at is None or self._confirm_at > now:
             return []
         again: list[Proposal] = []
-        for _ in range(min(CONFIRM_LOOKS_MAX, len(self._provisional))):
+        for _ in range(min(CONFIRM_CHECKS_MAX, len(self._provisional))):
             if len(again) >= CONFIRM_BATCH_MAX:
                 break
-            key, looks = self._provisional.popitem(last=False)
+            key, checks = self._provisional.popitem(last=False)
             pin = self._replica.stored(key)
             if pin is not None and pin.is_live(now) and pin.rank is Rank.PROVISIONAL:
-                self._provisional[key] = looks + 1
-                if looks >= CONFIRM_FOR_OTHERS_LOOKS or self._is_mine(key, pin):
+                self._provisional[key] = checks + 1
+                if checks >= CONFIRM_FOR_OTHERS_CHECKS or self._is_mine(key, pin):
                     again.append(proposal_from_pin(key, pin, now=now))
         again += self._due_moves(now)
         self._confirm_at = now + CONFIRM_EVERY_S if self._provisional or self._moves else None
         return again
 
     def _due_moves(self, now: float) -> Iterator[Proposal]:
-        for _ in range(min(CONFIRM_LOOKS_MAX, len(self._moves))):
+        for _ in range(min(CONFIRM_CHECKS_MAX, len(self._moves))):
             key, (move, until) = self._moves.popitem(last=False)
             pin = self._replica.stored(key)
             is_open = pin is not None and pin.is_live(now) and move.rejects(pin)

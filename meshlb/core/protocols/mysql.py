@@ -20,10 +20,10 @@ PORT: Final = 3306
 GREETING_S_MAX: Final = 1.0
 """How long a probe waits at `PORT` for a server that has never greeted: it may not be MySQL."""
 
-LOOK_S_MAX: Final = 0.2
+GREETING_WAIT_S_MAX: Final = 0.2
 """How long a probe waits for a greeting at other ports, where most servers never send one."""
 
-LOOK_EVERY: Final = 32
+WAIT_EVERY: Final = 32
 """One of this many probes waits at other ports, so that four do before MySQL blocks the node."""
 
 _PROTOCOL_41: Final = 0x200
@@ -55,7 +55,7 @@ class Detector:
         if port == PORT:
             return GREETING_S_MAX
         # The second probe looks, because a start waits for the first.
-        return min(LOOK_S_MAX, interval_s) if self._connections % LOOK_EVERY == 2 else 0.0
+        return min(GREETING_WAIT_S_MAX, interval_s) if self._connections % WAIT_EVERY == 2 else 0.0
 
 
 def login_steps(user: str = "") -> list[dict[str, str]]:

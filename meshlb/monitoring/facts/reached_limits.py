@@ -4,8 +4,8 @@ The code that enforces a limit only counts. This module polls the counts, and lo
 reached and when it no longer is; meanwhile `meshlb status`, `meshlb doctor` and a metric show it.
 docs/architecture.md lists the limits.
 
-There are two polls. `uses` yields a `LimitUsage` for each limit, from which `look` finds those that
-are *reached*. `fills` and `_measure_files` yield a `Fill` (amount used and capacity) for each
+There are two polls. `uses` yields a `LimitUsage` for each limit, from which `check` finds those
+that are *reached*. `fills` and `_measure_files` yield a `Fill` (amount used and capacity) for each
 resource that fills up gradually, from which `look_ahead` finds those that are *near*.
 """
 
@@ -48,7 +48,7 @@ from meshlb.upstream.queueing import WAITING_MAX
 from meshlb.views import LimitView
 from meshlb.workers.scoreboard import BACKENDS_MAX
 
-LOOK_EVERY_S: Final = 5.0
+CHECK_EVERY_S: Final = 5.0
 
 SHOWN_S: Final = 900.0
 """How long a limit stays listed as reached after it last refused or dropped something."""
@@ -57,7 +57,7 @@ RECENT_S: Final = 30.0
 """How long after that a limit may still explain why the node runs late."""
 
 MEASURE_EVERY_S: Final = 10.0
-"""How often to look for limits that are near; two looks in a row must agree, to ignore bursts."""
+"""How often to look for limits that are near; two checks in a row must agree, to ignore bursts."""
 
 RELIEF: Final = 1.25
 """Hysteresis: a near limit stays near until this multiple of its margin is free again."""
@@ -106,7 +106,7 @@ class ReachedLimits:
 
     def __init__(self, parts: LimitedParts) -> None:
         self._parts = parts
-        self._looked_at = 0.0
+        self._checked_at = 0.0
         self._times: dict[tuple[str, str], int] = {}
         self._reached: dict[tuple[str, str], tuple[float, LimitUsage]] = {}
         """The reached limits by (limit, where): when each was last reached, and its usage then."""
@@ -120,8 +120,8 @@ class ReachedLimits:
             await keep_running("checks of limits", alarms.repeat, self._tick)
 
     def _tick(self) -> float:
-        self.look(trio.current_time(), uses(self._parts))
-        return LOOK_EVERY_S
+        self.check(trio.current_time(), uses(self._parts))
+        return CHECK_EVERY_S
 
     async def _measure(self) -> None:
         parts = self._parts
@@ -158,9 +158,9 @@ class ReachedLimits:
             fill for name, (lasts, fill) in near if lasts and is_reached == (name in self._reached)
         ]
 
-    def look(self, now: float, found: Iterator[LimitUsage]) -> None:
+    def check(self, now: float, found: Iterator[LimitUsage]) -> None:
         """Note which limits are reached, and log changes."""
-        self._looked_at = now
+        self._checked_at = now
         before, self._times = self._times, {}
         for use in found:
             name = use.limit, use.where
@@ -191,7 +191,7 @@ class ReachedLimits:
                 most=use.most,
                 beyond=use.beyond,
                 about=dict(use.about),
-                is_recent=self._looked_at <= at + RECENT_S,
+                is_recent=self._checked_at <= at + RECENT_S,
             )
             for at, use in self._reached.values()
         )

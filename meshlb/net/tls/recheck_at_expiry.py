@@ -12,7 +12,7 @@ from typing import Final
 
 from meshlb.net.reactor import Reactor
 
-LOOK_EVERY_S: Final = 1.0
+CHECK_EVERY_S: Final = 1.0
 """How often the wall clock is polled, since it may jump at any time."""
 
 REVIEWS_PER_S_MAX: Final = 500
@@ -40,7 +40,7 @@ class RecheckAtExpiry:
         """Call `review` when the wall clock reaches `until`, or earlier."""
         if until < self._earliest:
             if self._earliest == math.inf:
-                self._reactor.schedule(self, self._reactor.now + LOOK_EVERY_S)
+                self._reactor.schedule(self, self._reactor.now + CHECK_EVERY_S)
             self._earliest = until
 
     def note_review(self, until: float) -> None:
@@ -51,7 +51,7 @@ class RecheckAtExpiry:
     def check_deadline(self, now: float) -> float | None:
         """Call `review` if it is due; see `Deadlines`."""
         if time.time() < self._earliest or now < self._cooldown_until:
-            return now + LOOK_EVERY_S
+            return now + CHECK_EVERY_S
         self._earliest = math.inf
         self.review()
         return None

@@ -23,7 +23,7 @@ from meshlb.errors import ConfigError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.node.config.reloading import Reloader
 
-LOOK_EVERY_S: Final = 2.0
+CHECK_EVERY_S: Final = 2.0
 """How often the files are polled. A changed file is read once two polls find it the same."""
 
 RETRY_EVERY_S: Final = 30.0
@@ -80,12 +80,12 @@ class CertificateWatch:
                 # Each file now counts as changing, but a rename can still be told from a write.
                 self._versions = {p: v._replace(changed_ns=-1) for p, v in self._versions.items()}
             self._reloaded = trio.Event()
-            has_files = self._reloader.settings.node.watch_certificates and await self._look()
-            look_at = next_tick(trio.current_time() + LOOK_EVERY_S / 2, LOOK_EVERY_S)
-            with trio.move_on_at(look_at if has_files else math.inf):
+            has_files = self._reloader.settings.node.watch_certificates and await self._check()
+            check_at = next_tick(trio.current_time() + CHECK_EVERY_S / 2, CHECK_EVERY_S)
+            with trio.move_on_at(check_at if has_files else math.inf):
                 await self._reloaded.wait()
 
-    async def _look(self) -> bool:
+    async def _check(self) -> bool:
         """Apply files that changed but are stable again; return whether any file is watched."""
         if (settings := self._reloader.settings) is not self._settings:
             self._in_use = await _in_thread(_watched, settings)
@@ -99,7 +99,7 @@ class CertificateWatch:
         return bool(self._in_use)
 
     def _note(self, versions: dict[Path, _FileVersion]) -> set[Path]:
-        """Return the files that have changed since the last look, and note in which way."""
+        """Return the files that have changed since the last check, and note in which way."""
         changing = {path for path, now in versions.items() if now != self._versions.get(path)}
         for path in changing:
             before, now = self._versions.get(path, _FileVersion()), versions[path]

@@ -27,7 +27,7 @@ from types import FrameType
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
 STOPS = (signal.SIGTERM, signal.SIGINT)
 
-LOOK_S = 0.05
+POLL_S = 0.05
 """How often to check the node's parent process."""
 
 LATE_S = 1.0
@@ -130,7 +130,7 @@ class StandIn:
                 time.sleep(LATE_S)
                 if not self._is_to_stop:
                     return 0
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         if fallback_pid:
             _set_main_pid(fallback_pid)
         return 0 if self._is_to_stop else 1  # Makes systemd restart a node that has died.
@@ -179,7 +179,7 @@ def _wait_status(pid: int) -> int | None:
             status = int(stat[EXIT_CODE])
         if not stat or time.monotonic() > running_at + ORPHANED_S_MAX:
             return status
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
 def _may_inspect(pid: int) -> bool:

@@ -31,7 +31,7 @@ FEED_FRACTION: Final = 0.05
 """The pause between two messages, as a part of the timeout. A node survives a freeze that is
 shorter than the rest."""
 
-LOOK_FRACTION: Final = 0.25
+CHECK_FRACTION: Final = 0.25
 """How often the thread looks at the event loop, as a part of the timeout."""
 
 STEP_FRACTION_MAX: Final = 0.5
@@ -99,7 +99,7 @@ class _Feeder:
         return False
 
     def _feed_while_slow(self) -> None:
-        pause_s = LOOK_FRACTION * self._timeout_s
+        pause_s = CHECK_FRACTION * self._timeout_s
         while not self._has_ended.is_set():
             with Contained("watchdog"), suppress(OSError):
                 # The cheap question comes first: each system call has to wait for the GIL.

@@ -138,5 +138,5 @@ class NewProgram:
                 break
             if pid:
                 return os.waitstatus_to_exitcode(status)
-            await trio.sleep(stand_in.LOOK_S)
+            await trio.sleep(stand_in.POLL_S)
         return await self._child.wait()

@@ -309,8 +309,8 @@ class Acceptor:
     def _accept_in_c(self, sock: socket.socket, count: int) -> int | None:
         """Let the C code accept up to `count` clients. Return how many; None: accept no more."""
         clients, fast_path = self._clients, self._reactor.fast_path
-        needs_look = self._paused or self._reactor.now >= self._sample_at
-        if needs_look or fast_path is None or clients.opening_plan is None:
+        needs_check = self._paused or self._reactor.now >= self._sample_at
+        if needs_check or fast_path is None or clients.opening_plan is None:
             return 0
         clients.accept_credit = count
         taken = fast_path.accept(self, sock.fileno())

@@ -69,7 +69,7 @@ STALLED_S: Final = 1.0
 One whose client is waiting for this node is not stalled, however long that takes.
 """
 
-LOOKS_MAX: Final = 8
+EXAMINED_MAX: Final = 8
 """How many of the oldest handshakes are examined for each client that needs room."""
 
 PLAIN, BROKEN_OFF, TIMED_OUT, CROWDED_OUT, REFUSED = FAILURES = (
@@ -358,7 +358,7 @@ class TlsHandshakes:
         """
         surplus = max(0, len(self._open) + in_c - int(clients * HANDSHAKES_SHARE))
         places = min(places, surplus, CROWDED_OUT_MAX)
-        stalled = (each for each in islice(self._open, places * LOOKS_MAX) if each.is_stalled)
+        stalled = (each for each in islice(self._open, places * EXAMINED_MAX) if each.is_stalled)
         for handshake in list(islice(stalled, places)):
             handshake.fail(CROWDED_OUT)
 

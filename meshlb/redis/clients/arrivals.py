@@ -12,8 +12,8 @@ import trio
 
 from meshlb.net import alarms
 
-LOOK_S: Final = 0.1
-"""The time between two looks at the sockets; it has to be well below `liveness.GAVE_UP_S`."""
+POLL_S: Final = 0.1
+"""The time between two polls of the sockets; it has to be well below `liveness.GAVE_UP_S`."""
 
 
 class Arrivals:
@@ -23,7 +23,7 @@ class Arrivals:
         self._poll: select.epoll | None = None
         self._sockets = 0
         self._has_sockets = trio.Event()
-        self._looked_at = -math.inf
+        self._checked_at = -math.inf
         self._unread: dict[int, float] = {}
         """For each descriptor with unread bytes at the last poll: when it was last seen empty."""
 
@@ -46,18 +46,18 @@ class Arrivals:
 
     def empty_at(self, descriptor: int) -> float:
         """Return when the socket was last seen to be empty, on trio's clock."""
-        return self._unread.get(descriptor, self._looked_at)
+        return self._unread.get(descriptor, self._checked_at)
 
     async def run(self) -> None:
         """Look at the sockets while there are any, until cancelled."""
         while True:
             await self._has_sockets.wait()
-            await alarms.repeat(self._look)
+            await alarms.repeat(self._check)
 
-    def _look(self) -> float | None:
+    def _check(self) -> float | None:
         if self._poll is None:
             return None
         now = trio.current_time()
         self._unread = {each: self.empty_at(each) for each, _ in self._poll.poll(0, self._sockets)}
-        self._looked_at = now
-        return LOOK_S
+        self._checked_at = now
+        return POLL_S

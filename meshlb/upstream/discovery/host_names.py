@@ -124,10 +124,10 @@ class BackendResolver:
                 watch = self._watches[backend] = _Watch(pool.name, pool.settings.allows_loopback)
                 watch.seen = {e.ip: (e.since_ms, trio.current_time()) for e in backend.endpoints}
                 self._nursery.start_soon(
-                    keep_running, "discovery", self._keep_looking, backend, watch
+                    keep_running, "discovery", self._keep_polling, backend, watch
                 )
 
-    async def _keep_looking(self, backend: Backend, watch: _Watch) -> None:
+    async def _keep_polling(self, backend: Backend, watch: _Watch) -> None:
         if watch.scope.cancel_called:
             return
         if watch.fault:  # The failed task may have made a change without announcing it.

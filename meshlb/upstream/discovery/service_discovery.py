@@ -22,7 +22,7 @@ rules.
 One process of a node does the look-ups (`net.dns.service_records`), and tells the others.
 
 A start or reload calls `look_up_new` to fill new pools, and then `follow`. Each DNS name gets a
-task, `_keep_looking`; changes of pods arrive through `update_pods`. `identify` ends in
+task, `_keep_polling`; changes of pods arrive through `update_pods`. `identify` ends in
 `pool.unknown.decide`: pins made up to `gone_before` may move, and None means that the backend's
 fate is still unknown. That is in *table time*, the clock of the stick table.
 """
@@ -317,7 +317,7 @@ class Discoverer:
                 for pool in pools:
                     source, known = pool.settings.discover, self._followed.get(pool.name)
                     if isinstance(source, BackendSource) and not (known and known.is_of(pool)):
-                        nursery.start_soon(run_once, "discovery", self._look_first, pool, source)
+                        nursery.start_soon(run_once, "discovery", self._poll_first, pool, source)
                 if new := self._new_services(pools):
                     await self._pods.wait_for(new.values())
         # `among` is set if only some pools change; see `PREPARED_PODS_MAX`.
@@ -329,7 +329,7 @@ class Discoverer:
                     room -= len(self._list_pods(pool, PodDiscovery(service)))
                 await trio.lowlevel.checkpoint()
 
-    async def _look_first(self, pool: Pool, source: BackendSource) -> None:
+    async def _poll_first(self, pool: Pool, source: BackendSource) -> None:
         discovery = PoolDiscovery(source, pool.settings.resolvers)
         try:
             answer = await self._look_up(source, discovery.servers)
@@ -356,7 +356,7 @@ class Discoverer:
                 discovery = PoolDiscovery(pool.settings.discover, pool.settings.resolvers)
                 self._followed[name] = discovery
                 self._nursery.start_soon(
-                    keep_running, "discovery", self._keep_looking, name, discovery
+                    keep_running, "discovery", self._keep_polling, name, discovery
                 )
                 self.on_found(pool, list(pool.backends.values()))
 
@@ -485,7 +485,7 @@ class Discoverer:
 
     # Looking up
 
-    async def _keep_looking(self, name: PoolName, discovery: PoolDiscovery) -> None:
+    async def _keep_polling(self, name: PoolName, discovery: PoolDiscovery) -> None:
         if discovery.scope.cancel_called:
             return
         if discovery.fault:
@@ -493,20 +493,20 @@ class Discoverer:
         try:
             with trio.CancelScope() as discovery.scope:
                 while True:
-                    pause_s = await self._look(name, discovery)
-                    looked_at = trio.current_time()
-                    next_at = looked_at + pause_s
+                    pause_s = await self._poll(name, discovery)
+                    polled_at = trio.current_time()
+                    next_at = polled_at + pause_s
                     while (now := trio.current_time()) < next_at:
                         self._remove_missing(name, discovery, now)
                         with trio.move_on_at(min([next_at, *discovery.leaving.values()])):
                             await discovery.look_up_now.wait()
                             discovery.look_up_now = trio.Event()
-                            next_at = min(next_at, looked_at + TTL_S_MIN)
+                            next_at = min(next_at, polled_at + TTL_S_MIN)
         except Exception:
             discovery.fault = "an internal error"
             raise
 
-    async def _look(self, name: PoolName, discovery: PoolDiscovery) -> float:
+    async def _poll(self, name: PoolName, discovery: PoolDiscovery) -> float:
         """Look up once; return the pause until the next time."""
         asked_at = self._table_now()
         try:

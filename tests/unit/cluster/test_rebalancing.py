@@ -10,8 +10,8 @@ import trio
 
 from meshlb.cluster.rebalancing import (
     ANSWER_S_MAX,
+    CHECK_S_MAX,
     KIND_PROGRESS,
-    LOOK_S_MAX,
     NOT_SERVED,
     OLDER,
     PROGRESS,
@@ -274,7 +274,7 @@ async def test_a_silent_node_does_not_hold_up_the_command(autojump_clock, cluste
 async def test_a_long_delay_does_not_keep_a_shorter_one_from_applying(
     autojump_clock, cluster
 ) -> None:
-    for delay_s, wait_s in ((86_400.0, 2), (1.0, 3 * LOOK_S_MAX)):
+    for delay_s, wait_s in ((86_400.0, 2), (1.0, 3 * CHECK_S_MAX)):
         assert not closed(cluster)
         for member in cluster.values():
             member.settings = RebalanceSettings.model_construct(auto=True, delay_s=delay_s)

@@ -55,7 +55,7 @@ def test_a_start_that_advances_asks_for_more_time_until_it_is_over(monkeypatch) 
         monkeypatch.setenv(NOTIFY_SOCKET, "@" + supervisor.getsockname()[1:].decode())
         with process() as (_, run):
             run("import threading; from meshlb.net import start_progress as start")
-            run("start.LOOK_EVERY_S = 0.05; start.begin_extending()")
+            run("start.CHECK_EVERY_S = 0.05; start.begin_extending()")
             assert supervisor.recv(100) == b"EXTEND_TIMEOUT_USEC=90000000"
             run(LOAD)
             assert supervisor.recv(100) == b"EXTEND_TIMEOUT_USEC=90000000"

@@ -321,7 +321,8 @@ class HandshakeInProgress:
 
 
 @pytest.mark.parametrize(
-    ("older", "is_found"), [(tls_handshake.LOOKS_MAX - 1, True), (tls_handshake.LOOKS_MAX, False)]
+    ("older", "is_found"),
+    [(tls_handshake.EXAMINED_MAX - 1, True), (tls_handshake.EXAMINED_MAX, False)],
 )
 def test_only_the_oldest_handshakes_are_searched_for_a_stalled_one(older, is_found):
     handshakes = tls_handshake.TlsHandshakes()

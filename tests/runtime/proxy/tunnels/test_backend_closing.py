@@ -7,7 +7,7 @@ import trio
 
 from meshlb.model import POSITIONS, SessionKey
 from meshlb.tunnel.backend_closing import COMMAND_S, BackendClosing
-from meshlb.tunnel.surplus_closing import LOOKS_MAX
+from meshlb.tunnel.surplus_closing import EXAMINED_MAX
 from meshlb.tunnel.tunnel import Tunnel
 from meshlb.tunnel.websocket_closing import QUIET_S
 from tests.runtime.proxy.messages import CHUNKS, EVENTS_START, get, post
@@ -61,15 +61,15 @@ async def test_a_crowd_of_tunnels_is_closed_over_several_sweeps(nursery, autojum
             self.closed = True
             closed.append(self)
 
-    closing = BackendClosing(Mock(), Mock(to=lambda _: [Stream() for _ in range(3 * LOOKS_MAX)]))
+    closing = BackendClosing(Mock(), Mock(to=lambda _: [Stream() for _ in range(3 * EXAMINED_MAX)]))
     closing.close(Mock(), POSITIONS)
     nursery.start_soon(closing.run)
     seen = set()
     for _ in range(10):
         await trio.lowlevel.checkpoint()
         seen.add(len(closed))
-    assert seen & {LOOKS_MAX, 2 * LOOKS_MAX}, "no other task had a turn meanwhile"
-    assert len(closed) == 3 * LOOKS_MAX
+    assert seen & {EXAMINED_MAX, 2 * EXAMINED_MAX}, "no other task had a turn meanwhile"
+    assert len(closed) == 3 * EXAMINED_MAX
 
 
 @pytest.mark.parametrize(

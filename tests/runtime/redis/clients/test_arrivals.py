@@ -5,7 +5,7 @@ import socket
 import trio
 import trio.testing
 
-from meshlb.redis.clients.arrivals import LOOK_S, Arrivals
+from meshlb.redis.clients.arrivals import POLL_S, Arrivals
 from tests.tasks import running_tasks
 
 
@@ -17,11 +17,11 @@ async def test_the_time_stands_still_while_a_request_is_unread(
         async with running_tasks(arrivals.run):
             for _ in range(2):  # It starts again after a time without sockets.
                 arrivals.add(sock.fileno())
-                await trio.sleep(5.5 * LOOK_S)
+                await trio.sleep(5.5 * POLL_S)
                 sent_at = trio.current_time()
                 client.sendall(b"x")
-                await trio.sleep(5 * LOOK_S)
-                assert sent_at - LOOK_S <= arrivals.empty_at(sock.fileno()) <= sent_at
+                await trio.sleep(5 * POLL_S)
+                assert sent_at - POLL_S <= arrivals.empty_at(sock.fileno()) <= sent_at
                 sock.recv(1)
                 arrivals.remove(sock.fileno())
-                await trio.sleep(5.5 * LOOK_S)
+                await trio.sleep(5.5 * POLL_S)

@@ -15,7 +15,7 @@ from meshlb.core.pins.events import (
     SuspectsChanged,
 )
 from meshlb.core.pins.pin import ClaimOutcome, Pin, record_from_pin
-from meshlb.core.pins.replica import CONFIRM_EVERY_S, CONFIRM_FOR_OTHERS_LOOKS
+from meshlb.core.pins.replica import CONFIRM_EVERY_S, CONFIRM_FOR_OTHERS_CHECKS
 from meshlb.core.pins.slots import PATIENCE_BUSY_S, PATIENCE_S, PATIENCE_SUSPECTED_S, RETRY_S
 from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import Claim, ClaimAnswer, Delta, Rank, Verdict
@@ -193,7 +193,7 @@ def test_anybody_has_a_provisional_pin_agreed_on_that_its_primary_forgot_as_well
     stage, key = Stage(), key_held_by(B, C)
     record = record_from_pin(key, a_pin("s1", rank=Rank.PROVISIONAL, claimer=C), now=NOW)
     stage.hear(C, Delta(BootId(1), 0, 1, (record,)))
-    for _ in range(CONFIRM_FOR_OTHERS_LOOKS):
+    for _ in range(CONFIRM_FOR_OTHERS_CHECKS):
         stage.hear(B, Delta(BootId(1), 0, 1, (record,)))  # A repetition does not restart the wait.
         assert claims(stage.wait(CONFIRM_EVERY_S)) == []
     assert claims(stage.wait(CONFIRM_EVERY_S)) == [(B, False)]

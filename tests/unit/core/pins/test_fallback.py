@@ -1,7 +1,7 @@
 from meshlb.core.pins.replica import (
     CONFIRM_BATCH_MAX,
+    CONFIRM_CHECKS_MAX,
     CONFIRM_EVERY_S,
-    CONFIRM_LOOKS_MAX,
     MOVE_S_MAX,
     PROVISIONAL_MAX,
     Fallback,
@@ -47,8 +47,8 @@ def test_a_round_claims_a_bounded_number_again_and_the_next_one_goes_on() -> Non
 
 def test_a_round_looks_at_a_bounded_number_of_those_that_others_confirm() -> None:
     world = World()
-    world.add_provisional(CONFIRM_LOOKS_MAX + 1, claimer=OTHER)
-    last = a_key(CONFIRM_LOOKS_MAX)
+    world.add_provisional(CONFIRM_CHECKS_MAX + 1, claimer=OTHER)
+    last = a_key(CONFIRM_CHECKS_MAX)
     world.table[last] = a_pin(rank=Rank.PROVISIONAL, claimer=ME, expires_at=NOW + 1e6)
     assert [world.confirm(number) for number in (1, 2)] == [0, 1]
 

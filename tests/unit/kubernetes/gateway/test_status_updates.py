@@ -16,7 +16,7 @@ from meshlb.kubernetes.gateway.objects import (
 from meshlb.kubernetes.gateway.status import ENTRIES_MAX, MESSAGE_CHARACTERS_MAX
 from meshlb.kubernetes.ingresses import IngressFindings
 from meshlb.kubernetes.kinds import CA_CONFIG_MAPS, HTTP_ROUTES, Name
-from meshlb.kubernetes.mirror import LOOK_EVERY_S, UNDEFINED_S_MIN
+from meshlb.kubernetes.mirror import POLL_EVERY_S, UNDEFINED_S_MIN
 from tests.unit.kubernetes.api_server import NAME, OWN, PLACES, GatewayServer, is_ready
 
 pytestmark = pytest.mark.usefixtures("no_threads")
@@ -40,7 +40,7 @@ async def test_a_node_does_without_the_gateway_api_until_it_appears(
         assert (mirror.fault, mirror.missing_rights) == ("", "")
         assert len(server.times("/v1/httproutes")) == 2
         server.refused = {}
-        await trio.sleep(LOOK_EVERY_S + 1)
+        await trio.sleep(POLL_EVERY_S + 1)
         assert mirror.get(HTTP_ROUTES, NAME)
 
 

@@ -10,7 +10,7 @@ import trio
 
 from meshlb.config.schema import KubernetesSettings
 from meshlb.kubernetes.controller import IngressController
-from meshlb.kubernetes.mirror import LOOK_EVERY_S, Mirror
+from meshlb.kubernetes.mirror import POLL_EVERY_S, Mirror
 from tests.peers.harness.gateways import listener, route, to
 from tests.tasks import running_tasks
 from tests.unit.kubernetes.api_server import NAME, OWN, GatewayServer
@@ -48,7 +48,7 @@ class PolicyServer(GatewayServer):
 
     async def pods_get(self) -> str:
         """Let the time pass only while no thread works; return how the pods are then reached."""
-        for _ in range(int(LOOK_EVERY_S) + 5):
+        for _ in range(int(POLL_EVERY_S) + 5):
             self.clock.jump(1)
             await trio.testing.wait_all_tasks_blocked()
             while trio.testing.active_thread_count():
