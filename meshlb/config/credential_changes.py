@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from meshlb.config.common_files import place_of
+from meshlb.config.attached_files import place_of
 from meshlb.config.credential_files import (
     CA,
     HISTORY_MAX,

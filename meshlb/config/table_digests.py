@@ -103,7 +103,12 @@ def _essence(kind: Any, stated: Any, key: str, many: str = "") -> Any:
         if many != "map" and isinstance(kind, type) and issubclass(kind, Table):
             return _table(kind, stated, key)
         return {name: _essence(kind, stated[name], key) for name in sorted(stated)}
-    if not isinstance(kind, ValueKind) or not kind.is_public or kind.is_common or kind is FILE_PATH:
+    if (
+        not isinstance(kind, ValueKind)
+        or not kind.is_public
+        or kind.is_attached
+        or kind is FILE_PATH
+    ):
         return LEFT_OUT
     if kind.between is not None:  # "60s" is "1m".
         with suppress(ValueError):

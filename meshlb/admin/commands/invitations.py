@@ -19,7 +19,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshlb.config import Settings, includes, paths
-from meshlb.config.common_files import needed_by, own_keys, place_of, redis_keys
+from meshlb.config.attached_files import needed_by, own_keys, place_of, redis_keys
 from meshlb.config.credential_files import TOKEN, digest_of, history_path
 from meshlb.config.loader import read_content
 from meshlb.config.schema import ClusterSettings

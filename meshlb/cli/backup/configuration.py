@@ -30,7 +30,7 @@ from meshlb.cli.setup.node_files import CONFIG, ENVIRONMENT
 from meshlb.cli.setup.own_lines import Renumbering, with_option
 from meshlb.cli.setup.site_addresses import TAKE_ANYWAY, describe_conflicts
 from meshlb.config import Settings, includes, load, paths
-from meshlb.config.common_files import all_named, needed_by, place_of
+from meshlb.config.attached_files import all_named, needed_by, place_of
 from meshlb.config.credential_files import digest_of, history_path
 from meshlb.config.file import ConfigFile
 from meshlb.config.kept_files import proof_of_reading

@@ -411,7 +411,7 @@ def _keys_to_keep(files: "InvitationFiles", folder: Path) -> set[str]:
     Raises:
         NodeRefusedError: a file that each machine must have for itself is missing.
     """
-    from meshlb.config.common_files import redis_keys
+    from meshlb.config.attached_files import redis_keys
 
     own_keys = files.own_keys(folder)
     _require(folder, own_keys)

@@ -161,7 +161,7 @@ def share_named_files(folder: Path, config: Path, *, is_for_push: bool = True) -
         wanted = 0o070 if is_for_push else 0o050
         shared |= _share(folder, folder / CONFIG, wanted)
         if any(_lacking(each.lstat(), about, wanted) for each in folder.rglob("*")):
-            from meshlb.config.common_files import needed_by  # Slow.
+            from meshlb.config.attached_files import needed_by  # Slow.
 
             for name in dict.fromkeys([*needed_by(folder / CONFIG), *needed_by(config)]):
                 shared = _share(folder, folder / name, wanted) | shared

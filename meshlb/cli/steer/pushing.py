@@ -264,7 +264,7 @@ def _included_by(content: bytes, file: Path | None) -> dict[str, bytes]:
 
 def _files_of(contents: list[bytes], file: Path) -> dict[str, bytes]:
     """Return the files to send with a configuration; warn of named files that are missing."""
-    from meshlb.config.common_files import beside, named_in
+    from meshlb.config.attached_files import beside, named_in
     from meshlb.config.includes import document_of
 
     documents, found = [document_of(each) for each in contents], dict[str, bytes]()

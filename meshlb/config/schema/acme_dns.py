@@ -7,7 +7,7 @@ from pydantic import Field
 
 from meshlb.config.schema.table import Table
 from meshlb.config.values.kinds import (
-    COMMON_FILE,
+    ATTACHED_FILE,
     DELEGATED_NAME,
     NAME_OR_IP,
     duration,
@@ -52,7 +52,7 @@ class AcmeDnsSettings(Table):
     server: Annotated[Address, ip_port()] | None = None
     """The zone's primary name server, which gets the updates over TCP. Required for `"rfc2136"`."""
 
-    key_file: Annotated[Path, COMMON_FILE] | None = None
+    key_file: Annotated[Path, ATTACHED_FILE] | None = None
     """A file with the TSIG key that signs the updates, as BIND's `tsig-keygen` writes it. Required
     for `"rfc2136"`.
 

@@ -7,7 +7,7 @@ from pydantic import Field
 
 from meshlb.config.schema.table import LABEL, Table, unset
 from meshlb.config.values.kinds import (
-    COMMON_FILE,
+    ATTACHED_FILE,
     FILE_PATH,
     FLAG,
     INTERFACE_ADDRESS,
@@ -41,7 +41,7 @@ class ClusterTlsSettings(Table):
     key: Annotated[Path, FILE_PATH]
     """The certificate's private key, without a passphrase."""
 
-    ca: Annotated[Path, COMMON_FILE]
+    ca: Annotated[Path, ATTACHED_FILE]
     """The CA certificates that members' certificates are verified against. Use a CA that serves
     only this cluster: anybody who has one of its certificates and the secret can join.
 

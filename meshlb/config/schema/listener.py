@@ -24,7 +24,7 @@ from meshlb.config.schema.tls import SniSettings, TlsSettings
 from meshlb.config.schema.tracing import LogFilterSettings, TracingSettings
 from meshlb.config.values.error_pages import ERROR_PAGES, NO_PAGES
 from meshlb.config.values.kinds import (
-    COMMON_FILE,
+    ATTACHED_FILE,
     DESTINATION,
     FLAG,
     PROXY_URL,
@@ -100,7 +100,7 @@ class ParentSettings(Table):
     """A pool whose backends are parents, in place of `url`. They have health checks, weights,
     backups and sticky rules like any other backends, and can be drained."""
 
-    credentials_file: Annotated[Path, COMMON_FILE] | None = None
+    credentials_file: Annotated[Path, ATTACHED_FILE] | None = None
     """A file with the `NAME:PASSWORD` for logging in to this parent. A reload reads it again."""
 
     to: tuple[Annotated[AllowedDestination, DESTINATION], ...] = ()
@@ -210,7 +210,7 @@ class ListenerSettings(DeclaredTable):
     )
     """A rate limit on each client's requests to a forward proxy. By default there is none."""
 
-    users_file: Annotated[Path, COMMON_FILE] | None = option_for(FORWARD, in_python=True)
+    users_file: Annotated[Path, ATTACHED_FILE] | None = option_for(FORWARD, in_python=True)
     """The users of a forward proxy: a file as written by `htpasswd -B`, with one line `NAME:HASH`
     per user. `users_file` of [routes](#listenerroutes) lists the supported hashes. If it is not
     set, anybody who can connect may use the proxy. A reload reads the file again."""
@@ -219,7 +219,7 @@ class ListenerSettings(DeclaredTable):
     """A parent proxy through which a forward proxy reaches all destinations. The parent resolves
     their names, so it is the parent that must restrict the resulting addresses."""
 
-    parent_credentials_file: Annotated[Path, COMMON_FILE] | None = option_for(
+    parent_credentials_file: Annotated[Path, ATTACHED_FILE] | None = option_for(
         FORWARD, in_python=True
     )
     """A file with the `NAME:PASSWORD` for logging in to the `parent`. A reload reads it again."""

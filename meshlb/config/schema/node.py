@@ -10,7 +10,7 @@ from meshlb.config.admin_tokens import AdminRole
 from meshlb.config.schema.table import LABEL, Table, unset
 from meshlb.config.schema.tls import PortTlsSettings
 from meshlb.config.values.kinds import (
-    COMMON_FILE,
+    ATTACHED_FILE,
     FILE_PATH,
     FLAG,
     IP_PORT_OR_UNIX,
@@ -171,7 +171,7 @@ class AdminTokenSettings(Table):
     role: Annotated[AdminRole, choice(AdminRole, AdminRole)]
     """The rights of the token."""
 
-    token_file: Annotated[Path, COMMON_FILE]
+    token_file: Annotated[Path, ATTACHED_FILE]
     """A file with the token, which must differ from all others."""
 
 

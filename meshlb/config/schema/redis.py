@@ -9,7 +9,7 @@ from meshlb.config.schema.listener import ConnectionLimitSettings
 from meshlb.config.schema.table import Table
 from meshlb.config.schema.tls import PortTlsSettings
 from meshlb.config.schema.tracing import LogFilterSettings
-from meshlb.config.values.kinds import COMMON_FILE, FLAG, NetworkList, ip_port, size
+from meshlb.config.values.kinds import ATTACHED_FILE, FLAG, NetworkList, ip_port, size
 from meshlb.config.values.log_destinations import LOG_DESTINATION, LogDestination
 from meshlb.core.consensus.value import VALUE_BYTES_MAX
 from meshlb.model import Address
@@ -22,7 +22,7 @@ class PubsubSettings(Table):
     """The address on which the node accepts Redis clients. Without `tls`, choose loopback or a
     private network. Port 0 picks a free port."""
 
-    password_file: Annotated[Path, COMMON_FILE] | None = None
+    password_file: Annotated[Path, ATTACHED_FILE] | None = None
     """A file with the password that clients must send with `AUTH`. Required unless `bind` is a
     loopback address."""
 

@@ -19,9 +19,9 @@ from meshlb.config.schema.declarations import (
 from meshlb.config.schema.table import LABEL, Table, unset
 from meshlb.config.values.error_pages import ERROR_PAGES, NO_PAGES
 from meshlb.config.values.kinds import (
+    ATTACHED_FILE,
     CERTIFICATE_EXPRESSIONS,
     CERTIFICATE_VALUES,
-    COMMON_FILE,
     FILE_PATH,
     FLAG,
     HEADER_EXPRESSIONS,
@@ -596,7 +596,7 @@ class RouteSettings(DeclaredTable):
     """Respond with 403 to clients without a certificate, also for other spellings of the path, as
     with `refuse`. Use it where `client_verify` of the listener is `"optional"`."""
 
-    users_file: Annotated[Path, COMMON_FILE] | None = filter_()
+    users_file: Annotated[Path, ATTACHED_FILE] | None = filter_()
     """Require a login with HTTP Basic authentication, for the users in this file. Other clients get
     401, which makes browsers ask for a name and password. The login is also required before a
     redirect, and for other spellings of the path, as with `refuse`. A `limit` is checked first, so

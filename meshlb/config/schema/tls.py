@@ -11,7 +11,7 @@ from meshlb.config.schema.acme_dns import ORDERED_NAME, AcmeDnsSettings
 from meshlb.config.schema.declarations import HTTP, option_for
 from meshlb.config.schema.table import LABEL, Table, unset
 from meshlb.config.values.kinds import (
-    COMMON_FILE,
+    ATTACHED_FILE,
     FILE_PATH,
     FLAG,
     NAME_OR_IP,
@@ -91,7 +91,7 @@ class AcmeSettings(Table):
     forwarded to other ports of this machine. Challenges for applications that obtain their own
     certificates are routed like any other request."""
 
-    ca_file: Annotated[Path, COMMON_FILE] | None = unset("the system's CAs")
+    ca_file: Annotated[Path, ATTACHED_FILE] | None = unset("the system's CAs")
     """The CA certificates that the ACME server is verified against. Set it for a private CA, such
     as step-ca."""
 
@@ -99,7 +99,7 @@ class AcmeSettings(Table):
     """The key identifier (`kid`) of your existing account with the CA, for external account
     binding."""
 
-    account_key_file: Annotated[Path, COMMON_FILE] | None = None
+    account_key_file: Annotated[Path, ATTACHED_FILE] | None = None
     """A file with the HMAC key that belongs to `account_id`, in base64url."""
 
     dns: AcmeDnsSettings | None = None
@@ -129,10 +129,10 @@ class CertificateSettings(Table):
     it supports, exact names before wildcards. The listener's first certificate is the default.
     """
 
-    cert: Annotated[Path, COMMON_FILE]
+    cert: Annotated[Path, ATTACHED_FILE]
     """The certificate with its chain, in [any usual format](tls.md#certificate-files)."""
 
-    key: Annotated[Path, COMMON_FILE]
+    key: Annotated[Path, ATTACHED_FILE]
     """The private key, without a passphrase."""
 
     names: tuple[Annotated[str, _SERVER_NAMES], ...] = Field(
@@ -145,7 +145,7 @@ class CertificateSettings(Table):
 class ClientCheckSettings(Table):
     """What clients have to present."""
 
-    client_ca: Annotated[Path, COMMON_FILE] | None = None
+    client_ca: Annotated[Path, ATTACHED_FILE] | None = None
     """Ask clients for certificates, and verify them against the CA certificates in this file.
     Clients are told the names of these CAs, so that those with several certificates present the
     right one. If it is not set, clients need no certificate."""
@@ -158,7 +158,7 @@ class ClientCheckSettings(Table):
     """The most intermediate CAs between a client's certificate and the root in `client_ca`, like
     `ssl_verify_depth` of nginx. A depth of 0 admits only certificates that the root has signed."""
 
-    client_crl: Annotated[Path, COMMON_FILE] | None = None
+    client_crl: Annotated[Path, ATTACHED_FILE] | None = None
     """A file with revocation lists, in PEM or DER. As in nginx and HAProxy, each CA in a client's
     chain needs a list that has not expired, or else the client is refused. A reload reads the file
     again, and disconnects the clients that it revokes.
@@ -184,13 +184,13 @@ class TlsHostSettings(ClientCheckSettings):
 class TlsSettings(ClientCheckSettings):
     """TLS for a listener's clients. With this table, the listener refuses plain text."""
 
-    cert: Annotated[Path, COMMON_FILE] | None = None
+    cert: Annotated[Path, ATTACHED_FILE] | None = None
     """The default certificate with its chain, in [any usual
     format](tls.md#certificate-files). Clients get it if they send no server name, or one that
     no certificate has. A reload (SIGHUP) reads the files again, and keeps the old certificates if
     the new ones are unusable."""
 
-    key: Annotated[Path, COMMON_FILE] | None = None
+    key: Annotated[Path, ATTACHED_FILE] | None = None
     """The private key, without a passphrase."""
 
     certificates: tuple[CertificateSettings, ...] = ()
@@ -238,7 +238,7 @@ class PortTlsSettings(ClientCheckSettings):
     who can only read unless they use a Unix socket.
     """
 
-    issuer_file: Annotated[Path, COMMON_FILE] | None = None
+    issuer_file: Annotated[Path, ATTACHED_FILE] | None = None
     """A file with a CA certificate and its key, as `meshlb init --tls` and `meshlb make-ca` write
     it. Each node signs its own certificate with it, which needs no renewal."""
 
@@ -267,7 +267,7 @@ class PoolTlsSettings(Table):
     An empty table (`tls = {}`) is enough to turn it on.
     """
 
-    ca: Annotated[Path, COMMON_FILE] | None = unset("the system's CAs")
+    ca: Annotated[Path, ATTACHED_FILE] | None = unset("the system's CAs")
     """The CA certificates that backends are verified against."""
 
     verify: Annotated[bool, FLAG] = True
@@ -292,10 +292,10 @@ class PoolTlsSettings(Table):
     """DNS names or URIs, such as SPIFFE IDs, of which the backend's certificate must have one. The
     server name is then sent, but not checked. Needs `verify`."""
 
-    cert: Annotated[Path, COMMON_FILE] | None = None
+    cert: Annotated[Path, ATTACHED_FILE] | None = None
     """A client certificate chain to present to backends."""
 
-    key: Annotated[Path, COMMON_FILE] | None = None
+    key: Annotated[Path, ATTACHED_FILE] | None = None
     """The private key of `cert`, without a passphrase."""
 
     min_version: Literal["1.2", "1.3"] = "1.2"

@@ -6,7 +6,7 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from meshlb.config.schema.table import Table
-from meshlb.config.values.kinds import COMMON_FILE, choice, duration, text
+from meshlb.config.values.kinds import ATTACHED_FILE, choice, duration, text
 
 _HOST: Final = r"(?:[\w.-]{1,253}|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?"
 _HTTP_URL: Final = rf"https?://(?:[^\s/@]{{1,512}}@)?{_HOST}(?:[/?][!-~]{{0,2048}})?"
@@ -46,7 +46,7 @@ class WebhookSettings(Table):
     others get the mail.
     """
 
-    url_file: Annotated[Path, COMMON_FILE] | None = None
+    url_file: Annotated[Path, ATTACHED_FILE] | None = None
     """A file with the URL of the receiver."""
 
     format: Annotated[str, choice(FORMATS)] = "meshlb"
@@ -66,13 +66,13 @@ class WebhookSettings(Table):
     follow their documentation, so check that a test message appears.
     """
 
-    authorization_file: Annotated[Path, COMMON_FILE] | None = None
+    authorization_file: Annotated[Path, ATTACHED_FILE] | None = None
     """A file with the value of the `Authorization` header, beginning with `Bearer` or `Basic`."""
 
     proxy: Annotated[str, SECRET_URL] | None = None
     """A parent proxy, such as `"http://user:password@proxy:3128"`. The environment is ignored."""
 
-    ca_file: Annotated[Path, COMMON_FILE] | None = None
+    ca_file: Annotated[Path, ATTACHED_FILE] | None = None
     """The CAs that the receiver's certificate is checked against, in place of the system's."""
 
     delay_s: Annotated[float, duration("1ms", "1h")] = Field(default=1.0, alias="delay")

@@ -105,7 +105,7 @@ ERROR_PAGES: Final = public_kind(
     _read,
     lambda pages: "{}",
     is_text=False,
-    is_common=True,
+    is_attached=True,
 )
 
 NO_PAGES: Final = ErrorPages()

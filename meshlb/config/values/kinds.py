@@ -206,8 +206,8 @@ class ValueKind:
     """Whether logs and reports may show every allowed value, except for the parts that `redaction`
     removes. A new kind is private until it is certain that it holds no secrets: then use
     `public_kind`."""
-    is_common: bool = False
-    """Whether it names files that are distributed with the configuration, see `common_files`."""
+    is_attached: bool = False
+    """Whether it names files that are distributed with the configuration, see `attached_files`."""
     json: Mapping[str, Any] | None = field(default=None, compare=False)
     """The JSON Schema of the values, if it says more than `is_text`; see `shape`."""
 
@@ -412,7 +412,7 @@ def _read_path(raw: Any, directory: Path) -> Path:
 FILE_PATH: Final = public_kind("a path, absolute or relative to this file", _read_path)
 """The path of a file, which is not opened here."""
 
-COMMON_FILE: Final = public_kind(FILE_PATH.allowed, _read_path, is_common=True)
+ATTACHED_FILE: Final = public_kind(FILE_PATH.allowed, _read_path, is_attached=True)
 """The path of a file whose content is the same on all nodes."""
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from meshlb.config import includes
-from meshlb.config.common_files import place_of
+from meshlb.config.attached_files import place_of
 from meshlb.config.credential_files import digest_of, read_history, was_replaced
 from meshlb.config.drafts import NewFile
 from meshlb.config.file import COPY, copy_of

@@ -34,8 +34,8 @@ from meshlb.cluster.membership.member_changes import why_minority
 from meshlb.cluster.membership.tags import Tag
 from meshlb.cluster.mesh import Mesh
 from meshlb.config import includes, paths
+from meshlb.config.attached_files import named_in
 from meshlb.config.changes import WITNESS_KEEPS
-from meshlb.config.common_files import named_in
 from meshlb.config.listed_addresses import floating_in
 from meshlb.core.configuration import common_file
 from meshlb.core.configuration.common_file import AgreedFile, AttachedFile, PushedFile

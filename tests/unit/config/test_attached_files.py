@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.config.common_files import beside, named_in
+from meshlb.config.attached_files import beside, named_in
 
 TEXT = """
 node = { own_file = "own.toml", data_dir = "data" }

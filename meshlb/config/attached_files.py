@@ -67,7 +67,7 @@ def _options(table: type[Table]) -> tuple[_Option, ...]:
     found = []
     for name, field in table.model_fields.items():
         kind, key = paths.option(field), paths.toml_key(name, field)
-        if isinstance(kind, ValueKind) and kind.is_common:
+        if isinstance(kind, ValueKind) and kind.is_attached:
             found.append(_Option(key, None, is_map=False))
         elif isinstance(kind, type) and issubclass(kind, Table) and _options(kind):
             found.append(_Option(key, kind, is_map=paths.is_many(field) == "map"))
