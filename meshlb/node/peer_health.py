@@ -244,7 +244,9 @@ class PeerHealthChecks:
         """Return whether requests that failed only at this node may move the rooms of `backend`."""
         pool = self._pools().get(backend.configured_backend.pool)
         # With `close_backups` the other nodes would move them back at once.
-        return self._watch.prober.rests(backend) and not (pool and pool.settings.close_backups)
+        return self._watch.prober.is_in_cooldown(backend) and not (
+            pool and pool.settings.close_backups
+        )
 
     async def _judge_rooms(
         self, backend: Backend, health: _PeerHealth, *, is_reached: bool, lacks_answer: bool
@@ -321,7 +323,7 @@ class PeerHealthChecks:
     async def _serves_rooms(self, query: ReachQuery) -> bool:
         """Return whether this node can use the backend of that name, by whichever address."""
         backend = self._find(query.pool, query.backend, is_room=True)
-        if backend is None or self._watch.prober.rests(backend):
+        if backend is None or self._watch.prober.is_in_cooldown(backend):
             return False
         with trio.move_on_after(ANSWER_S_MAX / 2):
             fault = await self._watch.probe_now(backend, self._pools()[query.pool])
