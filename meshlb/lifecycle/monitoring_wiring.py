@@ -31,12 +31,8 @@ def build_monitor(
     node: Node, member: MemberParts, file: HistoryFile, notices: list[object]
 ) -> Monitor:
     """Return the monitoring of `node`; its webhook continues with the `notices` from `file`."""
-    mesh, serving, cluster_findings, state = (
-        node.mesh,
-        node.serving,
-        node.cluster_findings,
-        node.parts.monitoring,
-    )
+    mesh, serving = node.mesh, node.serving
+    cluster_findings, state = node.cluster_findings, node.parts.monitoring
     own, has_cluster = _status_sources(node), node.settings.cluster is not None
     traffic = Traffic(
         serving.counters,
