@@ -6,8 +6,8 @@ that are allowed but probably a mistake. `certificates` reads all files with cer
 for the check and for the node. `changes` compares two configurations for a reload, and `reference`
 describes the options. The packages that the settings configure apply them.
 
-A *document* is parsed TOML before validation, a *place* is an option's path such as
-`pool.app.sticky[0]`, and a *push* (`meshlb push`) distributes a configuration to all nodes.
+A *document* is parsed TOML before validation, and a *push* (`meshlb push`) distributes a
+configuration to all nodes.
 """
 
 from meshlb.config.loader import load, parse

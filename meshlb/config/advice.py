@@ -81,19 +81,22 @@ def _impossible_certificates(settings: Settings) -> Iterator[str]:
         for number, route in enumerate(listener.routes)
         for each in (route, *route.unless, *route.also)
     )
-    for place, each in conditions:
+    for option_path, each in conditions:
         for option, expected_of in options.items():
             for name, value in getattr(each, option):
                 if expected := expected_of(name, value):
                     found = f"{option}.{name} = '{value}'"
-                    yield f"{place}: {found} probably matches no certificate; write {expected}"
+                    yield (
+                        f"{option_path}: {found} probably matches no certificate; write {expected}"
+                    )
 
 
 def _foreign_log_destinations(settings: Settings) -> Iterator[str]:
-    for place, table in settings.logging_tables.items():
+    for option_path, table in settings.logging_tables.items():
         if looks_foreign(table.access_log):
             yield (
-                f'{paths.show(place)}.access_log = "{table.access_log}": this is the name of a'
+                f'{paths.show(option_path)}.access_log = "{table.access_log}": '
+                "this is the name of a"
                 ' file; for another destination, write "stdout", "stderr", "syslog" or'
                 ' "syslog:server=HOST:PORT"'
             )
@@ -103,10 +106,11 @@ def _other_families(cluster: ClusterSettings) -> Iterator[str]:
     """Find addresses of another IP family than `bind`: datagrams do not pass between the two."""
     is_ipv6 = ":" in cluster.bind.host
     named = [(f"join[{index}]", seed) for index, seed in enumerate(cluster.join)]
-    for place, address in (("advertise", cluster.advertise), *named):
+    for option_path, address in (("advertise", cluster.advertise), *named):
         if isinstance(address, Address) and (":" in address.host) != is_ipv6:
             yield (
-                f'cluster.{place} = "{address}": is not an {"IPv6" if is_ipv6 else "IPv4"} address '
+                f'cluster.{option_path} = "{address}": '
+                f"is not an {'IPv6' if is_ipv6 else 'IPv4'} address "
                 "like `bind`; members cannot exchange datagrams between IPv4 and IPv6"
             )
 
@@ -183,12 +187,12 @@ def _keys_that_clients_lack(settings: Settings) -> Iterator[str]:
     """Find sticky rules for a header that meshlb only adds after the rules have been applied."""
     added: dict[tuple[PoolName, str], str] = {}
     for listener in settings.listeners:
-        places: list[ListenerSettings | RouteSettings] = [listener, *listener.routes]
-        for place in places:
-            fields = {name: "set_request" for name, _ in place.headers.set_request}
-            if isinstance(place, RouteSettings) and place.auth is not None:
-                fields |= {name: "auth.fields" for name, _ in place.auth.granted}
-            for pool in place.pools:
+        tables: list[ListenerSettings | RouteSettings] = [listener, *listener.routes]
+        for table in tables:
+            fields = {name: "set_request" for name, _ in table.headers.set_request}
+            if isinstance(table, RouteSettings) and table.auth is not None:
+                fields |= {name: "auth.fields" for name, _ in table.auth.granted}
+            for pool in table.pools:
                 added |= {(pool, name.lower()): option for name, option in fields.items()}
     for name, pool_settings in settings.pools.items():
         for index, rule in enumerate(pool_settings.sticky):

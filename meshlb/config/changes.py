@@ -59,7 +59,7 @@ CHANGEABLE: Final[tuple[OptionPath, ...]] = (
     ("listener",),
     ("pool",),
 )
-"""Places at which a reload can change all options, including those below."""
+"""Option paths at which a reload can change all options, including those below."""
 
 IDENTITY: Final[tuple[OptionPath, ...]] = (
     ("node", "name"),
@@ -103,38 +103,38 @@ NAMED: Final = (ListenerSettings, BackendSettings, AdminTokenSettings)
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """One place at which two configurations differ.
+    """One option path at which two configurations differ.
 
     Tables in lists are identified by their names.
     """
 
-    place: OptionPath
+    option_path: OptionPath
     what: str
     """`added`, `removed`, or a text such as `5s → 10s`; only `changed` for possible secrets."""
 
     def __str__(self) -> str:
-        return f"{paths.show(self.place)}: {self.what}"
+        return f"{paths.show(self.option_path)}: {self.what}"
 
     @property
     def needs_restart(self) -> bool:
         """Whether a reload cannot apply the change."""
-        return not any(self.place[: len(known)] == known for known in CHANGEABLE)
+        return not any(self.option_path[: len(known)] == known for known in CHANGEABLE)
 
     @property
     def restart_steps(self) -> str:
         """What the operator has to do if the change needs a real restart; empty if it does not."""
-        steps = RESTART_STEPS.get(self.place)
+        steps = RESTART_STEPS.get(self.option_path)
         return f"this needs a restart: {steps}" if steps else ""
 
     @property
     def is_own(self) -> bool:
         """Whether each node has its own value, so that all nodes cannot share one."""
-        return self.place in OWN
+        return self.option_path in OWN
 
     @property
     def needs_another_node(self) -> bool:
         """Whether not even an upgrade can apply the change, as the result would be another node."""
-        return any(known[: len(self.place)] == self.place for known in IDENTITY)
+        return any(known[: len(self.option_path)] == self.option_path for known in IDENTITY)
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,9 +194,9 @@ def differences(old: Settings, new: Settings) -> tuple[Difference, ...]:
     return tuple(_tables(old, new, ()))
 
 
-def _tables(old: Table, new: Table, place: OptionPath) -> Iterator[Difference]:
+def _tables(old: Table, new: Table, option_path: OptionPath) -> Iterator[Difference]:
     for name, field in type(new).model_fields.items():
-        here = (*place, paths.toml_key(name, field))
+        here = (*option_path, paths.toml_key(name, field))
         before, after = getattr(old, name), getattr(new, name)
         if before == after:
             continue
@@ -210,35 +210,35 @@ def _is_private(option: object) -> bool:
     return isinstance(option, ValueKind) and not option.is_public
 
 
-def _values(name: str, old: Any, new: Any, place: OptionPath) -> Iterator[Difference]:
+def _values(name: str, old: Any, new: Any, option_path: OptionPath) -> Iterator[Difference]:
     if isinstance(old, Table) and isinstance(new, Table):
-        yield from _tables(old, new, place)
+        yield from _tables(old, new, option_path)
     elif isinstance(old, Table) or isinstance(new, Table):
-        yield Difference(place, "removed" if new is None else "added")
+        yield Difference(option_path, "removed" if new is None else "added")
     elif (before := _by_name(old)) is not None and (after := _by_name(new)) is not None:
-        yield from _named(before, after, place)
+        yield from _named(before, after, option_path)
     elif _are_alike(old, new):
         for index, (before, after) in enumerate(zip(old, new, strict=True)):
-            yield from _tables(before, after, (*place, index))
+            yield from _tables(before, after, (*option_path, index))
     else:
         was, now = _shown(name, old), _shown(name, new)
         # The content of a file may have changed, but only its name is shown.
-        yield Difference(place, "changed" if was == now else f"{was} → {now}")
+        yield Difference(option_path, "changed" if was == now else f"{was} → {now}")
 
 
 def _named(
-    old: Mapping[str, Table], new: Mapping[str, Table], place: OptionPath
+    old: Mapping[str, Table], new: Mapping[str, Table], option_path: OptionPath
 ) -> Iterator[Difference]:
     for name in old:
         if name not in new:
-            yield Difference((*place, name), "removed")
+            yield Difference((*option_path, name), "removed")
     for name, table in new.items():
         if name not in old:
-            yield Difference((*place, name), "added")
+            yield Difference((*option_path, name), "added")
         elif old[name] != table:
-            yield from _tables(old[name], table, (*place, name))
+            yield from _tables(old[name], table, (*option_path, name))
     if list(old) != list(new) and old.keys() == new.keys():
-        yield Difference(place, "order changed")
+        yield Difference(option_path, "order changed")
 
 
 def _by_name(value: Any) -> Mapping[str, Table] | None:

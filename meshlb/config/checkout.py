@@ -28,11 +28,11 @@ class Checkout:
         host = "[2001:db8::1]" if is_ipv6 else "192.0.2.1"
         names = "cluster", "redis", "pubsub", "dns", "listener.*", "pool.*.backend.*"
         tables = (found for name in names for found in paths.find(document, name))
-        for port, (place, table) in enumerate(tables, 30_000):
+        for port, (option_path, table) in enumerate(tables, 30_000):
             if isinstance(table, dict):
                 bind = f"{host}:{port}"
-                key = "address" if place[0] == "pool" else "bind"
-                table.setdefault(key, [bind] if place == ("dns",) else bind)
+                key = "address" if option_path[0] == "pool" else "bind"
+                table.setdefault(key, [bind] if option_path == ("dns",) else bind)
 
     def other_faults(self, faults: list[str], document: object, directory: Path) -> list[str]:
         """Return `faults` without those about unreadable files, which are added to `absent`."""

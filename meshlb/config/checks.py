@@ -4,9 +4,9 @@ The checks read the raw TOML document, so that their faults are reported togethe
 single values. They skip values of a wrong type, which the schema reports. For TLS, see
 `certificates.tls_faults`.
 
-`faults` runs each function in `CHECKS`. A *place* is the path of an option, such as `("listener",
-0, "bind")`. `paths.find` yields the place and the value of each match of a pattern, and
-`paths.show` formats a place for a message.
+`faults` runs each function in `CHECKS`. `paths.find` yields the option path, such as
+`("listener", 0, "bind")`, and the value of each match of a pattern, and `paths.show` formats an
+option path for a message.
 """
 
 import ipaddress
@@ -39,7 +39,7 @@ BINDS: Final = (
 """The options with the addresses at which a node listens."""
 
 SPLITS: Final = ("split", "sni.*.split", "routes.*.split")
-"""The places of splits within a listener."""
+"""The option paths of splits within a listener."""
 
 Document = Mapping[str, Any]
 
@@ -50,10 +50,10 @@ def faults(document: Document) -> Iterator[str]:
         yield from check(document)
 
 
-def _value(place: OptionPath, raw: Any) -> Any:
-    """Return the value that the schema reads from `raw` at `place`; None if it refuses it."""
+def _value(option_path: OptionPath, raw: Any) -> Any:
+    """Return the value that the schema reads from `raw` at `option_path`; None if it refuses it."""
     try:
-        return paths.at(Settings, place).read(raw, Path())
+        return paths.at(Settings, option_path).read(raw, Path())
     except ValueError:
         return None
 
@@ -68,10 +68,10 @@ def _list(value: object) -> list[Any]:
 
 
 def _pools_have_backends(document: Document) -> Iterator[str]:
-    for place, pool in paths.find(document, "pool.*"):
+    for option_path, pool in paths.find(document, "pool.*"):
         if not isinstance(pool, Mapping):
             continue
-        shown = paths.show(place)
+        shown = paths.show(option_path)
         if not pool.get("backend") and "discover" not in pool:
             yield (
                 f"{shown}: has no backend; it needs at least one [[{shown}.backend]], or `discover`"
@@ -84,14 +84,14 @@ def _pools_have_backends(document: Document) -> Iterator[str]:
 
 def _names_are_unique(document: Document) -> Iterator[str]:
     for pattern in ("listener", "pool.*.backend", "admin.tokens"):
-        for place, items in paths.find(document, pattern):
+        for option_path, items in paths.find(document, pattern):
             seen: dict[str, int] = {}
             for index, item in enumerate(_list(items)):
                 name = _keys(item).get("name")
                 if not isinstance(name, str):
                     continue
                 if name in seen:
-                    here, first = paths.show(place, index, "name"), (*place, seen[name])
+                    here, first = paths.show(option_path, index, "name"), (*option_path, seen[name])
                     yield f'{here} = "{name}": {paths.show(first)} already has that name'
                 seen.setdefault(name, index)
 
@@ -99,9 +99,9 @@ def _names_are_unique(document: Document) -> Iterator[str]:
 def _listeners_know_their_pool(document: Document) -> Iterator[str]:
     pools = [str(name) for name in _keys(document.get("pool"))]
     for pattern in ("listener.*.pool", "listener.*.routes.*.pool", "listener.*.routes.*.auth.pool"):
-        for place, name in paths.find(document, pattern):
+        for option_path, name in paths.find(document, pattern):
             if isinstance(name, str) and name not in pools:
-                yield f'{paths.show(place)} = "{name}": {_no_such_pool(name, pools)}'
+                yield f'{paths.show(option_path)} = "{name}": {_no_such_pool(name, pools)}'
 
 
 def _no_such_pool(name: str, pools: list[str]) -> str:
@@ -113,17 +113,17 @@ def _no_such_pool(name: str, pools: list[str]) -> str:
 def _splits(document: Document) -> Iterator[str]:
     """Check that the pools of each split exist, and recognize the same clients."""
     pools = _keys(document.get("pool"))
-    for place, split in (
+    for option_path, split in (
         each for at in SPLITS for each in paths.find(document, f"listener.*.{at}")
     ):
         rules = {name: _recognized_by(pools[name]) for name in _keys(split) if name in pools}
         first = next(iter(rules), "")
         for name in _keys(split):
             if name not in rules:
-                yield f"{paths.show(place, name)}: {_no_such_pool(name, [*pools])}"
+                yield f"{paths.show(option_path, name)}: {_no_such_pool(name, [*pools])}"
             elif rules[name] != rules[first]:
                 yield (
-                    f"{paths.show(place, name)}: expected the same `sticky` rules as in pool"
+                    f"{paths.show(option_path, name)}: expected the same `sticky` rules as in pool"
                     f" {first} ({rules[first]}), but found {rules[name]}; otherwise sessions would"
                     " not stay with their pool"
                 )
@@ -133,15 +133,15 @@ def _shared_sessions(document: Document) -> Iterator[str]:
     pools = _keys(document.get("pool"))
     splits = (split for at in SPLITS for _, split in paths.find(document, f"listener.*.{at}"))
     versions = {name for split in splits for name in _keys(split)}
-    for place, owner in paths.find(document, "pool.*.sessions_of"):
+    for option_path, owner in paths.find(document, "pool.*.sessions_of"):
         if not isinstance(owner, str):
             continue
-        shown = f"{paths.show(place)} = {show_value(owner)}"
+        shown = f"{paths.show(option_path)} = {show_value(owner)}"
         if owner not in pools:
             yield f"{shown}: {_no_such_pool(owner, [*pools])}"
-        elif in_split := versions & {owner, str(place[1])}:
+        elif in_split := versions & {owner, str(option_path[1])}:
             yield f"{shown}: pool {min(in_split)} is in a `split`, so it cannot share its sessions"
-        elif fault := _fault_of_sharing(pools[str(place[1])], _keys(pools[owner])):
+        elif fault := _fault_of_sharing(pools[str(option_path[1])], _keys(pools[owner])):
             yield f"{shown}: {fault}"
 
 
@@ -176,12 +176,14 @@ def _fault_of_sharing(pool: Document, owner: Document) -> str:
 
 def _pool_or_split(document: Document) -> Iterator[str]:
     for pattern in ("listener.*", "listener.*.sni.*"):
-        for place, table in paths.find(document, pattern):
+        for option_path, table in paths.find(document, pattern):
             given = _keys(table).keys() & {"pool", "split"}
             if len(given) > 1:
-                yield f"{paths.show(place)}: has both `pool` and `split`; expected one of them"
-            elif not given and "sni" in place:
-                yield f"{paths.show(place, 'pool')}: required, unless there is a `split`"
+                yield (
+                    f"{paths.show(option_path)}: has both `pool` and `split`; expected one of them"
+                )
+            elif not given and "sni" in option_path:
+                yield f"{paths.show(option_path, 'pool')}: required, unless there is a `split`"
 
 
 def _recognized_by(pool: object) -> str:
@@ -217,22 +219,22 @@ def _key_forms(pool: Document) -> dict[str, str]:
 
 def _routes(document: Document) -> Iterator[str]:
     """Check each listener's routes, and find those that an earlier route shadows."""
-    for place, listener in paths.find(document, "listener.*"):
+    for option_path, listener in paths.find(document, "listener.*"):
         listener = _keys(listener)
         routes = _list(listener.get("routes"))
         if listener.get("ingress") is True:
-            yield from _ingress_listener(place, listener, document)
+            yield from _ingress_listener(option_path, listener, document)
         elif (
             not (routes or listener.keys() & {"pool", "split"})
             and listener.get("protocol") != "forward"
         ):
             other = "split" if listener.get("protocol") in ("tcp", "udp") else "routes"
-            yield f"{paths.show(place, 'pool')}: required, unless the listener has `{other}`"
+            yield f"{paths.show(option_path, 'pool')}: required, unless the listener has `{other}`"
         seen: dict[tuple[object, ...], OptionPath] = {}
         # The routes that take every request below their (host, path).
         whole: dict[tuple[str, str], OptionPath] = {}
         for index, route in enumerate(map(_keys, routes)):
-            here = (*place, "routes", index)
+            here = (*option_path, "routes", index)
             yield from _route(here, route)
             written, path = route.get("host", ""), str(route.get("path", ""))
             host = str(_value((*here, "host"), written) or written).lower()
@@ -252,8 +254,10 @@ def _routes(document: Document) -> Iterator[str]:
                 )
 
 
-def _ingress_listener(place: OptionPath, listener: Document, document: Document) -> Iterator[str]:
-    shown = paths.show(place, "ingress")
+def _ingress_listener(
+    option_path: OptionPath, listener: Document, document: Document
+) -> Iterator[str]:
+    shown = paths.show(option_path, "ingress")
     if "ingress_class" not in _keys(document.get("kubernetes")):
         yield f'{shown}: requires `ingress_class` in [kubernetes], such as "nginx"'
     if listener.get("routes") and listener.get("first_route_wins") is not True:
@@ -301,57 +305,57 @@ def _places_around(host: str, path: str) -> Iterator[tuple[str, str]]:
             yield from ((host, text[:end]), ("", text[:end]))
 
 
-def _route(place: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
+def _route(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
     answers = [f"`{key}`" for key in ACTIONS if key in route]
     if len(answers) != 1 and answers not in (["`pool`", "`files`"], ["`split`", "`files`"]):
         expected = f"expected one of {', '.join(f'`{key}`' for key in ACTIONS)}"
-        yield f"{paths.show(place)}: {expected}, but found {' and '.join(answers) or 'none'}"
-    yield from _empty_conditions(place, route, ("from", "method"))
+        yield f"{paths.show(option_path)}: {expected}, but found {' and '.join(answers) or 'none'}"
+    yield from _empty_conditions(option_path, route, ("from", "method"))
     if route.get("map_locations") is False and "strip_prefix" not in route:
-        yield f"{paths.show(place, 'map_locations')}: `false` requires `strip_prefix`"
+        yield f"{paths.show(option_path, 'map_locations')}: `false` requires `strip_prefix`"
     for option, declared in declarations(RouteSettings).items():
         if option in route and (others := declared.requires) and route.keys().isdisjoint(others):
             expected = " or ".join(f"`{other}`" for other in others if other != "split")
-            yield f"{paths.show(place, option)}: requires {expected}"
+            yield f"{paths.show(option_path, option)}: requires {expected}"
     if "status_page" in route and route.keys().isdisjoint(("users_file", "auth", "from")):
-        shown = paths.show(place, "status_page")
+        shown = paths.show(option_path, "status_page")
         yield f"{shown}: would be public; restrict it with `users_file`, `auth` or `from`"
     if "status_page" in route and "path_regex" in route:
-        yield f"{paths.show(place, 'status_page')}: requires `path` in place of `path_regex`"
+        yield f"{paths.show(option_path, 'status_page')}: requires `path` in place of `path_regex`"
     for option in ("fallback", "listing"):
         if option in route and route.keys() & TARGETS != {"files"}:
-            yield f"{paths.show(place, option)}: requires `files`, and a route without `pool`"
-    yield from _stars(place, route)
-    yield from _one_kind_of_place(place, route)
+            yield f"{paths.show(option_path, option)}: requires `files`, and a route without `pool`"
+    yield from _stars(option_path, route)
+    yield from _one_kind_of_place(option_path, route)
     for option in ("unless", "also"):
         for index, other in enumerate(_list(route.get(option))):
-            yield from _one_kind_of_place((*place, option, index), _keys(other))
+            yield from _one_kind_of_place((*option_path, option, index), _keys(other))
     answer = _keys(route.get("answer"))
     if answer.get("status") == HTTPStatus.NO_CONTENT and "text" in answer:
-        yield f"{paths.show(place, 'answer', 'text')}: a 204 response has no body; remove it"
+        yield f"{paths.show(option_path, 'answer', 'text')}: a 204 response has no body; remove it"
     limit = _keys(route.get("limit"))
     if (limit.get("by") == "header") != ("name" in limit):
-        shown = paths.show(place, "limit", "name")
+        shown = paths.show(option_path, "limit", "name")
         yield f'{shown}: required with `by = "header"`, and not allowed otherwise'
-    yield from _login(place, route)
+    yield from _login(option_path, route)
     if _keys(route.get("cors")).get("origins") == []:
-        yield f'{paths.show(place, "cors", "origins")}: is empty; expected an origin, or "*"'
+        yield f'{paths.show(option_path, "cors", "origins")}: is empty; expected an origin, or "*"'
     prefix, path = route.get("strip_prefix"), str(route.get("path", ""))
     if isinstance(prefix, str) and route.keys() & TARGETS:
         begun = f"{path.partition('*')[0].rstrip('/')}/"
         if not begun.startswith(prefix.rstrip("/") + "/"):
-            shown = f'{paths.show(place, "strip_prefix")} = "{prefix}"'
+            shown = f'{paths.show(option_path, "strip_prefix")} = "{prefix}"'
             yield f'{shown}: expected the beginning of `path`, which is "{path}"'
 
 
-def _one_kind_of_place(place: OptionPath, table: Mapping[str, Any]) -> Iterator[str]:
+def _one_kind_of_place(option_path: OptionPath, table: Mapping[str, Any]) -> Iterator[str]:
     for option in ("host", "path"):
         if option in table and f"{option}_regex" in table:
-            shown = paths.show(place, f"{option}_regex")
+            shown = paths.show(option_path, f"{option}_regex")
             yield f"{shown}: cannot be combined with `{option}`; move one of them to `also`"
 
 
-def _stars(place: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
+def _stars(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
     """Check that placeholders such as `{1}` refer to a `*` or a group in the path."""
     stars = 0 if route.get("exact") else str(route.get("path", "")).count("*")
     found = f"`path` has {stars or 'no'} `*`"
@@ -364,30 +368,32 @@ def _stars(place: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
     for option in ("redirect", "rewrite"):
         named = [int(each) for each in re.findall(r"\{([1-9])\}", str(route.get(option, "")))]
         if named and max(named) > stars:
-            shown = paths.show(place, option)
+            shown = paths.show(option_path, option)
             yield f"{shown}: uses {{{max(named)}}}, but {found}"
     if "rewrite" in route and ("strip_prefix" in route or not route.keys() & TARGETS):
-        shown = paths.show(place, "rewrite")
+        shown = paths.show(option_path, "rewrite")
         yield f"{shown}: requires `pool` or `files`, and cannot be combined with `strip_prefix`"
 
 
 def _empty_conditions(
-    place: OptionPath, table: Mapping[str, Any], options: Iterable[str]
+    option_path: OptionPath, table: Mapping[str, Any], options: Iterable[str]
 ) -> Iterator[str]:
     for option in options:
         if table.get(option) == []:
-            yield f"{paths.show(place, option)}: is empty; to match everything, remove it"
+            yield f"{paths.show(option_path, option)}: is empty; to match everything, remove it"
 
 
-def _login(place: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
+def _login(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
     logins = [f"`{key}`" for key in ("users_file", "auth") if key in route]
     if len(logins) > 1:
-        yield f"{paths.show(place)}: has both {' and '.join(logins)}; expected only one of them"
+        yield (
+            f"{paths.show(option_path)}: has both {' and '.join(logins)}; expected only one of them"
+        )
     if logins and "refuse" in route:
-        yield f"{paths.show(place)}: {logins[0]} has no effect with `refuse`; remove it"
+        yield f"{paths.show(option_path)}: {logins[0]} has no effect with `refuse`; remove it"
     for name, value in _keys(_keys(route.get("headers")).get("set_request")).items():
         if USER in str(value) and "users_file" not in route:
-            shown = paths.show(place, "headers", "set_request", name)
+            shown = paths.show(option_path, "headers", "set_request", name)
             yield f"{shown}: uses {USER}, which requires `users_file` in the route"
 
 
@@ -395,8 +401,11 @@ def _status_pages(document: Document) -> Iterator[str]:
     """Check the address of the admin API, from which status pages are fetched."""
     bind = str(_keys(document.get("admin")).get("bind", ADMIN_ADDRESS))
     if bind.startswith(("unix:", "/")) or bind.endswith(":0"):
-        for place, _ in paths.find(document, "listener.*.routes.*.status_page"):
-            yield f"{paths.show(place)}: requires an IP address and a fixed port in `admin.bind`"
+        for option_path, _ in paths.find(document, "listener.*.routes.*.status_page"):
+            yield (
+                f"{paths.show(option_path)}: "
+                "requires an IP address and a fixed port in `admin.bind`"
+            )
 
 
 def _something_listens(document: Document) -> Iterator[str]:
@@ -405,20 +414,20 @@ def _something_listens(document: Document) -> Iterator[str]:
 
 
 def _hashed_requests(document: Document) -> Iterator[str]:
-    for place, pool in paths.find(document, "pool.*"):
+    for option_path, pool in paths.find(document, "pool.*"):
         options = _keys(pool)
         if "hash_by" in options and (
             options.get("balance") != "rendezvous" or options.get("sticky")
         ):
-            shown = paths.show(place, "hash_by")
+            shown = paths.show(option_path, "hash_by")
             yield f'{shown}: requires `balance = "rendezvous"`, and a pool without `sticky` rules'
 
 
 def _sticky_rules(document: Document) -> Iterator[str]:
-    for place, rules in paths.find(document, "pool.*.sticky"):
+    for option_path, rules in paths.find(document, "pool.*.sticky"):
         seen: dict[tuple[str, ...], int] = {}
         for index, rule in enumerate(map(_keys, _list(rules))):
-            here = (*place, index)
+            here = (*option_path, index)
             yield from _sticky_name(here, rule.get("by"), rule.get("name"))
             yield from _sticky_times(here, rule)
             yield from _sticky_key(here, rule, [*map(_keys, rules[:index])])
@@ -436,16 +445,16 @@ def _sticky_rules(document: Document) -> Iterator[str]:
             if "regex" in rule and known_by not in seen:
                 known_by += (str(rule["regex"]),)
             if known_by in seen:
-                first = paths.show(place, seen[known_by])
+                first = paths.show(option_path, seen[known_by])
                 yield f"{paths.show(here)}: is never used: {first} has the same `by` and `name`"
             seen.setdefault(known_by, index)
 
 
 def _old_proxies(document: Document) -> Iterator[str]:
-    for place, pool in paths.find(document, "pool.*"):
+    for option_path, pool in paths.find(document, "pool.*"):
         if not isinstance(old := _keys(pool).get("old_proxy"), Mapping):
             continue
-        shown, name = paths.show(place, "old_proxy"), old.get("cookie")
+        shown, name = paths.show(option_path, "old_proxy"), old.get("cookie")
         rules = _recognized_by(pool).split(", ")
         if name is None and "hash" not in old:
             if "key_length" in old:
@@ -469,8 +478,8 @@ def _old_proxies(document: Document) -> Iterator[str]:
             yield f"{shown}.server: required in a pool that lists no backends"
 
 
-def _sticky_name(place: OptionPath, by: object, name: object) -> Iterator[str]:
-    shown, kind = paths.show(place, "name"), KINDS.get(str(by))
+def _sticky_name(option_path: OptionPath, by: object, name: object) -> Iterator[str]:
+    shown, kind = paths.show(option_path, "name"), KINDS.get(str(by))
     if kind is None:
         return
     if name is None:
@@ -482,8 +491,8 @@ def _sticky_name(place: OptionPath, by: object, name: object) -> Iterator[str]:
         yield f"{shown} = {show_value(name)}: expected {kind.names.expected}"
 
 
-def _sticky_key(place: OptionPath, rule: Document, earlier: list[Document]) -> Iterator[str]:
-    by, shown = rule.get("by"), paths.show(place)
+def _sticky_key(option_path: OptionPath, rule: Document, earlier: list[Document]) -> Iterator[str]:
+    by, shown = rule.get("by"), paths.show(option_path)
     for option in rule:
         if (kinds := kinds_with(option)) and by not in kinds:
             allowed = " or ".join(f'`by = "{each}"`' for each in kinds)
@@ -521,13 +530,13 @@ def _sticky_key(place: OptionPath, rule: Document, earlier: list[Document]) -> I
         yield f"{shown}.max_age: would move a `shared` key while its clients use it; remove it"
 
 
-def _sticky_times(place: OptionPath, rule: Mapping[str, Any]) -> Iterator[str]:
+def _sticky_times(option_path: OptionPath, rule: Mapping[str, Any]) -> Iterator[str]:
     if "max_age" not in rule:
         return
-    max_age_s = _value((*place, "max_age"), rule["max_age"])
-    ttl_s = _value((*place, "ttl"), rule.get("ttl", "20m"))
+    max_age_s = _value((*option_path, "max_age"), rule["max_age"])
+    ttl_s = _value((*option_path, "ttl"), rule.get("ttl", "20m"))
     if max_age_s is not None and ttl_s is not None and max_age_s < ttl_s:
-        shown = paths.show(place, "max_age")
+        shown = paths.show(option_path, "max_age")
         ttl = rule.get("ttl", "20m, the default")
         yield f'{shown} = "{rule["max_age"]}": expected at least `ttl`, which is {ttl}'
 
@@ -600,12 +609,12 @@ def _delegated_names(document: Document) -> Iterator[str]:
         yield "dns.addresses: required without [cluster]: this node's addresses for clients"
     known = [_value(("dns", "names", 0), raw) for raw in _list(table.get("names"))]
     for index, raw in enumerate(_list(table.get("nameservers"))):
-        place: OptionPath = ("dns", "nameservers", index)
-        server = str(_value(place, raw))
+        option_path: OptionPath = ("dns", "nameservers", index)
+        server = str(_value(option_path, raw))
         above = next((name for name in known if name and f".{server}".endswith(f".{name}")), None)
         if above is not None:
             yield (
-                f'{paths.show(place)} = "{raw}": expected a name outside of "{above}", '
+                f'{paths.show(option_path)} = "{raw}": expected a name outside of "{above}", '
                 "because the parent zone must hold the name server's address"
             )
 
@@ -613,21 +622,21 @@ def _delegated_names(document: Document) -> Iterator[str]:
 def _floating_addresses(document: Document) -> Iterator[str]:
     """Check that no floating address is listed twice, or bound by anything but a listener."""
     floating = set()
-    for place, listed in paths.find(document, "cluster.addresses"):
+    for option_path, listed in paths.find(document, "cluster.addresses"):
         for index, raw in enumerate(_list(listed)):
-            here = (*place, index)
+            here = (*option_path, index)
             address = str(getattr(_value(here, raw), "ip", raw))
             if address in floating:
                 yield f'{paths.show(here)} = "{raw}": {address} is listed twice'
             floating.add(address)
     for pattern in BINDS:
-        for place, bind in paths.find(document, pattern):
-            address = _value(place, bind)
+        for option_path, bind in paths.find(document, pattern):
+            address = _value(option_path, bind)
             is_floating = isinstance(address, Address) and address.host in floating
-            if is_floating and place[0] != "listener":
+            if is_floating and option_path[0] != "listener":
                 yield (
-                    f'{paths.show(place)} = "{bind}": is a floating address, which can move to '
-                    "another node; expected a permanent address of this machine"
+                    f'{paths.show(option_path)} = "{bind}": is a floating address, '
+                    "which can move to another node; expected a permanent address of this machine"
                 )
 
 
@@ -635,41 +644,42 @@ def _addresses_are_unique(document: Document) -> Iterator[str]:
     bound: list[tuple[OptionPath, Address, str]] = []
     admin = {"admin": {"bind": str(ADMIN_ADDRESS), **_keys(document.get("admin"))}}
     for pattern in BINDS:
-        for place, raw in paths.find({**document, **admin}, pattern):
-            address = _value(place, raw)
+        for option_path, raw in paths.find({**document, **admin}, pattern):
+            address = _value(option_path, raw)
             if not isinstance(address, Address) or address.port == 0:
                 continue
-            transports = _transports(document, place)
-            for other_place, other, others in bound:
+            transports = _transports(document, option_path)
+            for other_option_path, other, others in bound:
                 if address.meets(other) and set(transports) & set(others):
                     yield (
-                        f'{paths.show(place)} = "{address}": {paths.show(other_place)} is already '
+                        f'{paths.show(option_path)} = "{address}": '
+                        f"{paths.show(other_option_path)} is already "
                         f'bound to "{other}"'
                     )
                     break
-            bound.append((place, address, transports))
+            bound.append((option_path, address, transports))
 
 
-def _transports(document: Document, place: OptionPath) -> str:
-    """Return the transports that `place` binds: `t` for TCP, `u` for UDP."""
-    if place[0] in ("cluster", "dns"):
+def _transports(document: Document, option_path: OptionPath) -> str:
+    """Return the transports that `option_path` binds: `t` for TCP, `u` for UDP."""
+    if option_path[0] in ("cluster", "dns"):
         return "tu"
-    if place[0] in ("admin", "redis", "pubsub"):
+    if option_path[0] in ("admin", "redis", "pubsub"):
         return "t"
-    listener = _keys(_list(document.get("listener"))[int(place[1])])
+    listener = _keys(_list(document.get("listener"))[int(option_path[1])])
     return "u" if listener.get("protocol") == "udp" else "t"
 
 
 def _options_fit_the_protocol(document: Document) -> Iterator[str]:
-    for place, listener in paths.find(document, "listener.*"):
+    for option_path, listener in paths.find(document, "listener.*"):
         listener = _keys(listener)
         protocol = listener["protocol"] if listener.get("protocol") in ALL_PROTOCOLS else "http"
         for option, declared in declarations(ListenerSettings).items():
             if option in listener and (
                 fault := _protocol_fault(declared, protocol, listener[option])
             ):
-                yield f"{paths.show(place, option)}: {fault}"
-        yield from _empty_conditions(place, listener, ("from",))
+                yield f"{paths.show(option_path, option)}: {fault}"
+        yield from _empty_conditions(option_path, listener, ("from",))
 
 
 def _protocol_fault(declared: Declaration, protocol: str, value: object) -> str:
@@ -688,21 +698,21 @@ def _protocol_fault(declared: Declaration, protocol: str, value: object) -> str:
 
 
 def _forward_proxies(document: Document) -> Iterator[str]:
-    for place, listener in paths.find(document, "listener.*"):
+    for option_path, listener in paths.find(document, "listener.*"):
         listener = _keys(listener)
         if listener.get("protocol") != "forward":
             continue
-        yield from _forward_access(place, listener)
+        yield from _forward_access(option_path, listener)
         if not (listener.get("allow") or listener.get("access")):
-            shown = paths.show(place, "allow")
+            shown = paths.show(option_path, "allow")
             yield f'{shown}: required: the allowed destinations, such as ["*.control.example:443"]'
         if "parent_credentials_file" in listener and "parent" not in listener:
-            yield f"{paths.show(place, 'parent_credentials_file')}: requires `parent`"
+            yield f"{paths.show(option_path, 'parent_credentials_file')}: requires `parent`"
         if "parent" in listener and "parents" in listener:
-            yield f"{paths.show(place, 'parent')}: not together with `parents`; move it there"
+            yield f"{paths.show(option_path, 'parent')}: not together with `parents`; move it there"
         for at, parent in paths.find(listener, "parents.*"):
             if fault := _fault_of_parent(_keys(parent), _keys(document.get("pool"))):
-                yield f"{paths.show((*place, *at))}: {fault}"
+                yield f"{paths.show((*option_path, *at))}: {fault}"
 
 
 def _fault_of_parent(parent: Document, pools: Document) -> str:
@@ -724,21 +734,21 @@ def _fault_of_parent(parent: Document, pools: Document) -> str:
     return ""
 
 
-def _forward_access(place: OptionPath, listener: Mapping[str, Any]) -> Iterator[str]:
+def _forward_access(option_path: OptionPath, listener: Mapping[str, Any]) -> Iterator[str]:
     has_users = "users_file" in listener
     if _keys(listener.get("request_limit")).get("by") == "user" and not has_users:
-        yield f'{paths.show(place, "request_limit")}: `by = "user"` requires `users_file`'
+        yield f'{paths.show(option_path, "request_limit")}: `by = "user"` requires `users_file`'
     for at, rule in paths.find(listener, "access.*"):
         keys = _keys(rule).keys()
         if len(keys & {"allow", "deny"}) != 1:
-            yield f"{paths.show((*place, *at))}: expected either `allow` or `deny`"
+            yield f"{paths.show((*option_path, *at))}: expected either `allow` or `deny`"
         elif "deny" in keys:
             for key in sorted(keys & {"private", "anonymous"}):
-                yield f"{paths.show((*place, *at), key)}: requires `allow`"
+                yield f"{paths.show((*option_path, *at), key)}: requires `allow`"
     for pattern in ("access.*", "access.*.unless.*", "access.*.also.*"):
         for at, table in paths.find(listener, pattern):
             for key, value in _keys(table).items():
-                shown = paths.show((*place, *at), key)
+                shown = paths.show((*option_path, *at), key)
                 # Removing the last user from a rule must not open it to everybody.
                 if value == [] and key not in ("not_from", "unless", "also"):
                     yield f"{shown}: expected at least one entry; add one, or remove the rule"
@@ -781,35 +791,39 @@ def _pools_of(listener: Any) -> frozenset[str]:
 def _udp_listeners(document: Document) -> Iterator[str]:
     reached_by_tcp = _pools_reached_by_tcp(document)
     used = (
-        (place, name)
-        for place, listener in paths.find(document, "listener.*")
+        (option_path, name)
+        for option_path, listener in paths.find(document, "listener.*")
         if _keys(listener).get("protocol") == "udp"
         for name in sorted(_pools_of(listener))
     )
-    for place, name in used:
+    for option_path, name in used:
         pool = _keys(_keys(document.get("pool")).get(str(name)))
         health = _keys(pool.get("health"))
         for where, address in paths.find(pool, "backend.*.address"):
             if str(address).startswith("unix:"):
                 shown = paths.show(("pool", str(name), *where))
-                yield f"{shown}: {paths.show(place)} uses UDP, which cannot go to a Unix socket"
+                yield (
+                    f"{shown}: {paths.show(option_path)} uses UDP, which cannot go to a Unix socket"
+                )
         for where, rule in paths.find(pool, "sticky.*"):
             if _keys(rule).get("shared") and rule.get("by") == "source-ip":
                 shown = paths.show(("pool", str(name), *where), "shared")
-                yield f"{shown}: the UDP flows of {paths.show(place)} cannot use it; remove it"
+                yield (
+                    f"{shown}: the UDP flows of {paths.show(option_path)} cannot use it; remove it"
+                )
         if str(name) in reached_by_tcp:
             continue  # The backends serve TCP too, so a probe by TCP is sufficient.
         if pool and "path" not in health and health.get("protocol") not in ("tcp", "udp"):
             yield (
                 f'pool.{name}.health.protocol: expected "udp", "tcp", or a `path`, because '
-                f'{paths.show(place)} uses UDP; set "tcp" only if its backends accept TCP too'
+                f'{paths.show(option_path)} uses UDP; set "tcp" only if its backends accept TCP too'
             )
 
 
 def _health_checks(document: Document) -> Iterator[str]:
     of_body = ("expect", "expect_regex", "reject", "reject_regex")
-    for place, health in paths.find(document, "pool.*.health"):
-        health, shown = _keys(health), paths.show(place)
+    for option_path, health in paths.find(document, "pool.*.health"):
+        health, shown = _keys(health), paths.show(option_path)
         for option in (
             "method",
             "headers",
@@ -823,7 +837,7 @@ def _health_checks(document: Document) -> Iterator[str]:
                 yield f"{shown}.{option}: requires `path`; for TCP and UDP, use `step`"
             elif option in health and option in of_body and health.get("method") == "HEAD":
                 yield f"{shown}.{option}: a response to HEAD has no body; remove `method`"
-        if _drains_always(place, health):
+        if _drains_always(option_path, health):
             yield f"{shown}.drain_status: covers all of `status`, so no backend would get sessions"
         has_body = "path" in health and health.get("method") != "HEAD"
         if "standby_expect" in health and not (has_body or health.get("step")):
@@ -839,18 +853,18 @@ def _health_checks(document: Document) -> Iterator[str]:
             yield f"{shown}.step: a check by UDP must send first, and must expect a response"
 
 
-def _drains_always(place: OptionPath, health: Document) -> bool:
+def _drains_always(option_path: OptionPath, health: Document) -> bool:
     """Return whether every status that passes the health check also drains the backend."""
     stated = (health.get("status", "200-399"), health.get("drain_status"))
-    if not all(texts := [_value((*place, "status"), each) for each in stated]):
+    if not all(texts := [_value((*option_path, "status"), each) for each in stated]):
         return False
     passing, draining = (set[int]().union(*status_ranges(text)) for text in texts)
     return passing <= draining
 
 
 def _http2_pools(document: Document) -> Iterator[str]:
-    for place, pool in paths.find(document, "pool.*"):
-        pool, shown = _keys(pool), paths.show(place)
+    for option_path, pool in paths.find(document, "pool.*"):
+        pool, shown = _keys(pool), paths.show(option_path)
         if pool.get("protocol") != "h2":
             if _keys(pool.get("health")).get("protocol") == "grpc":
                 yield f'{shown}.health.protocol = "grpc": requires `protocol = "h2"`'
@@ -861,16 +875,16 @@ def _http2_pools(document: Document) -> Iterator[str]:
         )
         for option, _ in announcing:
             yield (
-                f'{paths.show(place, *option)}: not possible with `protocol = "h2"`, where clients '
-                "share connections; remove it, and use X-Forwarded-For"
+                f'{paths.show(option_path, *option)}: not possible with `protocol = "h2"`, '
+                "where clients share connections; remove it, and use X-Forwarded-For"
             )
         for where, listener in paths.find(document, "listener.*"):
             kind = _keys(listener).get("protocol", "http")
-            if kind == "http" and place[-1] in _pools_of(
+            if kind == "http" and option_path[-1] in _pools_of(
                 {"sni": _list(_keys(listener).get("sni"))}
             ):
                 yield f'{shown}.protocol = "h2": remove it, as {paths.show(where)} passes TLS to it'
-            elif kind != "http" and place[-1] in _pools_of(listener):
+            elif kind != "http" and option_path[-1] in _pools_of(listener):
                 yield (
                     f'{shown}.protocol = "h2": remove it, because {paths.show(where)} has '
                     f'`protocol = "{kind}"` and passes bytes on unchanged'
@@ -880,9 +894,11 @@ def _http2_pools(document: Document) -> Iterator[str]:
 def _witness_has_no_clients(document: Document) -> Iterator[str]:
     if _keys(document.get("cluster")).get("witness") is not True:
         return
-    for place in ("listener", "redis", "pubsub", "dns", "cluster.addresses"):
-        if any(given for _, given in paths.find(document, place)):
-            yield f"{place}: remove it, because a node with `cluster.witness` serves no clients"
+    for option_path in ("listener", "redis", "pubsub", "dns", "cluster.addresses"):
+        if any(given for _, given in paths.find(document, option_path)):
+            yield (
+                f"{option_path}: remove it, because a node with `cluster.witness` serves no clients"
+            )
 
 
 CHECKS: Final[tuple[Callable[[Document], Iterator[str]], ...]] = (

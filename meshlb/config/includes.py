@@ -106,8 +106,8 @@ class Merger:
         self._document = document
         self._pool_files: dict[str, Path] = {}
         self._listeners = {
-            str(table["name"]): (place, table)
-            for place, table in paths.find(document, "listener.*")
+            str(table["name"]): (option_path, table)
+            for option_path, table in paths.find(document, "listener.*")
             if isinstance(table, dict) and "name" in table
         }
 
@@ -147,19 +147,19 @@ class Merger:
         elif not isinstance(added, list):
             yield f"{paths.show(here, 'routes')}: expected a list of tables, [[listener.routes]]"
         elif added:
-            place, listener = self._listeners[name]
+            option_path, listener = self._listeners[name]
             if listener.get("protocol") in ("tcp", "udp", "forward"):
                 yield f"{paths.show(here, 'routes')}: requires an HTTP listener; {name} is not one"
             elif isinstance(routes := listener.setdefault("routes", []), list):
                 for index, route in enumerate(added):
-                    merged = paths.show(place, "routes", len(routes))
+                    merged = paths.show(option_path, "routes", len(routes))
                     file.origins[merged] = paths.show(here, "routes", index)
                     routes.append(route)
 
 
 def _misplaced(
-    place: paths.OptionPath, keys: Iterable[str], allowed: tuple[str, ...]
+    option_path: paths.OptionPath, keys: Iterable[str], allowed: tuple[str, ...]
 ) -> Iterator[str]:
     for key in keys:
         if key not in allowed:
-            yield f"{paths.show(place, key)}: {_ONLY}; other settings belong in the main file"
+            yield f"{paths.show(option_path, key)}: {_ONLY}; other settings belong in the main file"

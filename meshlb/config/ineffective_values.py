@@ -19,7 +19,7 @@ from meshlb.core.affinity.key_kinds import KeyCarrier
 from meshlb.core.protocols.http.placeholders import IN_FIELDS, IN_SIGN_IN, USER
 
 Mistakes = Iterator[tuple[OptionPath, str]]
-"""The place of each mistake within a table, and what is wrong there."""
+"""The option path of each mistake within a table, and what is wrong there."""
 
 _foreign_group = re.compile(r"\$\{([1-9])\}|[$\\]([1-9])").search
 _foreign_variable = re.compile(
@@ -56,22 +56,22 @@ _NO_WILDCARD: Final = "a `*` within a name matches only itself; list each header
 
 def warnings(settings: Settings) -> Iterator[str]:
     """Yield a line for each value that cannot work."""
-    for place, advice in _of_settings(settings):
-        yield f"{paths.show(place)}: {advice}"
+    for option_path, advice in _of_settings(settings):
+        yield f"{paths.show(option_path)}: {advice}"
 
 
-def _within(place: OptionPath, *found: Mistakes) -> Mistakes:
-    return (((*place, *below), advice) for each in found for below, advice in each)
+def _within(option_path: OptionPath, *found: Mistakes) -> Mistakes:
+    return (((*option_path, *below), advice) for each in found for below, advice in each)
 
 
 def _of_settings(settings: Settings) -> Mistakes:
     if settings.node.kernel_relay != "off":
         yield ("node", "kernel_relay"), 'has no effect, as the kernel relay was removed; set "off"'
-    for place, table in settings.logging_tables.items():
+    for option_path, table in settings.logging_tables.items():
         given = table.model_fields_set
         for option in ("access_log_format", "access_log_only"):
             if option in given and "access_log" not in given:
-                yield (*place, option), "has no effect without `access_log`; set that"
+                yield (*option_path, option), "has no effect without `access_log`; set that"
     for number, listener in enumerate(settings.listeners):
         yield from _within(("listener", number), _of_listener(listener))
         for index, route in enumerate(listener.routes):
@@ -130,9 +130,12 @@ def _of_conditions(table: RouteSettings | UnlessSettings) -> Mistakes:
                 yield from _within((option, index), _of_conditions(other))
 
 
-def _of_variables(place: OptionPath, text: str | None) -> Mistakes:
+def _of_variables(option_path: OptionPath, text: str | None) -> Mistakes:
     if text and (found := _foreign_variable(text)):
-        yield place, f"`{found[0]}` is sent as it is; `meshlb options` lists meshlb's placeholders"
+        yield (
+            option_path,
+            f"`{found[0]}` is sent as it is; `meshlb options` lists meshlb's placeholders",
+        )
 
 
 def _of_texts(route: RouteSettings) -> Mistakes:

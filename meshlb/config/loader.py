@@ -174,8 +174,8 @@ def _include(
 
 def _refuse_to_drop_routes(own: OwnFile | None, files: list[IncludedFile]) -> None:
     """Raise `ConfigError` if the node's own file replaces a list with included routes."""
-    for place, (path, _) in origins.origins_of(files).items():
-        if own is not None and (routes := place.rpartition("[")[0]) in own.origins:
+    for option_path, (path, _) in origins.origins_of(files).items():
+        if own is not None and (routes := option_path.rpartition("[")[0]) in own.origins:
             remedy = "move these routes to a file that is included by an absolute path"
             raise ConfigError([f"{routes}: would replace the routes of {path}; {remedy}"])
 
@@ -356,30 +356,30 @@ def read_content(path: Path, open_file: OpenFile = _open) -> bytes:
 def _read_named_files(document: dict[str, Any], directory: Path) -> Iterator[str]:
     """Check the named files, and put the secrets into the document; yield a line for each fault."""
     for pattern, reader in READERS.items():
-        for place, raw in paths.find(document, pattern):
+        for option_path, raw in paths.find(document, pattern):
             if isinstance(raw, str):
                 try:
                     reader(directory / raw)
                 except ValueError as error:
-                    yield f"{paths.show(place)}: {error}"
+                    yield f"{paths.show(option_path)}: {error}"
     yield from _repeated_tokens(document, directory)
-    for place, raw in paths.find(document, "cluster.secrets_file"):
+    for option_path, raw in paths.find(document, "cluster.secrets_file"):
         if isinstance(raw, str) and "secrets" not in document["cluster"]:
             try:
                 document["cluster"]["secrets"] = read_secrets(directory / raw)
             except ValueError as error:
-                yield f"{paths.show(place)}: {error}"
-    for place, raw in paths.find(document, "node.data_dir"):
+                yield f"{paths.show(option_path)}: {error}"
+    for option_path, raw in paths.find(document, "node.data_dir"):
         if isinstance(raw, str) and os.path.exists(path := directory / raw) and not path.is_dir():
-            yield f"{paths.show(place)}: {path} is not a directory"
+            yield f"{paths.show(option_path)}: {path} is not a directory"
 
 
 def _repeated_tokens(document: dict[str, Any], directory: Path) -> Iterator[str]:
     """Find admin tokens that are equal, so that a node could not tell their holders apart."""
     seen: dict[str, str] = {}
     for pattern in ("admin.token_file", "admin.tokens.*.token_file"):
-        for place, raw in paths.find(document, pattern):
-            here = paths.show(place)
+        for option_path, raw in paths.find(document, pattern):
+            here = paths.show(option_path)
             try:
                 first = seen.setdefault(read_token(directory / raw), here)
             except (ValueError, TypeError):

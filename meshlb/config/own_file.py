@@ -68,12 +68,12 @@ def keep_common_seeds(common: Mapping[str, Any], own: Mapping[str, Any], own_tex
 def _merge(
     under: dict[str, Any],
     over: Mapping[str, Any],
-    place: OptionPath,
+    option_path: OptionPath,
     stated_at: OptionPath,
     origins: dict[str, str],
 ) -> None:
     for key, value in over.items():
-        below, here, there = under.get(key), (*place, key), (*stated_at, key)
+        below, here, there = under.get(key), (*option_path, key), (*stated_at, key)
         if isinstance(value, dict) and isinstance(below, dict):
             _merge(below, value, here, there, origins)
         elif key in NAMED and isinstance(value, list) and isinstance(below, list):
@@ -86,7 +86,7 @@ def _merge(
 def _merge_named(
     under: list[Any],
     over: list[Any],
-    place: OptionPath,
+    option_path: OptionPath,
     stated_at: OptionPath,
     origins: dict[str, str],
 ) -> None:
@@ -94,7 +94,7 @@ def _merge_named(
     for index, table in enumerate(over):
         found = known.get(str(table.get("name"))) if isinstance(table, dict) else None
         if found is None:
-            origins[show((*place, len(under)))] = show(stated_at, index)
+            origins[show((*option_path, len(under)))] = show(stated_at, index)
             under.append(table)
         else:
-            _merge(under[found], table, (*place, found), (*stated_at, index), origins)
+            _merge(under[found], table, (*option_path, found), (*stated_at, index), origins)

@@ -1,6 +1,6 @@
 """Paths of options: formats them, and looks them up in the schema or in a parsed TOML document.
 
-Such a path, or *place*, is a tuple of keys and indices: `("pool", "app", "backend", 1, "address")`.
+Such a path is a tuple of keys and indices: `("pool", "app", "backend", 1, "address")`.
 """
 
 import re
@@ -17,10 +17,10 @@ from meshlb.config.values.kinds import ValueKind, choice
 OptionPath = tuple[str | int, ...]
 
 
-def show(place: OptionPath, *below: str | int) -> str:
-    """Format a place, or one `below` it, in the usual notation: `pool.app.backend[1].address`."""
+def show(option_path: OptionPath, *below: str | int) -> str:
+    """Format a path, or one `below` it, in the usual notation: `pool.app.backend[1].address`."""
     shown = ""
-    for part in (*place, *below):
+    for part in (*option_path, *below):
         if isinstance(part, int):
             shown += f"[{part}]"
         else:
@@ -70,20 +70,20 @@ def is_many(field: FieldInfo) -> str:
     return "list" if origin is tuple else "map" if origin is Mapping else ""
 
 
-def at(table: type[Table], place: OptionPath) -> Any:
-    """Return the `ValueKind` or `Table` class at `place`; None if the schema has no such place."""
-    return _walk(table, place)[0]
+def at(table: type[Table], option_path: OptionPath) -> Any:
+    """Return the `ValueKind` or `Table` class at `option_path`; None if the schema has none."""
+    return _walk(table, option_path)[0]
 
 
-def many_at(table: type[Table], place: OptionPath) -> str:
-    """Return `"list"` or `"map"` if `place` is a whole collection, else the empty string."""
-    return _walk(table, place)[1]
+def many_at(table: type[Table], option_path: OptionPath) -> str:
+    """Return `"list"` or `"map"` if `option_path` is a whole collection, else the empty string."""
+    return _walk(table, option_path)[1]
 
 
-def _walk(table: type[Table], place: OptionPath) -> tuple[Any, str]:
+def _walk(table: type[Table], option_path: OptionPath) -> tuple[Any, str]:
     current: Any = table
     many = ""
-    for part in place:
+    for part in option_path:
         if many:
             many = ""
             continue
@@ -111,9 +111,11 @@ def find(document: object, pattern: str) -> Iterator[tuple[OptionPath, Any]]:
     yield from _find(document, pattern.split("."), ())
 
 
-def _find(value: object, rest: list[str], place: OptionPath) -> Iterator[tuple[OptionPath, Any]]:
+def _find(
+    value: object, rest: list[str], option_path: OptionPath
+) -> Iterator[tuple[OptionPath, Any]]:
     if not rest:
-        yield place, value
+        yield option_path, value
     elif rest[0] == "*":
         children: Any = ()
         if isinstance(value, Mapping):
@@ -121,9 +123,9 @@ def _find(value: object, rest: list[str], place: OptionPath) -> Iterator[tuple[O
         elif isinstance(value, list):
             children = enumerate(value)
         for key, child in children:
-            yield from _find(child, rest[1:], (*place, key))
+            yield from _find(child, rest[1:], (*option_path, key))
     elif isinstance(value, Mapping) and rest[0] in value:
-        yield from _find(value[rest[0]], rest[1:], (*place, rest[0]))
+        yield from _find(value[rest[0]], rest[1:], (*option_path, rest[0]))
 
 
 def texts(document: object) -> Iterator[str]:

@@ -39,24 +39,28 @@ def _without_values(query: re.Match[str]) -> str:
     return query[0][0] + "&".join(redacted)
 
 
-def redact_settings(document: Any, directory: Path, place: OptionPath = ()) -> Any:
+def redact_settings(document: Any, directory: Path, option_path: OptionPath = ()) -> Any:
     """Return a parsed TOML configuration with `LEFT_OUT` in place of everything private.
 
     Names remain, including those of header fields. Relative paths start at `directory`.
     """
-    option = paths.at(Settings, place)
+    option = paths.at(Settings, option_path)
     is_one = (
-        isinstance(option, ValueKind) and option.is_public and not paths.many_at(Settings, place)
+        isinstance(option, ValueKind)
+        and option.is_public
+        and not paths.many_at(Settings, option_path)
     )
     if is_one and _is_allowed(option, document, directory):
         return redact(document) if isinstance(document, str) else document
     if isinstance(document, Mapping):
         return {
-            name: redact_settings(each, directory, (*place, name))
+            name: redact_settings(each, directory, (*option_path, name))
             for name, each in document.items()
         }
     if isinstance(document, list):
-        return [redact_settings(each, directory, (*place, n)) for n, each in enumerate(document)]
+        return [
+            redact_settings(each, directory, (*option_path, n)) for n, each in enumerate(document)
+        ]
     return LEFT_OUT
 
 

@@ -68,12 +68,14 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
 def unknown_options(release: str, document: Document, directory: Path) -> Iterator[str]:
     """Yield a fault for each option of `document` that `release` would not accept."""
     for pattern in UNKNOWN_TO[release]:
-        for place, _ in paths.find(document, pattern):
-            yield f"{paths.show(place)}: meshlb {release} does not have this option; remove it"
+        for option_path, _ in paths.find(document, pattern):
+            yield (
+                f"{paths.show(option_path)}: meshlb {release} does not have this option; remove it"
+            )
     for pattern, unknown in VALUES_UNKNOWN_TO.get(release, ()):
-        for place, value in paths.find(document, pattern):
+        for option_path, value in paths.find(document, pattern):
             if value == unknown:
-                shown = f"{paths.show(place)} = {json.dumps(value)}"
+                shown = f"{paths.show(option_path)} = {json.dumps(value)}"
                 yield f"{shown}: meshlb {release} does not have this value; choose another one"
     if tuple(map(int, release.split("."))) <= (0, 7, 1):
         yield from _tcp_checks_of_udp_pools(release, document)
@@ -87,10 +89,11 @@ def unknown_options(release: str, document: Document, directory: Path) -> Iterat
 
 def _tcp_checks_of_udp_pools(release: str, document: Document) -> Iterator[str]:
     only_by_udp = pools_reached_only_by_udp(document)
-    with_path = {place[1] for place, _ in paths.find(document, "pool.*.health.path")}
-    for place, protocol in paths.find(document, "pool.*.health.protocol"):
-        if protocol == "tcp" and place[1] in only_by_udp and place[1] not in with_path:
+    with_path = {option_path[1] for option_path, _ in paths.find(document, "pool.*.health.path")}
+    for option_path, protocol in paths.find(document, "pool.*.health.protocol"):
+        if protocol == "tcp" and option_path[1] in only_by_udp and option_path[1] not in with_path:
             yield (
-                f'{paths.show(place)} = "tcp": meshlb {release} refuses this in a pool that only'
+                f'{paths.show(option_path)} = "tcp": '
+                f"meshlb {release} refuses this in a pool that only"
                 ' UDP listeners use; set "udp", or a `path`'
             )

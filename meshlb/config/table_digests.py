@@ -55,9 +55,9 @@ def table_digests(content: bytes, included: Mapping[str, bytes]) -> dict[str, by
         merger.add(IncludedFile(Path(name), "", {}), document_of(each))
     # The node's own file may have all of `[cluster]`.
     tables = _table(Settings, {"cluster": {}, **document}, "")
-    found = {paths.show(place): each for place, each in paths.find(tables, "pool.*")}
-    for place, name in paths.find(tables, "listener.*.name"):
-        found[paths.show(("listener", str(name)))] = tables["listener"][place[1]]
+    found = {paths.show(option_path): each for option_path, each in paths.find(tables, "pool.*")}
+    for option_path, name in paths.find(tables, "listener.*.name"):
+        found[paths.show(("listener", str(name)))] = tables["listener"][option_path[1]]
     found |= {key: each for key, each in tables.items() if key not in ("pool", "listener")}
     return {
         name: hashlib.sha256(ascii(each).encode()).digest()[:DIGEST_BYTES]

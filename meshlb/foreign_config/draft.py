@@ -698,14 +698,14 @@ def pools_of(listener: ListenerDraft) -> set[str]:
 
 
 @functools.cache
-def _option(place: str) -> Any:
-    return paths.at(Settings, tuple(place.split(".")))
+def _option(option_path: str) -> Any:
+    return paths.at(Settings, tuple(option_path.split(".")))
 
 
-def fits(place: str, value: object) -> bool:
-    """Return whether the option at `place`, such as `pool.*.health.path`, accepts `value`."""
+def fits(option_path: str, value: object) -> bool:
+    """Return whether the option at `option_path`, such as `pool.*.health.path`, accepts `value`."""
     try:
-        _option(place).read(value, Path())
+        _option(option_path).read(value, Path())
     except ValueError:
         return False
     return True

@@ -76,7 +76,7 @@ def read_tsig_key(path: Path) -> TsigKey:
 def faults(
     document: Mapping[str, Any], acme: Mapping[str, Any], shown: str, directory: Path
 ) -> Iterator[str]:
-    """Yield the faults that concern DNS-01 in the table `acme`, whose place is `shown`."""
+    """Yield the faults that concern DNS-01 in the table `acme`, whose option path is `shown`."""
     names, dns = [*paths.texts(acme.get("names"))], acme.get("dns")
     if dns is None:
         remedy = 'add `dns = { by = "nodes" }`, or with "rfc2136" or "command"'

@@ -55,30 +55,33 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
     for _, table in paths.find(document, "cluster.tls"):
         if isinstance(table, Mapping):
             yield from _cluster(table, directory, node_name)
-    for place, listener in paths.find(document, "listener.*"):
+    for option_path, listener in paths.find(document, "listener.*"):
         if isinstance(listener, Mapping):
-            yield from _listener(place, listener, directory)
+            yield from _listener(option_path, listener, directory)
     for name in ("admin", "redis", "pubsub"):
-        for place, table in paths.find(document, f"{name}.tls"):
+        for option_path, table in paths.find(document, f"{name}.tls"):
             if isinstance(table, Mapping):
-                yield from _own_port(place, table, directory)
+                yield from _own_port(option_path, table, directory)
     yield from _acme(document, directory)
     yield from _forbidden_by_machine(document)
     yield from _names_are_unique(document)
     yield from _pools_are_known(document)
-    for place, table in paths.find(document, "pool.*.tls"):
+    for option_path, table in paths.find(document, "pool.*.tls"):
         if isinstance(table, Mapping):
-            yield from _optional_pair(place, table, directory)
-            yield from _read(_authorities, (*place, "ca"), table, directory)
+            yield from _optional_pair(option_path, table, directory)
+            yield from _read(_authorities, (*option_path, "ca"), table, directory)
             if table.get("alt_names") and table.get("verify") is False:
-                shown = paths.show(place, "alt_names")
+                shown = paths.show(option_path, "alt_names")
                 yield f"{shown}: needs a verified certificate; remove `verify = false`"
-            if table.get("use_request_host") and document["pool"][place[1]].get("protocol") == "h2":
-                shown = paths.show(place, "use_request_host")
+            if (
+                table.get("use_request_host")
+                and document["pool"][option_path[1]].get("protocol") == "h2"
+            ):
+                shown = paths.show(option_path, "use_request_host")
                 yield f'{shown}: not for `protocol = "h2"`; set `server_name` instead'
-    for place, table in paths.find(document, "kubernetes"):
+    for option_path, table in paths.find(document, "kubernetes"):
         if isinstance(table, Mapping):
-            yield from _read(_authorities, (*place, "ca_file"), table, directory)
+            yield from _read(_authorities, (*option_path, "ca_file"), table, directory)
 
 
 # Tables ------------------------------------------------------------------------------------
@@ -86,19 +89,19 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
 
 def _forbidden_by_machine(document: Document) -> Iterator[str]:
     for owner in ("cluster", "admin", "redis", "pubsub", "listener.*", "pool.*"):
-        for place, table in paths.find(document, f"{owner}.tls"):
+        for option_path, table in paths.find(document, f"{owner}.tls"):
             if isinstance(table, Mapping):
                 needs_1_3 = owner == "cluster" or table.get("min_version") == "1.3"
                 try:
                     allowed_terms("1.3" if needs_1_3 else "1.2", is_server=owner != "pool.*")
                 except ValueError as error:
-                    yield f"{paths.show(place)}: {error}"
+                    yield f"{paths.show(option_path)}: {error}"
 
 
 def _cluster(table: Mapping[str, Any], directory: Path, node_name: str) -> Iterator[str]:
-    place: OptionPath = ("cluster", "tls")
-    chain = yield from _pair(place, table, directory)
-    authorities = yield from _read(_authorities, (*place, "ca"), table, directory)
+    option_path: OptionPath = ("cluster", "tls")
+    chain = yield from _pair(option_path, table, directory)
+    authorities = yield from _read(_authorities, (*option_path, "ca"), table, directory)
     for each in authorities or ():
         if not is_authority(each):
             subject = subject_of(each).rfc4514_string()
@@ -131,9 +134,11 @@ def _cluster(table: Mapping[str, Any], directory: Path, node_name: str) -> Itera
         )
 
 
-def _listener(place: OptionPath, listener: Mapping[str, Any], directory: Path) -> Iterator[str]:
+def _listener(
+    option_path: OptionPath, listener: Mapping[str, Any], directory: Path
+) -> Iterator[str]:
     protocol, tls = listener.get("protocol", "http"), listener.get("tls")
-    shown = paths.show(place)
+    shown = paths.show(option_path)
     if listener.get("sni") and protocol == "http" and tls is None:
         yield (
             f'{shown}.sni: requires `protocol = "tcp"`, or "http" with `tls`, '
@@ -141,50 +146,59 @@ def _listener(place: OptionPath, listener: Mapping[str, Any], directory: Path) -
         )
     if not isinstance(tls, Mapping):
         return
-    place = (*place, "tls")
+    option_path = (*option_path, "tls")
     pairs = tls.get("certificates")
     if not (pairs or tls.keys() & {"cert", "key", "acme"} or listener.get("ingress") is True):
-        yield f"{paths.show(place)}: required: `cert` and `key`, or `certificates`, or `acme`"
-    yield from _optional_pair(place, tls, directory)
+        yield f"{paths.show(option_path)}: required: `cert` and `key`, or `certificates`, or `acme`"
+    yield from _optional_pair(option_path, tls, directory)
     for index, pair in enumerate(pairs if isinstance(pairs, list) else []):
         if isinstance(pair, Mapping):
-            yield from _optional_pair((*place, "certificates", index), pair, directory)
-    yield from _client_check(place, tls, directory)
+            yield from _optional_pair((*option_path, "certificates", index), pair, directory)
+    yield from _client_check(option_path, tls, directory)
     if tls.get("hosts") and protocol != "http":
-        yield f'{paths.show(place, "hosts")}: only for `protocol = "http"`; set `client_ca` instead'
+        yield (
+            f'{paths.show(option_path, "hosts")}: only for `protocol = "http"`; '
+            "set `client_ca` instead"
+        )
     for below, host in paths.find(tls, "hosts.*"):
         if isinstance(host, Mapping):
-            yield from _client_check((*place, *below), host, directory)
+            yield from _client_check((*option_path, *below), host, directory)
 
 
-def _own_port(place: OptionPath, table: Mapping[str, Any], directory: Path) -> Iterator[str]:
+def _own_port(option_path: OptionPath, table: Mapping[str, Any], directory: Path) -> Iterator[str]:
     if ("issuer_file" in table) == bool(table.keys() & {"cert", "key"}):
         yield (
-            f"{paths.show(place)}: expected either `cert` and `key`, or `issuer_file`, which"
+            f"{paths.show(option_path)}: expected either `cert` and `key`, or `issuer_file`, which"
             " `meshlb make-ca` writes"
         )
     if "names" in table and "issuer_file" not in table:
-        yield f"{paths.show(place, 'names')}: requires `issuer_file`; set that, or remove this"
-    yield from _read(Issuer, (*place, "issuer_file"), table, directory)
-    yield from _optional_pair(place, table, directory)
-    yield from _client_check(place, table, directory)
+        yield (
+            f"{paths.show(option_path, 'names')}: requires `issuer_file`; set that, or remove this"
+        )
+    yield from _read(Issuer, (*option_path, "issuer_file"), table, directory)
+    yield from _optional_pair(option_path, table, directory)
+    yield from _client_check(option_path, table, directory)
 
 
-def _client_check(place: OptionPath, table: Mapping[str, Any], directory: Path) -> Iterator[str]:
-    yield from _read(_authorities, (*place, "client_ca"), table, directory)
-    yield from _read(read_revocation_lists, (*place, "client_crl"), table, directory)
+def _client_check(
+    option_path: OptionPath, table: Mapping[str, Any], directory: Path
+) -> Iterator[str]:
+    yield from _read(_authorities, (*option_path, "client_ca"), table, directory)
+    yield from _read(read_revocation_lists, (*option_path, "client_crl"), table, directory)
     for option in ("client_crl", "client_verify", "client_verify_depth"):
         if option in table and "client_ca" not in table:
-            yield f"{paths.show(place, option)}: requires `client_ca`; set that, or remove this"
+            yield (
+                f"{paths.show(option_path, option)}: requires `client_ca`; set that, or remove this"
+            )
 
 
 def _acme(document: Document, directory: Path) -> Iterator[str]:
     node = document.get("node")
     has_disk = isinstance(node, Mapping) and "data_dir" in node
-    for place, acme in paths.find(document, "listener.*.tls.acme"):
+    for option_path, acme in paths.find(document, "listener.*.tls.acme"):
         if not isinstance(acme, Mapping):
             continue
-        shown, names = paths.show(place), acme.get("names")
+        shown, names = paths.show(option_path), acme.get("names")
         if not has_disk:
             yield (
                 f"{shown}: requires `node.data_dir`: without it every start would order new"
@@ -195,7 +209,7 @@ def _acme(document: Document, directory: Path) -> Iterator[str]:
         usual = "http-01" if _serves_plain_http(document, at=":80") else "tls-alpn-01"
         challenge = "dns-01" if "dns" in acme else acme.get("challenge", usual)
         yield from dns_challenge.faults(document, acme, shown, directory)
-        tls = document["listener"][place[1]]["tls"]
+        tls = document["listener"][option_path[1]]["tls"]
         is_required = "client_ca" in tls and tls.get("client_verify") != "optional"
         if challenge == "tls-alpn-01" and is_required:
             yield (
@@ -207,7 +221,7 @@ def _acme(document: Document, directory: Path) -> Iterator[str]:
             yield f'{shown}.challenge = "http-01": requires a plain HTTP listener; add one'
         if ("account_id" in acme) != ("account_key_file" in acme):
             yield f"{shown}: expected `account_id` and `account_key_file` together, or neither"
-        yield from _read(_authorities, (*place, "ca_file"), acme, directory)
+        yield from _read(_authorities, (*option_path, "ca_file"), acme, directory)
 
 
 def _serves_plain_http(document: Document, *, at: str = "") -> bool:
@@ -222,10 +236,10 @@ def _serves_plain_http(document: Document, *, at: str = "") -> bool:
 
 def _names_are_unique(document: Document) -> Iterator[str]:
     tables = (paths.find(document, f"listener.*.{each}") for each in ("sni", "tls.hosts"))
-    for place, routes in (found for each in tables for found in each):
+    for option_path, routes in (found for each in tables for found in each):
         seen: dict[str, OptionPath] = {}
         for below, name in paths.find({"sni": routes}, "sni.*.names.*"):
-            here = (*place, *below[1:])
+            here = (*option_path, *below[1:])
             if not isinstance(name, str):
                 continue
             if (first := seen.setdefault(name.lower(), here)) != here:
@@ -234,39 +248,41 @@ def _names_are_unique(document: Document) -> Iterator[str]:
 
 def _pools_are_known(document: Document) -> Iterator[str]:
     pools = document.get("pool", {})
-    for place, name in paths.find(document, "listener.*.sni.*.pool"):
+    for option_path, name in paths.find(document, "listener.*.sni.*.pool"):
         if isinstance(name, str) and name not in pools:
-            yield f'{paths.show(place)} = "{name}": there is no such pool'
+            yield f'{paths.show(option_path)} = "{name}": there is no such pool'
 
 
 # Files -------------------------------------------------------------------------------------
 
 
-def _optional_pair(place: OptionPath, table: Mapping[str, Any], directory: Path) -> Iterator[str]:
+def _optional_pair(
+    option_path: OptionPath, table: Mapping[str, Any], directory: Path
+) -> Iterator[str]:
     """Check `cert` and `key` in a table that may have both or neither."""
     for option, other in (("cert", "key"), ("key", "cert")):
         if option not in table and other in table:
-            yield f"{paths.show(place, option)}: required together with `{other}`"
-    yield from _pair(place, table, directory)
+            yield f"{paths.show(option_path, option)}: required together with `{other}`"
+    yield from _pair(option_path, table, directory)
 
 
 def _pair(
-    place: OptionPath, table: Mapping[str, Any], directory: Path
+    option_path: OptionPath, table: Mapping[str, Any], directory: Path
 ) -> Generator[str, None, Certificates]:
     """Yield faults of `cert` and `key`, as a node would find them. Return the chain."""
-    chain = yield from _read(read_certificates, (*place, "cert"), table, directory)
-    key = yield from _read(read_key, (*place, "key"), table, directory)
+    chain = yield from _read(read_certificates, (*option_path, "cert"), table, directory)
+    key = yield from _read(read_key, (*option_path, "key"), table, directory)
     if not (chain and key):
         return chain or ()
     if not any(are_a_pair(each, key) for each in chain):
-        shown = paths.show(place, "key")
+        shown = paths.show(option_path, "key")
         yield f'{shown} = "{table["key"]}": is not the key of the certificate in {table["cert"]}'
         return chain
-    trial = trial_context(to_node=place[:1] == ("cluster",))
+    trial = trial_context(to_node=option_path[:1] == ("cluster",))
     try:
         return load_certificate(trial, directory / table["cert"], directory / table["key"])
     except ValueError as error:
-        yield f"{paths.show(place, 'cert')}: {error}"
+        yield f"{paths.show(option_path, 'cert')}: {error}"
     return ()
 
 
@@ -279,15 +295,15 @@ def _authorities(path: Path) -> Certificates:
 
 def _read(
     reader: Callable[[Path], _Content],
-    place: OptionPath,
+    option_path: OptionPath,
     table: Mapping[str, Any],
     directory: Path,
 ) -> Generator[str, None, _Content | None]:
     """Return the content of the file that an option names; yield a fault if it is unreadable."""
-    raw = table.get(str(place[-1]))
+    raw = table.get(str(option_path[-1]))
     if isinstance(raw, str) and raw:
         try:
             return reader(directory / raw)
         except ValueError as error:
-            yield f"{paths.show(place)}: {error}"
+            yield f"{paths.show(option_path)}: {error}"
     return None

@@ -1,1 +1,1 @@
-"""The faults of a configuration as people read them: place, line, wording and correction."""
+"""The faults of a configuration as people read them: option path, line, wording and correction."""

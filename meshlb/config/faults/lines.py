@@ -27,7 +27,7 @@ _TOKEN: Final = re.compile(
     re.DOTALL | re.VERBOSE,
 )
 
-_SHOWN_PLACE: Final = re.compile(r'(?:\.?[\w-]+|\.?"[^"]*"|\[\d+\])+')
+_SHOWN_OPTION_PATH: Final = re.compile(r'(?:\.?[\w-]+|\.?"[^"]*"|\[\d+\])+')
 
 
 def with_lines(faults: list[str], text: str, own: OwnFile | None = None) -> list[str]:
@@ -36,12 +36,12 @@ def with_lines(faults: list[str], text: str, own: OwnFile | None = None) -> list
     A missing option gets the line of its table. Faults in `own` get its file name, and come last.
     """
     if own is not None:
-        in_own = [fault for fault in faults if own.place_of(place_of(fault)) is not None]
+        in_own = [fault for fault in faults if own.place_of(option_path_of(fault)) is not None]
         return [
             *with_lines([fault for fault in faults if fault not in in_own], text),
             *_in_own_file(in_own, own),
         ]
-    known = {paths.show(place): line for place, line in _Walk(text).places()}
+    known = {paths.show(option_path): line for option_path, line in _Walk(text).option_paths()}
     found = [(_line_of(fault, known), fault) for fault in faults]
     found.sort(key=itemgetter(0))
     return [f"line {line}: {fault}" if line else fault for line, fault in found]
@@ -51,20 +51,20 @@ def _in_own_file(faults: list[str], own: OwnFile) -> list[str]:
     """Prefix faults with the name of the node's own file, and their line in it."""
     stated = []
     for fault in faults:
-        shown = place_of(fault)
+        shown = option_path_of(fault)
         stated.append(f"{own.place_of(shown)}{fault[len(shown) :]}")
     return [f"{own.path}, {fault}" for fault in with_lines(stated, own.text)]
 
 
-def place_of(fault: str) -> str:
+def option_path_of(fault: str) -> str:
     """Return the option path, such as `pool.app.sticky[0]`, that a fault begins with, or ""."""
-    found = _SHOWN_PLACE.match(fault)
+    found = _SHOWN_OPTION_PATH.match(fault)
     return "" if found is None else found[0]
 
 
 def _line_of(fault: str, known: dict[str, int]) -> int:
-    """Return the line of the place that the fault begins with; 0 if the text does not have it."""
-    shown = place_of(fault)
+    """Return the line of the option that the fault begins with; 0 if the text does not have it."""
+    shown = option_path_of(fault)
     while shown and shown not in known:
         shown = LAST_PART.sub("", shown)
     return known.get(shown, 0)
@@ -88,7 +88,7 @@ class _Walk:
     def _next(self) -> None:
         self._token, self._line = next(self._tokens, ("", self._line))
 
-    def places(self) -> Iterator[tuple[OptionPath, int]]:
+    def option_paths(self) -> Iterator[tuple[OptionPath, int]]:
         """Yield every table, key and list item, with its line."""
         table: OptionPath = ()
         self._next()
@@ -104,23 +104,25 @@ class _Walk:
             self._next()
 
     def _header(self) -> OptionPath:
-        """Return the place of the table that begins here; `[[x]]` begins the next one of a list."""
+        """Return the path of the table that begins here; `[[x]]` begins the next one of a list."""
         self._next()
         is_list = self._token == "["
         if is_list:
             self._next()
         *parents, last = self._key()
-        place: OptionPath = ()
+        option_path: OptionPath = ()
         for part in parents:
-            place = self._latest((*place, part))
-        place = (*place, last)
+            option_path = self._latest((*option_path, part))
+        option_path = (*option_path, last)
         if is_list:
             self._next()
-            self._lists[place] = self._lists.get(place, -1) + 1
-        return self._latest(place)
+            self._lists[option_path] = self._lists.get(option_path, -1) + 1
+        return self._latest(option_path)
 
-    def _latest(self, place: OptionPath) -> OptionPath:
-        return (*place, self._lists[place]) if place in self._lists else place
+    def _latest(self, option_path: OptionPath) -> OptionPath:
+        return (
+            (*option_path, self._lists[option_path]) if option_path in self._lists else option_path
+        )
 
     def _key(self) -> OptionPath:
         """Return the parts of a dotted key; stop at the token after it."""
@@ -135,22 +137,22 @@ class _Walk:
 
     def _pair(self, table: OptionPath) -> Iterator[tuple[OptionPath, int]]:
         line = self._line
-        place = (*table, *self._key())
-        yield place, line
+        option_path = (*table, *self._key())
+        yield option_path, line
         self._next()
-        yield from self._value(place)
+        yield from self._value(option_path)
 
-    def _value(self, place: OptionPath) -> Iterator[tuple[OptionPath, int]]:
-        """Yield the places within a value; stop at its last token."""
+    def _value(self, option_path: OptionPath) -> Iterator[tuple[OptionPath, int]]:
+        """Yield the option paths within a value; stop at its last token."""
         if self._token == "[":
             index = 0
             while self._step_into("]"):
-                yield (*place, index), self._line
-                yield from self._value((*place, index))
+                yield (*option_path, index), self._line
+                yield from self._value((*option_path, index))
                 index += 1
         elif self._token == "{":
             while self._step_into("}"):
-                yield from self._pair(place)
+                yield from self._pair(option_path)
 
     def _step_into(self, end: str) -> bool:
         """Go to the next item of a list or an inline table; return whether there is one."""

@@ -1,4 +1,4 @@
-"""Makes faults and warnings name the included file that they are about, and the place in it.
+"""Makes faults and warnings name the included file that they are about, and the option path in it.
 
 The checks see only the merged document, whose `routes[7]` may be `routes[0]` of an included file.
 """
@@ -21,7 +21,9 @@ Origins = Mapping[str, tuple[str, str]]
 def origins_of(files: Iterable[IncludedFile]) -> Origins:
     """Return the origins of all that `files` have added."""
     return {
-        merged: (str(file.path), place) for file in files for merged, place in file.origins.items()
+        merged: (str(file.path), option_path)
+        for file in files
+        for merged, option_path in file.origins.items()
     }
 
 
@@ -35,11 +37,11 @@ def with_files_and_lines(
     faults: list[str], text: str, own: OwnFile | None, files: Sequence[IncludedFile]
 ) -> list[str]:
     """Add its line to each fault, and its file unless that is the main file, `text`."""
-    from meshlb.config.faults.lines import place_of, with_lines  # Needed only for a fault.
+    from meshlb.config.faults.lines import option_path_of, with_lines  # Needed only for a fault.
 
     origins, by_file = origins_of(files), dict[str, list[str]]()
     for fault in faults:
-        is_own = own is not None and own.place_of(place_of(fault)) is not None
+        is_own = own is not None and own.place_of(option_path_of(fault)) is not None
         name, moved = ("", fault) if is_own else _relocate(fault, origins)
         by_file.setdefault(name, []).append(moved)
     located = with_lines(by_file.get("", []), text, own)
@@ -49,7 +51,7 @@ def with_files_and_lines(
 
 
 def in_file(file: IncludedFile, faults: list[str]) -> list[str]:
-    """Add the name and the line to faults that begin with a place in `file`."""
+    """Add the name and the line to faults that begin with an option path in `file`."""
     if not faults:
         return []
     from meshlb.config.faults.lines import with_lines
@@ -61,10 +63,14 @@ def _relocate(line: str, origins: Origins) -> tuple[str, str]:
     """Return (the included file that a message is about or "", the message with local paths)."""
     subject = _SUBJECT.match(line)
     assert subject is not None
-    file, place = origins.get(subject[0], ("", subject[0]))
+    file, option_path = origins.get(subject[0], ("", subject[0]))
 
     def other_route(match: re.Match[str]) -> str:
-        its_file, its_place = origins.get(match[0], ("", match[0]))
-        return its_place if its_file == file else f"{its_place} of {its_file or 'the main file'}"
+        its_file, its_option_path = origins.get(match[0], ("", match[0]))
+        return (
+            its_option_path
+            if its_file == file
+            else f"{its_option_path} of {its_file or 'the main file'}"
+        )
 
-    return file, place + re.sub(_ROUTE, other_route, line[subject.end() :])
+    return file, option_path + re.sub(_ROUTE, other_route, line[subject.end() :])

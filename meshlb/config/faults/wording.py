@@ -31,7 +31,7 @@ def nearest(word: str, known: list[str]) -> str:
 
 
 def in_order(lines: list[str]) -> list[str]:
-    """Sort faults into the order of the schema's tables, with the faults of one place together."""
+    """Sort faults into the order of the schema's tables, with the faults of one option together."""
     tables = paths.known_keys(Settings)
 
     def rank(line: str) -> tuple[int, str]:
@@ -75,31 +75,31 @@ def show_value(value: object) -> str:
 
 def from_error(details: ErrorDetails) -> str:
     """Return the line for one error of pydantic."""
-    place: OptionPath = details["loc"]
+    option_path: OptionPath = details["loc"]
     if details["type"] == "extra_forbidden":
-        return _unknown(place)
-    if place[-1] == "[key]":
-        return f"{paths.show(place[:-1])}: expected a name of {LABEL.allowed}"
-    shown = paths.show(place)
+        return _unknown(option_path)
+    if option_path[-1] == "[key]":
+        return f"{paths.show(option_path[:-1])}: expected a name of {LABEL.allowed}"
+    shown = paths.show(option_path)
     if details["type"] == "missing":
-        return f"{shown}: required: {_allowed(place)}"
+        return f"{shown}: required: {_allowed(option_path)}"
     if details["type"] == FAULTY_PART:
         return f"{shown}: {details['msg']}"
     if details["type"] == FAULTY_ENTRY:
         return f"{shown}{details['msg']}"
-    given, kind = details["input"], paths.at(Settings, place)
+    given, kind = details["input"], paths.at(Settings, option_path)
     if (
         isinstance(kind, ValueKind)
         and not kind.is_public
         and (kind is SECRET or isinstance(given, (str, list)))
     ):
-        return f"{shown}: expected {_allowed(place)}"
-    if place[0] == "webhook" and "://" in str(given):  # Even the path of its URLs is secret.
-        return f"{shown}: expected {_allowed(place)}"
-    correction = _correction(place, given)
-    if isinstance(given, str) and _is_table(place) and not correction:
-        return f"{shown}: expected {_allowed(place)}"  # It may be meant for a private option.
-    return f"{shown} = {show_value(given)}: expected {_allowed(place)}{correction}"
+        return f"{shown}: expected {_allowed(option_path)}"
+    if option_path[0] == "webhook" and "://" in str(given):  # Even the path of its URLs is secret.
+        return f"{shown}: expected {_allowed(option_path)}"
+    correction = _correction(option_path, given)
+    if isinstance(given, str) and _is_table(option_path) and not correction:
+        return f"{shown}: expected {_allowed(option_path)}"  # It may be meant for a private option.
+    return f"{shown} = {show_value(given)}: expected {_allowed(option_path)}{correction}"
 
 
 def combined(found: list[str], errors: Iterable[ErrorDetails]) -> list[str]:
@@ -121,68 +121,71 @@ def combined(found: list[str], errors: Iterable[ErrorDetails]) -> list[str]:
     ]
 
 
-def _is_table(place: OptionPath) -> bool:
-    option = paths.at(Settings, place)
+def _is_table(option_path: OptionPath) -> bool:
+    option = paths.at(Settings, option_path)
     return isinstance(option, type) and issubclass(option, Table)
 
 
-def _correction(place: OptionPath, given: Any) -> str:
+def _correction(option_path: OptionPath, given: Any) -> str:
     # Imported here, as it is needed only for a fault.
     from meshlb.config.faults.corrections import as_table, corrected, with_wildcard
 
-    kind: Any = paths.at(Settings, place)
-    if _is_table(place):
-        *_, key = [part for part in place if isinstance(part, str)]
-        is_list = paths.many_at(Settings, place) == "list"
-        number = place[-1] + 1 if isinstance(place[-1], int) else 1
+    kind: Any = paths.at(Settings, option_path)
+    if _is_table(option_path):
+        *_, key = [part for part in option_path if isinstance(part, str)]
+        is_list = paths.many_at(Settings, option_path) == "list"
+        number = option_path[-1] + 1 if isinstance(option_path[-1], int) else 1
         table = as_table(kind, given, name=f"{key}-{number}")
-        if not table or len(place) < len(("pool", "app", "backend")):
+        if not table or len(option_path) < len(("pool", "app", "backend")):
             return ""  # Top-level tables need more than one value.
         return f"; write {key} = [{table}]" if is_list else f"; write {table}"
     if not isinstance(kind, ValueKind):
         return ""
-    if place[-1] == "bind" and (wildcard := with_wildcard(kind, given)):
+    if option_path[-1] == "bind" and (wildcard := with_wildcard(kind, given)):
         return f'; for all IPv4 addresses write bind = "{wildcard}"'
-    right = corrected(kind, given, is_list=paths.many_at(Settings, place) == "list")
+    right = corrected(kind, given, is_list=paths.many_at(Settings, option_path) == "list")
     needs_quotes = kind.is_text and not isinstance(given, (str, list, Mapping))
     if right is None:
         return "; put it in quotes" if needs_quotes else ""
-    *_, last = place
+    *_, last = option_path
     written = f"[{show_value(right[0])}]" if isinstance(right, list) else show_value(right)
     how = ", in quotes" if needs_quotes else ""
     return f"; write {written if isinstance(last, int) else f'{last} = {written}'}{how}"
 
 
-def _unknown(place: OptionPath) -> str:
+def _unknown(option_path: OptionPath) -> str:
     """Return the line for an unknown key, without its value: that might be a misspelt secret."""
-    if place[-1] == "include":
-        return f"{paths.show(place)}: move `include` to the top of the main file, above all tables"
-    table = paths.at(Settings, place[:-1]) if len(place) > 1 else Settings
+    if option_path[-1] == "include":
+        return (
+            f"{paths.show(option_path)}: move `include` to the top of the main file, "
+            "above all tables"
+        )
+    table = paths.at(Settings, option_path[:-1]) if len(option_path) > 1 else Settings
     known = paths.known_keys(table)
-    near = nearest(str(place[-1]), known)
+    near = nearest(str(option_path[-1]), known)
     hint = f'did you mean "{near}"?' if near else "expected one of: " + ", ".join(known)
-    return f"{paths.show(place)}: unknown key; {hint}"
+    return f"{paths.show(option_path)}: unknown key; {hint}"
 
 
-def _allowed(place: OptionPath) -> str:
-    many = paths.many_at(Settings, place)
-    option: Any = paths.at(Settings, place)
+def _allowed(option_path: OptionPath) -> str:
+    many = paths.many_at(Settings, option_path)
+    option: Any = paths.at(Settings, option_path)
     if many == "list":
         if isinstance(option, ValueKind):
             return f"a list, each {option.allowed}"
-        return f"a list of tables, [[{_header(place)}]]"
+        return f"a list of tables, [[{_header(option_path)}]]"
     if many == "map":
-        return f"tables with a name, [{_header(place)}.NAME]"
+        return f"tables with a name, [{_header(option_path)}.NAME]"
     if isinstance(option, ValueKind):
         return option.allowed
-    *above, key = place
+    *above, key = option_path
     if isinstance(key, int):
-        return f"a table, [[{_header(place)}]]"
+        return f"a table, [[{_header(option_path)}]]"
     if paths.many_at(Settings, tuple(above)) == "map" and key in paths.known_keys(option):
         return f"a table with a name, [{_header(tuple(above))}.NAME], with `{key}` inside it"
-    return f"a table, [{_header(place)}]"
+    return f"a table, [{_header(option_path)}]"
 
 
-def _header(place: OptionPath) -> str:
-    """Return the table header for a place: without indices, as in TOML."""
-    return paths.show(tuple(part for part in place if isinstance(part, str)))
+def _header(option_path: OptionPath) -> str:
+    """Return the table header for an option path: without indices, as in TOML."""
+    return paths.show(tuple(part for part in option_path if isinstance(part, str)))

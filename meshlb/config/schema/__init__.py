@@ -78,7 +78,7 @@ class Inclusion(NamedTuple):
     """The result of `include`, for warnings."""
 
     origins: Mapping[str, tuple[str, str]]
-    """The files and places of routes and pools; see `faults.origins`."""
+    """The files and option paths of routes and pools; see `faults.origins`."""
     unmatched: tuple[str, ...]
     """The patterns that match no file."""
     empty: tuple[str, ...]
@@ -173,7 +173,7 @@ class Settings(Table):
 
     @property
     def logging_tables(self) -> dict[tuple[str | int, ...], ListenerSettings | PubsubSettings]:
-        """The tables that may have an `access_log`, by their places in the file."""
+        """The tables that may have an `access_log`, by their option paths."""
         ports = {"redis": self.redis, "pubsub": self.pubsub}
         return {
             **{("listener", number): each for number, each in enumerate(self.listeners)},
