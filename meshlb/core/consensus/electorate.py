@@ -52,7 +52,7 @@ from meshlb.core.consensus.acceptor import FOUNDING_KEY, LIST_KEY, Acceptor
 from meshlb.core.consensus.ballots import LISTS_MAX, ZERO
 from meshlb.core.consensus.events import MembersChanged, VotersChanged, VotersProven
 from meshlb.core.consensus.restores import RestoreCheck
-from meshlb.core.consensus.spread import votes_by_place
+from meshlb.core.consensus.spread import votes_by_domain
 from meshlb.core.consensus.state import (
     ANCESTORS_MAX,
     NO_QUORUM,
@@ -791,12 +791,16 @@ class Electorate:
     def _newcomer(self, voters: Collection[Voter]) -> Voter | None:
         """Return a member that ought to vote in addition to `voters`, if any."""
         spares, missing = self._spares(), self._missing(voters)
-        return min((spare for spare in spares if missing[self._place(spare)] > 0), default=None)
+        return min(
+            (spare for spare in spares if missing[self._failure_domain(spare)] > 0), default=None
+        )
 
     def _crowded(self, voters: Collection[Voter]) -> Voter | None:
         """Return a voter whose zone has more than its share of the votes, if any."""
         missing = self._missing(voters)
-        return max((voter for voter in voters if missing[self._place(voter)] < 0), default=None)
+        return max(
+            (voter for voter in voters if missing[self._failure_domain(voter)] < 0), default=None
+        )
 
     def _spares(self) -> list[Voter]:
         """Return the members that could vote but do not."""
@@ -807,16 +811,16 @@ class Electorate:
 
     def _missing(self, voters: Collection[Voter]) -> Counter[str]:
         """Return how many votes each zone lacks among `voters`; negative if it has too many."""
-        present = Counter(map(self._place, voters))
+        present = Counter(map(self._failure_domain, voters))
         there = [voter for voter in voters if voter.name not in self._away]
-        known = {voter.name: self._place(voter) for voter in (*there, *self._spares())}
+        known = {voter.name: self._failure_domain(voter) for voter in (*there, *self._spares())}
         if len(known.keys() - self._members.witnesses) < WITNESSED_MIN:
             known = {n: at for n, at in known.items() if n not in self._members.witnesses}
-        missing = Counter(votes_by_place(Counter(known.values()), present, VOTERS_MAX))
+        missing = Counter(votes_by_domain(Counter(known.values()), present, VOTERS_MAX))
         missing.subtract(present)
         return missing
 
-    def _place(self, voter: Voter) -> str:
+    def _failure_domain(self, voter: Voter) -> str:
         """Return the voter's failure domain: its zone, or itself if it has none."""
         return self._members.zones.get(voter.name) or f"{voter.name}/"
 

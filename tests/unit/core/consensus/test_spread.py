@@ -1,8 +1,8 @@
-"""How many votes each place gets."""
+"""How many votes each domain gets."""
 
 import pytest
 
-from meshlb.core.consensus.spread import votes_by_place
+from meshlb.core.consensus.spread import votes_by_domain
 
 VOTES_MAX = 7
 
@@ -28,11 +28,11 @@ VOTES_MAX = 7
 )
 def test_no_place_of_three_has_half_of_the_votes(members: list[int], votes: list[int]) -> None:
     named = {f"p{number}": count for number, count in enumerate(members)}
-    assert list(votes_by_place(named, {}, VOTES_MAX).values()) == votes
+    assert list(votes_by_domain(named, {}, VOTES_MAX).values()) == votes
 
 
 def test_among_equal_zones_those_that_have_votes_keep_them() -> None:
     named = dict.fromkeys("abcdefghi", 1)
     present = dict.fromkeys("cdefghi", 1)
-    votes = votes_by_place(named, present, VOTES_MAX)
-    assert {place for place, count in votes.items() if count} == present.keys()
+    votes = votes_by_domain(named, present, VOTES_MAX)
+    assert {domain for domain, count in votes.items() if count} == present.keys()
