@@ -62,7 +62,7 @@ class Machine:
     """A kernel, and the member that runs there."""
 
     name: str
-    place: int
+    netns: int
     rate: float
     """Of its clock."""
     holder: Holder
@@ -90,7 +90,7 @@ class Machine:
     had: set[str] = field(default_factory=set)
     """The addresses that it has ever had: it may take them again without a proof."""
     probing: dict[str, tuple[float, set[int]]] = field(default_factory=dict)
-    """Until when neighbours are asked for each address, and the places that do so, too."""
+    """Until when neighbours are asked for each address, and the namespaces that do so, too."""
 
 
 class Lan(World):
@@ -117,13 +117,13 @@ class Lan(World):
         self.machines = {
             name: Machine(
                 name,
-                place,
+                netns,
                 self.rng.uniform(0.99, 1.01),
-                self._new_holder(name, place, (), 0.0),
-                lender(place),
+                self._new_holder(name, netns, (), 0.0),
+                lender(netns),
                 neighbourhood(0.0),
             )
-            for place, name in enumerate(names, 1)
+            for netns, name in enumerate(names, 1)
         }
         self.cut: set[frozenset[str]] = set()
         """Whose streams are broken."""
@@ -139,11 +139,11 @@ class Lan(World):
             machine.voters = self._list._replace(may_lease=may_lease)
             self.call_in(self.rng.uniform(0, 1), machine, self._keep)
 
-    def _new_holder(self, name: str, place: int, present: Iterable[str], now: float) -> Holder:
+    def _new_holder(self, name: str, netns: int, present: Iterable[str], now: float) -> Holder:
         def draw(most: int) -> int:
             return self.rng.randint(0, most)
 
-        return self._holder(name, place, draw, present=present, now=now)
+        return self._holder(name, netns, draw, present=present, now=now)
 
     def call_in(
         self, delay_s: float, machine: Machine, do: Callable[..., None], *args: Any
@@ -163,7 +163,7 @@ class Lan(World):
             do(machine, *args)
 
     def _clock(self, machine: Machine) -> float:
-        return 1000.0 * machine.place + self.now * machine.rate
+        return 1000.0 * machine.netns + self.now * machine.rate
 
     # Members -------------------------------------------------------------------------------
 
@@ -235,11 +235,11 @@ class Lan(World):
         for other in others:
             until, heard = other.probing.get(address, (0.0, set()))
             if self.now < until:
-                heard.add(machine.place)
+                heard.add(machine.netns)
         having = [other for other in others if other.kernel.get(address, 0.0) > self.now]
         if having:
             delay_s = self.rng.uniform(0, ARP_S)
-            self.call_in(delay_s, machine, self._oppose, address, number, having[0].place, True)
+            self.call_in(delay_s, machine, self._oppose, address, number, having[0].netns, True)
         else:
             answers = self._answers(machine)
             self.call_in(SILENCE_S, machine, self._silence, address, number, asking, answers)
@@ -261,9 +261,9 @@ class Lan(World):
         self._renew_later(machine, number, renewed)
 
     def _oppose(
-        self, machine: Machine, address: str, number: int, place: int, has_it: bool
+        self, machine: Machine, address: str, number: int, netns: int, has_it: bool
     ) -> None:
-        now, is_first = self._clock(machine), place < machine.place
+        now, is_first = self._clock(machine), netns < machine.netns
         if machine.holder.opposed(address, number, now, has_it=has_it, is_first=is_first):
             machine.kernel.pop(address, None)
             machine.holder.release((address,), now)
@@ -365,8 +365,8 @@ class Lan(World):
     def _start(self, machine: Machine) -> None:
         present = [address for address, until in machine.kernel.items() if until > self.now]
         now, (left, machine.left) = self._clock(machine), (machine.left, b"")
-        machine.lender = self._lender(machine.place, read_snapshot(left), now=now)
-        machine.holder = self._new_holder(machine.name, machine.place, present, now)
+        machine.lender = self._lender(machine.netns, read_snapshot(left), now=now)
+        machine.holder = self._new_holder(machine.name, machine.netns, present, now)
         machine.neighbourhood = self._neighbourhood(now)
         self._keep(machine)
 

@@ -201,7 +201,7 @@ class FloatingAddresses:
         mesh: Mesh,
         addresses: Sequence[IpInterface],
         *,
-        place: int,
+        netns: int,
         interfaces: Interfaces,
         neighbours: Neighbours,
         lacks: str,
@@ -216,7 +216,7 @@ class FloatingAddresses:
 
         Args:
             addresses: the floating addresses in the configuration.
-            place: identifies this kernel and network namespace; see `core.addresses.leases`.
+            netns: identifies this kernel and network namespace; see `core.addresses.leases`.
             neighbours: sends ARP and NDP packets on these interfaces.
             lacks: why this process may not hold addresses; empty if it may.
             voters: returns the voters, as far as this member knows.
@@ -234,10 +234,10 @@ class FloatingAddresses:
         self._clients, self._will, self._permanent = clients, will, permanent
         self.addresses = {str(address.ip): address for address in addresses}
         self._ahead_s = time.monotonic() - trio.current_time()
-        self._lender = AddressLeases(place, read_snapshot(will.found), now=self._now())
+        self._lender = AddressLeases(netns, read_snapshot(will.found), now=self._now())
         self._request: LeaseRequest | None = None
         """The latest request of this member; None while no clean-up is prepared."""
-        self._places: dict[str, int] = {}
+        self._interface_indices: dict[str, int] = {}
         """Maps each floating address to the index of the interface in whose network it lies."""
         self._interfaces_at = -INTERFACES_POLL_S
         self._saved_grants, self._fails_since = self._lender.granted, math.inf
@@ -245,7 +245,7 @@ class FloatingAddresses:
         """The kernel's latest error when interfaces were read or changed."""
         self._given = self._find_interfaces(self._now())
         """The interface that has each address now, as far as this process knows."""
-        self._holder = Holder(mesh.name, place, _draw, present=self._given, now=self._now())
+        self._holder = Holder(mesh.name, netns, _draw, present=self._given, now=self._now())
         self._told, self._told_at = dict[str, Acquired](), 0.0
         self._announcing: dict[str, tuple[float, int]] = {}
         """When each address was taken, and how often it has been announced."""
@@ -314,7 +314,7 @@ class FloatingAddresses:
             return self.lacks
         if self._now() < self._refused_until:
             return self._refusal
-        if address not in self._places:
+        if address not in self._interface_indices:
             return f"no interface of this machine has a network with {address}"
         has_holder = address in self._holder.holders(self._now())
         return "" if has_holder else self._warnings.reasons.get(address, "")
@@ -337,7 +337,7 @@ class FloatingAddresses:
         alive = [m for m in self._mesh.members()[1:] if m.state is MemberState.ALIVE]
         unheard = self._holder.unheard((m.name for m in alive if not m.is_witness), self._now())
         on_its_network = self._sites.sites.near(address).intersection(m.name for m in alive)
-        if on_its_network and on_its_network <= unheard and address not in self._places:
+        if on_its_network and on_its_network <= unheard and address not in self._interface_indices:
             return True
         heard = {self._mesh.name, *(m.name for m in alive)} - unheard
         voters = self._voters()
@@ -438,7 +438,7 @@ class FloatingAddresses:
         """Record which neighbours answer while the other one of two voters is still reachable."""
         now = self._now()
         self._looked_around_at = now
-        for index in {*self._places.values()}:
+        for index in {*self._interface_indices.values()}:
             with contextlib.suppress(OSError, KeyError):  # The interface is being removed.
                 await self._probes.look_around(index, self._other_voter(), now)
 
@@ -448,7 +448,7 @@ class FloatingAddresses:
         return (
             now >= self._looked_around_at + LOOK_AROUND_EVERY_S
             and (len(self._voters().names) == VOTERS or bool(self._sites.site.rivals))
-            and any(self._holder.able(address, now) for address in self._places)
+            and any(self._holder.able(address, now) for address in self._interface_indices)
         )
 
     def _other_voter(self) -> tuple[str, ...]:
@@ -459,7 +459,7 @@ class FloatingAddresses:
         # A voter that has been gone for long is no longer a member.
         hosts = [str(m.address.host) for m in self._mesh.members()[1:] if m.name in names]
         self._others = tuple(hosts) or self._others
-        return *self._others, *(self._places.keys() - self._holder.history.keys())
+        return *self._others, *(self._interface_indices.keys() - self._holder.history.keys())
 
     async def _probe(self, addresses: Collection[str], index: int, number: int) -> None:
         """Ask the neighbours on an interface about addresses, as the other voter is silent."""
@@ -502,10 +502,10 @@ class FloatingAddresses:
 
     def _renew(self, address: str, number: int) -> None:
         """Make the interface keep the address for another second."""
-        if address not in self._places:
+        if address not in self._interface_indices:
             return  # The interface is no longer in that network.
         place = self.addresses[address]
-        index = self._places[address]
+        index = self._interface_indices[address]
         try:
             self._given[address] = index
             self._interfaces.add(place, index, valid_s=VALID_S)
@@ -547,7 +547,7 @@ class FloatingAddresses:
             ip = self.addresses[address].ip
             # A copy on `lo` may serve direct server return. In IPv6, a copy cannot be told from the
             # machine's own address.
-            if index != self._places.get(address) or ip.version == 6:
+            if index != self._interface_indices.get(address) or ip.version == 6:
                 continue
             with contextlib.suppress(InterfaceError, OSError):
                 copies = [each for each in self._interfaces.addresses() if each.address.ip == ip]
@@ -605,8 +605,10 @@ class FloatingAddresses:
                 self._start_move(step, nursery)
             if stranded := self._take_stranded(self._holder.holders(self._now())):
                 nursery.start_soon(run_once, _PART, self._clients.close_stranded, stranded)
-            for index in {self._places[address] for address in step.probed}:
-                probed = [address for address in step.probed if self._places[address] == index]
+            for index in {self._interface_indices[address] for address in step.probed}:
+                probed = [
+                    address for address in step.probed if self._interface_indices[address] == index
+                ]
                 nursery.start_soon(run_once, _PART, self._probe, probed, index, step.request.number)
             if self._is_calm():
                 nursery.start_soon(run_once, _PART, self._look_around)
@@ -752,7 +754,7 @@ class FloatingAddresses:
         """Return the addresses that this member could hold, whether it is fit or not."""
         if self._is_away or self.lacks or self._now() < self._refused_until:
             return ()
-        movable = self._places.keys() - self.permanent_at().keys()
+        movable = self._interface_indices.keys() - self.permanent_at().keys()
         if self._inherited:
             return self._inherited.intersection(movable)
         return movable if may_serve else ()
@@ -809,10 +811,10 @@ class FloatingAddresses:
         """Prepare the clean-up, with a farewell to all members, in case this process is killed."""
         request = self._request
         if request is not None:
-            named = [a for a in (*request.held, *request.sought) if a in self._places]
+            named = [a for a in (*request.held, *request.sought) if a in self._interface_indices]
             farewell = request._replace(number=request.number + 1, held=(), sought=(), able=())
             self._will.write(
-                [(self.addresses[address], self._places[address]) for address in named],
+                [(self.addresses[address], self._interface_indices[address]) for address in named],
                 farewell,
                 self._lender.snapshot(self._now()),
             )
@@ -828,12 +830,12 @@ class FloatingAddresses:
             configured = self._interfaces.addresses() if self.addresses else []
             if self.addresses:
                 self._update_permanent(configured)
-            self._places = interfaces_for([*self.addresses.values()], configured)
-            self._probes.set_interfaces({*self._places.values()}, configured, now)
+            self._interface_indices = interfaces_for([*self.addresses.values()], configured)
+            self._probes.set_interfaces({*self._interface_indices.values()}, configured, now)
         except OSError as error:
             self._refused(f"cannot read the network interfaces: {error}")
             configured = []
-            self._places = {}
+            self._interface_indices = {}
         self.networks = networks_of([*self.addresses.values()], configured)
         own_networks = [each.address.network for each in self.networks.values()]
         self._sites.add_near(
@@ -877,7 +879,9 @@ class FloatingAddresses:
             if times < len(ANNOUNCED_AFTER_S) and now >= since + ANNOUNCED_AFTER_S[times]:
                 self._announcing[address] = since, times + 1
                 try:
-                    self._neighbours.announce(self.addresses[address].ip, self._places[address])
+                    self._neighbours.announce(
+                        self.addresses[address].ip, self._interface_indices[address]
+                    )
                 except (OSError, KeyError) as error:
                     _log.warning(
                         "cannot announce a floating address to the network",

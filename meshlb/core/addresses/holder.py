@@ -157,7 +157,7 @@ class Holder:
     def __init__(
         self,
         me: NodeName,
-        place: int,
+        netns: int,
         draw: Callable[[int], int],
         *,
         present: Iterable[str] = (),
@@ -166,12 +166,12 @@ class Holder:
         """Start with the addresses that are `present`.
 
         Args:
-            place: the id of this member's kernel and network namespace; see `leases`.
+            netns: the id of this member's kernel and network namespace; see `leases`.
             draw: returns a random number from 0 to its argument, inclusive.
             present: the addresses that an earlier process has left at the interfaces. They are held
                 until they are given up, because no voter may consider them free.
         """
-        self._me, self._place, self._draw = me, place, draw
+        self._me, self._netns, self._draw = me, netns, draw
         self._members: dict[NodeName, _Member] = {}
         self._asked: dict[int, _Asked] = {}
         self._leased_at = dict.fromkeys(present, now - (LEASE_S - KERNEL_S))
@@ -300,7 +300,7 @@ class Holder:
             LeaseRequest(
                 number,
                 (voters.number, voters.origin),
-                self._place,
+                self._netns,
                 tuple(sorted(self._leased_at)),
                 self._sought,
                 tuple([a for a in self._able if a in named or a not in left]),

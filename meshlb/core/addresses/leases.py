@@ -3,8 +3,8 @@
 A member needs leases from a majority to have an address (see `holder`). Suppose A has one, and is
 cut off. This voter refuses it to B until A's lease has ended; by then A's kernel has removed it.
 
-An address is leased to one *place* at a time: one kernel, and one network namespace in it. So a
-process that is restarted at the same place keeps the address that its kernel still has.
+An address is leased to one network namespace (`netns`) of one kernel at a time. So a process that
+is restarted in the same namespace keeps the address that its kernel still has.
 
 Leases are kept only in memory, so that a full disk costs nobody an address, and a voter leaves a
 snapshot to its next process. A voter without a snapshot, or with another list of voters than
@@ -48,9 +48,9 @@ class LeaseSnapshot(NamedTuple):
     voters: tuple[int, int]
     """The number and the origin of the list of voters that was in force."""
     leases: dict[str, int]
-    """The place that has each address."""
+    """The namespace that has each address."""
     latest: dict[int, int]
-    """The number of the latest request from each of these places."""
+    """The number of the latest request from each of these namespaces."""
 
 
 _SNAPSHOT: Final = PayloadCodec(LeaseSnapshot)
@@ -68,10 +68,11 @@ class LeaseRequest(NamedTuple):
     """A member's report about itself to all others, which asks the voters for leases."""
 
     number: int
-    """The number of the request, greater than that of each earlier one from the same place."""
+    """The number of the request, greater than that of each earlier one from the same namespace."""
     voters: tuple[int, int]
     """The number and the origin of the list of voters that the member uses."""
     place: int
+    """The id of the kernel and network namespace."""
     held: tuple[str, ...]
     """The addresses that the member has. It releases an address by leaving it out."""
     sought: tuple[str, ...]
@@ -81,7 +82,7 @@ class LeaseRequest(NamedTuple):
 
 
 class _Lease(NamedTuple):
-    place: int
+    netns: int
     until: float
 
 
@@ -93,22 +94,22 @@ class AddressLeases:
     """
 
     def __init__(
-        self, place: int = 0, left: LeaseSnapshot | None = None, *, now: float = 0.0
+        self, netns: int = 0, left: LeaseSnapshot | None = None, *, now: float = 0.0
     ) -> None:
         """Continue with the leases of an earlier process, if they are known.
 
         Args:
             left: the snapshot of an earlier process; None if there is none.
         """
-        self._place = place
+        self._netns = netns
         self._voters: tuple[int, int] | None = None
         self._leases: dict[str, _Lease] = {}
         self._renews_only_until = 0.0
         """Until when there may be leases that this voter does not know of."""
         self._latest: dict[int, int] = {}
-        """The number of the latest request from each place."""
+        """The number of the latest request from each namespace."""
         self.granted = 0
-        if left is not None and left.place == place and 0 <= now - left.at < LEFT_S_MAX:
+        if left is not None and left.place == netns and 0 <= now - left.at < LEFT_S_MAX:
             self._voters, self._latest = left.voters, left.latest
             self._leases = {a: _Lease(where, now + LEASE_S) for a, where in left.leases.items()}
 
@@ -116,9 +117,9 @@ class AddressLeases:
         """Pack the leases for the next process; empty while there may be leases unknown here."""
         if self._voters is None or now < self._renews_only_until:
             return b""
-        leases = {a: lease.place for a, lease in self._leases.items() if lease.until > now}
-        latest = {place: self._latest[place] for place in leases.values()}
-        return _SNAPSHOT.pack(LeaseSnapshot(self._place, now, self._voters, leases, latest))
+        leases = {a: lease.netns for a, lease in self._leases.items() if lease.until > now}
+        latest = {netns: self._latest[netns] for netns in leases.values()}
+        return _SNAPSHOT.pack(LeaseSnapshot(self._netns, now, self._voters, leases, latest))
 
     def answer(self, asked: LeaseRequest, voters: VotersList, now: float) -> tuple[str, ...]:
         """Return the addresses that the asking member may have; `voters` is the list known here."""
@@ -131,7 +132,7 @@ class AddressLeases:
         self._latest[asked.place] = asked.number
         named = (*asked.held, *asked.sought)
         for address, lease in [*self._leases.items()]:
-            if lease.place == asked.place and address not in named:
+            if lease.netns == asked.place and address not in named:
                 del self._leases[address]
         if asked.voters != self._voters or not voters.may_lease:
             return ()
@@ -140,16 +141,16 @@ class AddressLeases:
     def _forget(self, now: float) -> None:
         self._leases = {a: lease for a, lease in self._leases.items() if lease.until > now}
         if len(self._latest) > LEASED_MAX:
-            places = {lease.place for lease in self._leases.values()}
-            self._latest = {p: number for p, number in self._latest.items() if p in places}
+            namespaces = {lease.netns for lease in self._leases.values()}
+            self._latest = {p: number for p, number in self._latest.items() if p in namespaces}
 
-    def _lease(self, address: str, place: int, now: float) -> bool:
+    def _lease(self, address: str, netns: int, now: float) -> bool:
         lease = self._leases.get(address)
         if lease is None:
             may_begin = now >= self._renews_only_until and len(self._leases) < LEASED_MAX
         else:
-            may_begin = lease.place == place
+            may_begin = lease.netns == netns
         if may_begin:
-            self._leases[address] = _Lease(place, now + LEASE_S)
+            self._leases[address] = _Lease(netns, now + LEASE_S)
             self.granted += lease is None
         return may_begin

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Final
 
 DOMAINS_MIN: Final = 3
-"""The fewest domains with which any one can be outvoted; of two, one has at least half the votes."""
+"""The fewest domains with which any one can be outvoted; of two, one has at least half."""
 
 
 def votes_by_domain(

@@ -92,7 +92,7 @@ def floating_addresses(
     return FloatingAddresses(
         mesh,
         addresses,
-        place=namespace_id(),
+        netns=namespace_id(),
         interfaces=interfaces,
         neighbours=Neighbours(),
         lacks=_lacks(),

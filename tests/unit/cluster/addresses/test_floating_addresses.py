@@ -176,7 +176,7 @@ class LeasingMember:
         self.floating = FloatingAddresses(
             self.mesh,
             listed,
-            place=1,
+            netns=1,
             interfaces=self.interfaces,
             neighbours=self.neighbours,
             lacks=lacks,

@@ -1,4 +1,4 @@
-"""A voter leases an address to one place at a time, also when it has forgotten what it leased."""
+"""A voter leases an address to one netns at a time, also when it has forgotten what it leased."""
 
 from meshlb.core.addresses.leases import (
     LEASE_S,
@@ -14,8 +14,8 @@ VOTERS = VotersList(3, 7, ("a", "b", "c"), may_lease=True)
 X, Y = "10.0.0.101", "10.0.0.102"
 
 
-def ask(place: int, number: int, *addresses: str, voters: tuple[int, int] = (3, 7)) -> LeaseRequest:
-    return LeaseRequest(number, voters, place, (), addresses, addresses)
+def ask(netns: int, number: int, *addresses: str, voters: tuple[int, int] = (3, 7)) -> LeaseRequest:
+    return LeaseRequest(number, voters, netns, (), addresses, addresses)
 
 
 def ready() -> AddressLeases:
@@ -97,8 +97,8 @@ def test_a_snapshot_from_another_voter_time_or_list_is_ignored():
     earlier.answer(ask(1, 1, X), VOTERS, 10.0)
     left = read_snapshot(earlier.snapshot(10.0))
     following = VOTERS._replace(number=4)
-    for place, at, voters in ((6, 11.0, VOTERS), (0, 10.0 + LEFT_S_MAX, VOTERS), (0, 9.0, VOTERS)):
-        assert AddressLeases(place, left, now=at).answer(ask(2, 1, Y), voters, at) == ()
+    for netns, at, voters in ((6, 11.0, VOTERS), (0, 10.0 + LEFT_S_MAX, VOTERS), (0, 9.0, VOTERS)):
+        assert AddressLeases(netns, left, now=at).answer(ask(2, 1, Y), voters, at) == ()
     assert (
         AddressLeases(0, left, now=11.0).answer(ask(2, 1, Y, voters=(4, 7)), following, 11.0) == ()
     )
@@ -115,6 +115,6 @@ def test_a_truncated_snapshot_is_ignored():
 
 def test_members_without_a_lease_are_forgotten_when_there_are_too_many() -> None:
     lender = ready()
-    for place in range(LEASED_MAX + 10):
-        lender.answer(ask(place, 1), VOTERS, 10.0 + place)
+    for netns in range(LEASED_MAX + 10):
+        lender.answer(ask(netns, 1), VOTERS, 10.0 + netns)
     assert len(lender._latest) <= LEASED_MAX + 1
