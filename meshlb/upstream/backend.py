@@ -43,7 +43,7 @@ from meshlb.core.protocols.proxy_protocol import ProxyVersion
 from meshlb.model import Address, BackendName, BackendState, PoolName
 from meshlb.net.dns.host_names import ResolvedAddress, SocketAddress, UnixSocketAddress
 from meshlb.net.reactor import Reactor
-from meshlb.net.sockets.connecting import known_place
+from meshlb.net.sockets.connecting import known_sockaddr
 from meshlb.net.stream import ReactorStream, close_in_turns
 from meshlb.upstream.health.outage import Outage
 from meshlb.upstream.health.udp_port import UdpPort
@@ -133,7 +133,7 @@ class Backend:
 
     Attributes of its addresses:
         is_named: whether the address is a host name, so that connections belong to `endpoints`.
-        place: the address to connect to; None if `is_named`.
+        sockaddr: the address to connect to; None if `is_named`.
         endpoints: the addresses of the host name; empty before it has been looked up.
         configured_backend: for an endpoint, the backend that it belongs to; else the backend
             itself.
@@ -216,7 +216,7 @@ class Backend:
         "on_update",
         "outage",
         "patience",
-        "place",
+        "sockaddr",
         "pool",
         "precedence",
         "presence",
@@ -269,8 +269,8 @@ class Backend:
         self.weight_override: int | None = None
         self.warmth = 1.0
         # Addresses
-        self.place: SocketAddress | UnixSocketAddress | None = known_place(settings.address)
-        self.is_named = self.place is None
+        self.sockaddr: SocketAddress | UnixSocketAddress | None = known_sockaddr(settings.address)
+        self.is_named = self.sockaddr is None
         self.endpoints: list[Endpoint] = []
         self.configured_backend = self
         self.has_many_endpoints = False
@@ -593,7 +593,7 @@ class Endpoint(Backend):
         self.address = ResolvedAddress(
             configured_backend.address.host, configured_backend.address.port, ip
         )
-        self.place = known_place(self.address)
+        self.sockaddr = known_sockaddr(self.address)
         self.is_named = False
         self.configured_backend = configured_backend
         self.ip = ip

@@ -96,7 +96,7 @@ def describe_address(address: Address) -> str:
     return f"{address} at {address.ip}" if isinstance(address, ResolvedAddress) else str(address)
 
 
-def known_place(address: Address) -> SocketAddress | UnixSocketAddress | None:
+def known_sockaddr(address: Address) -> SocketAddress | UnixSocketAddress | None:
     """Return where to connect; None if the host is a name that has to be looked up."""
     if isinstance(address, ResolvedAddress):
         return family_of(address.ip), (address.ip, address.port)
@@ -107,9 +107,9 @@ def known_place(address: Address) -> SocketAddress | UnixSocketAddress | None:
     return None
 
 
-def packed_place(place: SocketAddress | UnixSocketAddress) -> bytes:
-    """Return `place` as a `struct sockaddr`; empty if it has an IPv6 zone, such as `%eth0`."""
-    family, target = place
+def pack_sockaddr(sockaddr: SocketAddress | UnixSocketAddress) -> bytes:
+    """Return `sockaddr` as a `struct sockaddr`; empty if it has an IPv6 zone, such as `%eth0`."""
+    family, target = sockaddr
     start = struct.pack("H", family)
     if isinstance(target, str):
         return start + os.fsencode(target)
@@ -120,7 +120,7 @@ def packed_place(place: SocketAddress | UnixSocketAddress) -> bytes:
     return start + struct.pack(form, port, socket.inet_pton(family, host))
 
 
-def begin_connecting(place: SocketAddress | UnixSocketAddress) -> socket.socket:
+def begin_connecting(sockaddr: SocketAddress | UnixSocketAddress) -> socket.socket:
     """Return a non-blocking stream socket that is being connected; see `local_ports`.
 
     A write tells the outcome: it raises `BlockingIOError` while the connection is pending.
@@ -129,13 +129,13 @@ def begin_connecting(place: SocketAddress | UnixSocketAddress) -> socket.socket:
         BlockingIOError: the accept queue of a Unix socket is full.
         OSError: the connection cannot even be attempted.
     """
-    family, target = place
+    family, target = sockaddr
     return connect_from_free_port(family, _numeric(target, family))
 
 
 async def _connect(address: Address, first: First) -> socket.socket:
-    place = known_place(address)
-    connected = await (_reach_name(address) if place is None else _reach(place))
+    sockaddr = known_sockaddr(address)
+    connected = await (_reach_name(address) if sockaddr is None else _reach(sockaddr))
     try:
         if not isinstance(first, bytes):
             address_pair = connected.getsockname(), connected.getpeername()
@@ -159,11 +159,11 @@ BACKLOG_PAUSE_S: Final = 0.01
 """The pause before the next attempt while the accept queue of a Unix socket is full."""
 
 
-async def _reach(place: SocketAddress | UnixSocketAddress) -> socket.socket:
+async def _reach(sockaddr: SocketAddress | UnixSocketAddress) -> socket.socket:
     """Connect without trio's own sockets, which take a third more time."""
     while True:
         try:
-            sock = begin_connecting(place)
+            sock = begin_connecting(sockaddr)
             break
         except BlockingIOError:
             await trio.sleep(BACKLOG_PAUSE_S)

@@ -12,7 +12,7 @@ import struct
 from meshlb.errors import UpstreamError
 from meshlb.model import Address
 from meshlb.net.dns.host_names import look_up
-from meshlb.net.sockets.connecting import connect_failure, known_place
+from meshlb.net.sockets.connecting import connect_failure, known_sockaddr
 from meshlb.net.sockets.tcp import family_of
 
 DATAGRAM_BYTES_MAX = 65_535
@@ -176,7 +176,7 @@ async def connect_udp(address: Address) -> socket.socket:
 async def first_address(address: Address) -> Address:
     """Return the first IP address of a backend, or raise `UpstreamError`."""
     try:
-        _, target = known_place(address) or (await look_up(address))[0]
+        _, target = known_sockaddr(address) or (await look_up(address))[0]
     except OSError as error:
         raise connect_failure(address, error) from error
     assert not isinstance(target, str), "the configuration has none for datagrams"

@@ -56,14 +56,14 @@ class BackendNetwork:
         by_network: dict[object, str] = {}
         targets = probe_targets(backend for _, backend in self._serving.backends())
         for _, each in zip(range(CANDIDATES_MAX), targets, strict=False):
-            # Skip host names, Unix sockets and other zones; `place[1]` is a path or (IP, port).
+            # Skip host names, Unix sockets and other zones; `sockaddr[1]` is a path or (IP, port).
             if (
-                each.place is None
-                or isinstance(each.place[1], str)
+                each.sockaddr is None
+                or isinstance(each.sockaddr[1], str)
                 or each.configured_backend.precedence[1]
             ):
                 continue
-            ip = each.place[1][0]
+            ip = each.sockaddr[1][0]
             if not is_loopback(ip) and (each.healthy or self._pings.state(ip) in _CHECKS):
                 by_network.setdefault(network_of(ip), ip)
         return [*by_network.values()][:HOSTS_MAX]

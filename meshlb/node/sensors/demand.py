@@ -250,5 +250,5 @@ def _is_local(pool: Pool) -> bool:
 
 def _networks(pool: Pool) -> Iterator[object]:
     for each in probe_targets(pool.backends.values()):
-        if each.place is not None and not isinstance(each.place[1], str):
-            yield network_of(each.place[1][0])
+        if each.sockaddr is not None and not isinstance(each.sockaddr[1], str):
+            yield network_of(each.sockaddr[1][0])

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.monitoring.connection_line import ConnectionLine
-from meshlb.net.sockets.connecting import packed_place
+from meshlb.net.sockets.connecting import pack_sockaddr
 from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.to_clients import proof_of
 from meshlb.proxy.admission.client_guards import Admission
@@ -88,8 +88,12 @@ class WebSocketPlan(TunnelPlan):
         self._context, self._pool_name = context, pool.name
         self.shared = tunnels.shared
         self._expects_proxy_header = context.settings.proxy_protocol
-        if backend.place is not None and not pool.settings.tls and pool.settings.protocol != "h2":
-            self.address = packed_place(backend.place)
+        if (
+            backend.sockaddr is not None
+            and not pool.settings.tls
+            and pool.settings.protocol != "h2"
+        ):
+            self.address = pack_sockaddr(backend.sockaddr)
         self.connect_s = pool.settings.connect_timeout_s / 2  # Python's attempt has the rest.
 
     def describe_now(

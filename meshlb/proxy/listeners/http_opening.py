@@ -167,7 +167,7 @@ class HttpOpening:
             route.name,
             route.pool,
             backend,
-            backend.place,
+            backend.sockaddr,
             ttl_s,
             label,
             self.context.recorder.access_log,

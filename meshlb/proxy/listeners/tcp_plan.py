@@ -19,7 +19,7 @@ from meshlb.core.affinity.split import Split
 from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.model import SessionKey, StickyBy
 from meshlb.native import c_struct
-from meshlb.net.sockets.connecting import packed_place
+from meshlb.net.sockets.connecting import pack_sockaddr
 from meshlb.net.stream import SocketChannel
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.client_guards import Admission
@@ -90,8 +90,8 @@ class TcpTunnelPlan(TunnelPlan):
         self.connect_s = pool.settings.connect_timeout_s / 2  # Python's attempt has the rest.
         if backend is not backend.configured_backend:
             self.connect_s = min(self.connect_s, ENDPOINT_S_MAX / 2)
-        if backend.place and pool.settings.tls is None and self.connect_s >= ATTEMPT_S_MIN:
-            self.address = packed_place(backend.place)
+        if backend.sockaddr and pool.settings.tls is None and self.connect_s >= ATTEMPT_S_MIN:
+            self.address = pack_sockaddr(backend.sockaddr)
         self.take_back = self._take_back
 
     def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:

@@ -22,7 +22,7 @@ from meshlb.native import c_struct
 from meshlb.net.connection_rate import key_of_address
 from meshlb.net.containment import end_failed
 from meshlb.net.owned_clients import OwnedClient
-from meshlb.net.sockets.connecting import known_place, packed_place
+from meshlb.net.sockets.connecting import known_sockaddr, pack_sockaddr
 from meshlb.net.sockets.udp import pack_address_pair, unpack_address_pair
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
@@ -114,8 +114,8 @@ class FlowPlan:
         self.backend = backend
         self.is_sticky = backend.configured_backend.is_sticky
         self.is_transparent = pool.settings.transparent
-        place = known_place(backend.address)
-        self.address = b"" if place is None else packed_place(place)
+        sockaddr = known_sockaddr(backend.address)
+        self.address = b"" if sockaddr is None else pack_sockaddr(sockaddr)
         self.flows = self.received_bytes = self.sent_bytes = self.served = self.unanswered = 0
 
     def sum_up(self) -> None:

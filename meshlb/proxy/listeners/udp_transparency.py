@@ -9,7 +9,7 @@ import socket
 from collections.abc import Iterable, Iterator
 
 from meshlb.model import Address
-from meshlb.net.sockets.connecting import known_place
+from meshlb.net.sockets.connecting import known_sockaddr
 from meshlb.net.sockets.transparent import Envelope, envelope_for, leads_back, open_raw
 from meshlb.net.sockets.udp import Source
 from meshlb.upstream.pool import Pool
@@ -55,11 +55,11 @@ class TransparentSender:
     def _fault_of(self, pool: Pool) -> str:
         for backend in pool.backends.values():
             for endpoint in backend.endpoints or (backend,):
-                place = known_place(endpoint.address)
-                if place is None or isinstance(target := place[1], str):
+                sockaddr = known_sockaddr(endpoint.address)
+                if sockaddr is None or isinstance(target := sockaddr[1], str):
                     continue
                 ip = ipaddress.ip_address(target[0])
-                if place[0] != self._family or (ip.version == 6 and ip.ipv4_mapped is not None):
+                if sockaddr[0] != self._family or (ip.version == 6 and ip.ipv4_mapped is not None):
                     version = "IPv4" if self._family == socket.AF_INET else "IPv6"
                     return f"its listener uses {version}, but backend {backend.name} does not"
                 if leads_back(self._address, target):

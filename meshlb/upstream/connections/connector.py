@@ -417,10 +417,10 @@ class Connector:
 
     def _open(self, backend: Backend, *, is_in_pieces: bool) -> Upstream | None:
         """Begin to open a connection, unless that takes a look-up or a handshake."""
-        if backend.place is None or self._tls is not None or self._http2 is not None:
+        if backend.sockaddr is None or self._tls is not None or self._http2 is not None:
             return None
         try:
-            sock = begin_connecting(backend.place)
+            sock = begin_connecting(backend.sockaddr)
         except OSError:
             return None
         if sock.fileno() >= left_to_requests():  # The node is out of descriptors.

@@ -142,7 +142,7 @@ async def no_port_is_left(folder: Path, _: str) -> None:
             use_up(stack, socket.SOCK_DGRAM, address)
             with suppress(OSError):  # Those in TIME_WAIT.
                 while True:
-                    stack.enter_context(begin_connecting(rig.backend().place))
+                    stack.enter_context(begin_connecting(rig.backend().sockaddr))
             response = await (await asking(rig, get(b"/", cookie))).message()
             assert (response.status, "set-cookie" in response) == (503, False)
             for health in (HealthSettings(), HealthSettings(protocol="udp")):

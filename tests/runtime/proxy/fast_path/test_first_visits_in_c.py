@@ -131,7 +131,7 @@ async def test_backends_that_the_fast_path_cannot_use_keep_their_turns(tmp_path)
         trio.open_nursery() as tasks,
     ):
         for name in ("s1", "s2"):
-            rig.backend(name).place = None  # As if it spoke TLS.
+            rig.backend(name).sockaddr = None  # As if it spoke TLS.
             tasks.start_soon(serve, name)
         client = await rig.client()
         for _ in range(10):

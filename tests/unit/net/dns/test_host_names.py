@@ -9,7 +9,7 @@ import trio
 
 from meshlb.model import Address
 from meshlb.net.dns import host_names as names
-from meshlb.net.sockets.connecting import describe_address, known_place
+from meshlb.net.sockets.connecting import describe_address, known_sockaddr
 from tests.tasks import running_tasks
 
 AWAY = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
@@ -91,7 +91,7 @@ async def test_every_lookup_gets_the_resolvers_error(system: SystemResolver) -> 
 
 def test_an_address_that_is_resolved_leads_to_one_place_and_keeps_its_name() -> None:
     address = names.ResolvedAddress("app.example", 80, "2001:db8::1")
-    assert known_place(address) == (socket.AF_INET6, ("2001:db8::1", 80))
+    assert known_sockaddr(address) == (socket.AF_INET6, ("2001:db8::1", 80))
     assert str(address) == "app.example:80"
     assert describe_address(address) == "app.example:80 at 2001:db8::1"
 
