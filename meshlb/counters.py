@@ -89,7 +89,7 @@ OUTCOMES_MAX: Final = 4_096
 """The most outcomes of a listener that name a route; further ones are counted without it."""
 
 AT_LISTENER: Final = "//"
-"""The place of clients that have reached no route. A place is `pool/backend/route`."""
+"""The labels of clients that have reached no route. Labels are `pool/backend/route`."""
 
 
 class OutcomeRow(NamedTuple):
@@ -159,9 +159,9 @@ class ListenerCounters:
     tunnel_use: Counter[str] = field(default_factory=Counter)
     """The `active_s`, `websockets` and `dropped` of a `Tally`, by `figure/pool/backend`."""
 
-    def count(self, reason: Reason, place: str = AT_LISTENER, times: int = 1) -> None:
-        """Count an outcome at `place`, which is `pool/backend/route`."""
-        key, outcomes = f"{reason.label}/{place}", self.outcomes
+    def count(self, reason: Reason, labels: str = AT_LISTENER, times: int = 1) -> None:
+        """Count an outcome under `labels`, which are `pool/backend/route`."""
+        key, outcomes = f"{reason.label}/{labels}", self.outcomes
         if key not in outcomes and len(outcomes) >= OUTCOMES_MAX:
             key = "/".join([*key.split("/")[:3], ""])
         outcomes[key] += times

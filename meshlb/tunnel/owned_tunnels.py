@@ -187,11 +187,11 @@ class TunnelPlan:
         terms.host.count_use(terms.backend, "active_s", self.active_s)
         terms.host.count_use(terms.backend, "dropped", self.dropped)
         self.up_bytes = self.down_bytes = self.connects = self.active_s = self.dropped = 0
-        for seen, times in self.evidence.items() if terms.place else ():
+        for seen, times in self.evidence.items() if terms.labels else ():
             age_s = 0.0 if seen & WAS_BRIEF else WAITED_S
             reason = judge(seen, age_s, is_websocket=terms.is_websocket)
             is_brief = is_cut_short(seen, age_s, is_websocket=terms.is_websocket)
-            terms.host.tunnel_judged(reason, terms.place, times, is_brief=is_brief)
+            terms.host.tunnel_judged(reason, terms.labels, times, is_brief=is_brief)
             terms.host.count_use(terms.backend, "websockets", times * terms.is_websocket)
         self.evidence.clear()
 
@@ -253,7 +253,7 @@ class TunnelPlan:
                 )
             ]
             admission, tally = self.describe(history)
-            seen = history.seen if self.terms.place and not is_judged else None
+            seen = history.seen if self.terms.labels and not is_judged else None
             tunnel = registry.take_over(
                 self.terms, history.key, states, admission, seen=seen, renew_at=renew_at
             )

@@ -63,13 +63,13 @@ def _terms_of(
     idle_s: float,
     is_websocket: bool,
     host: TunnelHost,
-    place: str,
+    labels: str,
     rule: str,
 ) -> TunnelTerms:
     """Return the terms of new tunnels; `ttl_s` is None if they have no pins."""
     renew_every_s = idle_s if ttl_s is None else ttl_s / RENEWALS_PER_TTL
     return TunnelTerms(
-        backend, ttl_s or 0.0, renew_every_s, idle_s, is_websocket, host, place, rule
+        backend, ttl_s or 0.0, renew_every_s, idle_s, is_websocket, host, labels, rule
     )
 
 
@@ -227,7 +227,7 @@ class Tunnels:
         idle_s: float,
         is_websocket: bool,
         host: TunnelHost,
-        place: str = "",
+        labels: str = "",
         seen: int = 0,
         admission: Hashable = None,
         tally: TunnelTally | None = None,
@@ -237,7 +237,7 @@ class Tunnels:
 
         The caller has called `backend.enter()`. The backend is recorded as working now, since no
         response will tell. At its end the tunnel calls `backend.leave()` and notifies `host`, the
-        listener, which uses `admission` to recheck access. For `place`, see `TunnelTerms`; `seen`
+        listener, which uses `admission` to recheck access. For `labels`, see `TunnelTerms`; `seen`
         says who has sent bytes before the start, in bits of `opening`.
 
         Returns:
@@ -247,7 +247,7 @@ class Tunnels:
         rule = decision.rule
         ttl_s, label = (None, "") if rule is None else (rule.ttl_s, rule.label)
         terms = self.terms_of(
-            backend.configured_backend, ttl_s, idle_s, is_websocket, host, place, label
+            backend.configured_backend, ttl_s, idle_s, is_websocket, host, labels, label
         )
         key = decision.key if rule is not None else None
         kept = self.shared(admission)
@@ -259,7 +259,7 @@ class Tunnels:
             return None
         down, up = TunnelEnd.of(self._reactor, downstream), TunnelEnd.of(self._reactor, upstream)
         tunnel = self._join(terms, key, down, up, kept)
-        if place:
+        if labels:
             self._open[tunnel] = seen
         if seen:
             tunnel.client_sent_last = has_client_sent_last(seen)
@@ -375,7 +375,7 @@ class Tunnels:
             seen |= tunnel.closing
             reason = judge(seen, tunnel.age_s, is_websocket=terms.is_websocket)
             is_brief = is_cut_short(seen, tunnel.age_s, is_websocket=terms.is_websocket)
-            terms.host.tunnel_judged(reason, terms.place, is_brief=is_brief)
+            terms.host.tunnel_judged(reason, terms.labels, is_brief=is_brief)
             terms.host.count_use(terms.backend, "websockets", terms.is_websocket)
         return seen is not None
 

@@ -441,7 +441,7 @@ class TunnelTerms:
     """Whether the bytes are WebSocket frames."""
     host: "TunnelHost"
     """The listener, which is notified once for each tunnel that has ended."""
-    place: str = ""
+    labels: str = ""
     """The label under which the outcome is counted, `pool/backend/route`; empty: not counted
     here."""
     rule: str = ""
@@ -453,7 +453,7 @@ class TunnelHost(Hashable, Protocol):
 
     name: str
 
-    def tunnel_judged(self, reason: Reason, place: str, times: int = 1, *, is_brief: bool) -> None:
+    def tunnel_judged(self, reason: Reason, labels: str, times: int = 1, *, is_brief: bool) -> None:
         """Count the outcome of some of its tunnels."""
         ...
 
@@ -586,7 +586,7 @@ class Tunnel:
         self._join(downstream, upstream)
         self._renew_at = reactor.now + terms.renew_every_s if renew_at is None else renew_at
         # A tunnel whose outcome is counted gets an early first check, which judges it.
-        first_s = SILENT_S - self.age_s if terms.place else RECHECK_S_MAX
+        first_s = SILENT_S - self.age_s if terms.labels else RECHECK_S_MAX
         due_at = min(downstream.progress_at + terms.idle_s, self._renew_at, reactor.now + first_s)
         reactor.schedule(self, max(reactor.now, due_at))
 

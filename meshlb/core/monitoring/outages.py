@@ -2,7 +2,7 @@
 
 A scanner's 404s must raise no alarm, but a deployment that turns every page into a 404 must. Counts
 arrive every few seconds (a *step*), from all nodes, for each combination of node, listener, route,
-pool and backend (a *place*). They are added to each wider *scope* too: its pool, its backend, its
+pool and backend (a label set). They are added to each wider *scope* too: its pool, its backend, its
 route and so on. Both are a `TrafficScope`. Three detectors watch the scopes. Each records a run of
 trouble as an `Episode`, and decides when that is an outage:
 
@@ -147,15 +147,15 @@ SCOPES_MAX: Final = 100_000
 BASELINES_SAVED_MAX: Final = 2_000
 """The most services and routes that are remembered through a restart."""
 
-PLACES_MAX: Final = 32
-"""The most places, and the most reasons, that an episode remembers; only few are ever shown."""
+LABEL_SETS_MAX: Final = 32
+"""The most label sets, and the most reasons, that an episode remembers; only few are ever shown."""
 
 
 class TrafficScope(NamedTuple):
     """Where clients were served or failed.
 
-    In a place, a name is empty if the clients did not get that far. In a wider scope, an empty name
-    matches everything: `TrafficScope(pool="shop")` is that pool on all nodes and routes.
+    In a label set, a name is empty if the clients did not get that far. In a wider scope, an empty
+    name matches everything: `TrafficScope(pool="shop")` is that pool on all nodes and routes.
     """
 
     node: str = ""
@@ -187,9 +187,9 @@ EVERY_ROUTE: Final = "\0"
 
 
 class ClientCounts(NamedTuple):
-    """What has become of the clients of one place during one step."""
+    """What has become of the clients of one label set during one step."""
 
-    place: TrafficScope
+    label_set: TrafficScope
     served: int
     failed: Mapping[str, int]
     refused: Mapping[str, int]
@@ -204,7 +204,7 @@ class Outage(NamedTuple):
     service: TrafficScope
     scopes: tuple[TrafficScope, ...]
     """The scope that locates the outage best, or several of one kind, such as two backends."""
-    places: tuple[TrafficScope, ...]
+    label_sets: tuple[TrafficScope, ...]
     reasons: tuple[str, ...]
     """The reasons, commonest first."""
     failed: int
@@ -216,9 +216,9 @@ class Outage(NamedTuple):
 
 
 class _Unserved(NamedTuple):
-    """The clients of one place that failed, or were refused, for one reason during one step."""
+    """The clients of one label set that failed, or were refused, for one reason during one step."""
 
-    place: TrafficScope
+    label_set: TrafficScope
     reason: str
     clients: int
 
@@ -248,15 +248,16 @@ class Episode:
     is_outage: bool = False
     reasons: dict[str, float] = field(default_factory=dict)
     places: dict[TrafficScope, float] = field(default_factory=dict)
+    """The weight of each label set."""
 
     def add(self, failures: Iterable[_Unserved], served: int, now: float) -> None:
         """Add a step with failures."""
-        reasons, places = Counter[str](), Counter[TrafficScope]()
-        for place, reason, count in failures:
+        reasons, label_sets = Counter[str](), Counter[TrafficScope]()
+        for label_set, reason, count in failures:
             reasons[reason] += count
-            places[place] += count
+            label_sets[label_set] += count
         self.reasons = _decayed(self.reasons, reasons)
-        self.places = _decayed(self.places, places)
+        self.places = _decayed(self.places, label_sets)
         if self.steps:  # Those of the first step may have been served before it began.
             served += self.served_since
             self.served += served
@@ -304,7 +305,7 @@ class Episode:
 def _decayed(past: Mapping[Any, float], more: Mapping[Any, float]) -> dict[Any, float]:
     """Return the largest sums of `more` and the decayed `past`, in descending order."""
     sums = {key: DECAY * past.get(key, 0) + more.get(key, 0) for key in {*past, *more}}
-    return dict(sorted(sums.items(), key=lambda each: (-each[1], each[0]))[:PLACES_MAX])
+    return dict(sorted(sums.items(), key=lambda each: (-each[1], each[0]))[:LABEL_SETS_MAX])
 
 
 def _common(weights: Mapping[Any, float]) -> tuple[Any, ...]:
@@ -469,9 +470,9 @@ def _every_route_of(listener: str) -> TrafficScope:
     return TrafficScope(listener=listener, route=EVERY_ROUTE)
 
 
-def _scopes_of_failure(place: TrafficScope) -> set[TrafficScope]:
-    """Return the scopes against which a failure at `place` is counted."""
-    node, listener, route, pool, backend = place
+def _scopes_of_failure(label_set: TrafficScope) -> set[TrafficScope]:
+    """Return the scopes against which a failure at `label_set` is counted."""
+    node, listener, route, pool, backend = label_set
     if not pool:
         return {
             TrafficScope(listener=listener, route=route),
@@ -485,10 +486,10 @@ def _scopes_of_failure(place: TrafficScope) -> set[TrafficScope]:
     }
 
 
-def _scopes_of_success(place: TrafficScope) -> set[TrafficScope]:
+def _scopes_of_success(label_set: TrafficScope) -> set[TrafficScope]:
     """Return the scopes that a served client has passed."""
-    node, listener, route, _, _ = place
-    return _scopes_of_failure(place) | {
+    node, listener, route, _, _ = label_set
+    return _scopes_of_failure(label_set) | {
         TrafficScope(listener=listener, route=route),
         TrafficScope(node=node, listener=listener, route=route),
         TrafficScope(listener=listener),
@@ -511,21 +512,21 @@ class _History:
         baseline = self.baselines.get(scope)
         return baseline is not None and baseline.steps > 0 and baseline.served_at > time
 
-    def was_never_open(self, place: TrafficScope) -> bool:
+    def was_never_open(self, label_set: TrafficScope) -> bool:
         """Return whether a route has served nobody, and has not just got the clients of another."""
-        listener = self.baselines.get(TrafficScope(listener=place.listener))
+        listener = self.baselines.get(TrafficScope(listener=label_set.listener))
         return (
             listener is not None
             and listener.steps > 0
-            and place.whole_route not in self.baselines
+            and label_set.whole_route not in self.baselines
             and self.reloaded_at < listener.served_at - LINGER_S
         )
 
-    def scopes_of_refusal(self, place: TrafficScope) -> set[TrafficScope]:
-        """Return the scopes of `place`; for a new pool or route, those of its route or listener."""
-        at_route = TrafficScope(place.node, place.listener, place.route)
-        at_listener = TrafficScope(place.node, place.listener)
-        for each in (place, at_route, at_listener):
+    def scopes_of_refusal(self, label_set: TrafficScope) -> set[TrafficScope]:
+        """Return the scopes of `label_set`; for a new pool or route, those of its route or listener."""
+        at_route = TrafficScope(label_set.node, label_set.listener, label_set.route)
+        at_listener = TrafficScope(label_set.node, label_set.listener)
+        for each in (label_set, at_route, at_listener):
             if each.service in self.baselines:
                 return _scopes_of_failure(each)
         return set()
@@ -681,7 +682,7 @@ class _PartialRefusalDetector:
 
 
 class OutageDetector:
-    """Follows the counts of a cluster; a step costs nothing for places without clients."""
+    """Follows the counts of a cluster; a step costs nothing for label sets without clients."""
 
     def __init__(self) -> None:
         self._history = _History()
@@ -719,13 +720,13 @@ class OutageDetector:
         failed: _UnservedByScope = {}
         with_refusals = []
         for each in counts:
-            place = each.place
+            label_set = each.label_set
             if each.served:
-                for scope in _scopes_of_success(place):
+                for scope in _scopes_of_success(label_set):
                     served[scope] += each.served
             for reason, count in each.failed.items():
-                failure = _Unserved(place, reason, count)
-                for scope in (*_scopes_of_failure(place), _every_route_of(place.listener)):
+                failure = _Unserved(label_set, reason, count)
+                for scope in (*_scopes_of_failure(label_set), _every_route_of(label_set.listener)):
                     failed.setdefault(scope, []).append(failure)
             if each.refused:
                 with_refusals.append(each)
@@ -746,23 +747,27 @@ class OutageDetector:
         refused: _UnservedByScope = {}
         proofs = Counter[tuple[TrafficScope, str]]()
         for each in counts:
-            place = each.place
-            if place.backend and Reason.UNANSWERED.label in each.refused:
-                self._note_unanswered(place.node, place.listener, now)
+            label_set = each.label_set
+            if label_set.backend and Reason.UNANSWERED.label in each.refused:
+                self._note_unanswered(label_set.node, label_set.listener, now)
             for reason, count in each.refused.items():
                 is_conclusive = each.proofs or reason in NEVER_ROUTINE
-                if not is_conclusive and history.was_never_open(place):
+                if not is_conclusive and history.was_never_open(label_set):
                     continue
                 # Only scopes with a baseline are watched. These refusals matter even where nobody
                 # was served yet, so they get an empty baseline.
-                is_first_mismatch = reason in MISMATCHED and not history.scopes_of_refusal(place)
-                is_at_listener = not (place.route or place.pool or place.backend)
+                is_first_mismatch = reason in MISMATCHED and not history.scopes_of_refusal(
+                    label_set
+                )
+                is_at_listener = not (label_set.route or label_set.pool or label_set.backend)
                 needs_baseline = is_conclusive or is_first_mismatch or is_at_listener
                 if needs_baseline and len(history.baselines) < SCOPES_MAX:
-                    history.baselines.setdefault(place.service, _Baseline(now, steps=0))
-                proofs[place.service, reason] = max(proofs[place.service, reason], each.proofs)
-                refusal = _Unserved(place, reason, count)
-                for scope in history.scopes_of_refusal(place):
+                    history.baselines.setdefault(label_set.service, _Baseline(now, steps=0))
+                proofs[label_set.service, reason] = max(
+                    proofs[label_set.service, reason], each.proofs
+                )
+                refusal = _Unserved(label_set, reason, count)
+                for scope in history.scopes_of_refusal(label_set):
                     refused.setdefault(scope, []).append(refusal)
         for (service, reason), weight in proofs.items():
             history.add_proof(service, reason, weight, now)
@@ -803,12 +808,12 @@ class OutageDetector:
         quiet_s = now - episode.last
         if not episode.is_outage or episode.served_since or quiet_s < overdue_s:
             return False
-        places = _common(episode.places)
+        label_sets = _common(episode.places)
         if self._history.reloaded_at >= episode.last - LAG_S and quiet_s >= HOLD_S:
             # A reload may have removed the route, so that only its listener can show a repair.
-            scopes = [TrafficScope(listener=place.listener) for place in places]
+            scopes = [TrafficScope(listener=label_set.listener) for label_set in label_sets]
         else:
-            scopes = [place.whole_route for place in places]
+            scopes = [label_set.whole_route for label_set in label_sets]
         return all(self._history.is_served_after(scope, episode.last) for scope in scopes)
 
     def _delivers_again(self, episode: Episode, now: float) -> bool:
@@ -816,8 +821,9 @@ class OutageDetector:
         if now - episode.last < max(SUSPICION_S, OVERDUE_GAPS * episode.gap_s):
             return False
         return all(
-            self._delivered_at.get((place.node, place.listener), -math.inf) > episode.last + LAG_S
-            for place in _common(episode.places)
+            self._delivered_at.get((label_set.node, label_set.listener), -math.inf)
+            > episode.last + LAG_S
+            for label_set in _common(episode.places)
         )
 
     def forget_idle(self, now: float) -> None:
@@ -832,7 +838,7 @@ class OutageDetector:
             or (scope.route == EVERY_ROUTE and scope in self._failures.episodes)
         }
         self._delivered_at = {
-            place: at for place, at in self._delivered_at.items() if now - at < FORGET_S
+            label_set: at for label_set, at in self._delivered_at.items() if now - at < FORGET_S
         }
         self._partial.forget_unused_rates()
         self._history.forget_old_proofs(now)
@@ -904,10 +910,12 @@ class OutageDetector:
         for scope, *rate in packed.get("mixes", ()):
             self._partial.rates_before[TrafficScope(*scope)] = _RefusalRate(*rate)
         for name, episodes in self._episode_tables().items():
-            for scope, *plain, reasons, places in packed.get(name, ()):
+            for scope, *plain, reasons, label_sets in packed.get(name, ()):
                 episode = episodes[TrafficScope(*scope)] = Episode(*plain)
                 episode.reasons = dict(reasons)
-                episode.places = {TrafficScope(*place): weight for place, weight in places}
+                episode.places = {
+                    TrafficScope(*label_set): weight for label_set, weight in label_sets
+                }
 
     def habits(self) -> list[Any]:
         """Return how services and routes are usually served, for a process with another clock."""
@@ -965,14 +973,14 @@ def _locate(service: TrafficScope, failing: Sequence[tuple[TrafficScope, Episode
     similar = {scope: episode for scope, episode in failing if episode.share >= NEAR_RATIO * worst}
     widest = min(map(_narrowness, similar))
     chosen = {scope: each for scope, each in similar.items() if _narrowness(scope) == widest}
-    reasons, places = Counter[str](), Counter[TrafficScope]()
+    reasons, label_sets = Counter[str](), Counter[TrafficScope]()
     for episode in chosen.values():
         reasons.update(episode.reasons)
-        places.update(episode.places)
+        label_sets.update(episode.places)
     return Outage(
         service=service,
         scopes=tuple(sorted(chosen)),
-        places=_common(places),
+        label_sets=_common(label_sets),
         reasons=_common(dict(reasons.most_common())),
         failed=sum(episode.failed for episode in chosen.values()),
         served=sum(episode.served for episode in chosen.values()),
@@ -985,12 +993,14 @@ def _joined_by_listener(found: Sequence[Outage]) -> Iterator[Outage]:
     """Yield a listener's outage in place of its services' if most of its clients fail alike."""
     joined = set()
     for each in found:
-        # Only a scope wider than one service, such as `EVERY_ROUTE`, has places in several.
-        is_widespread = len({place.service for place in each.places}) >= WIDESPREAD
+        # Only a scope wider than one service, such as `EVERY_ROUTE`, has label sets in several.
+        is_widespread = len({label_set.service for label_set in each.label_sets}) >= WIDESPREAD
         if is_widespread and each.failed > each.served and not each.is_minor:
             joined.add((each.service.listener, each.reasons[0]))
             yield each
     for each in found:
-        is_joined = all((place.listener, each.reasons[0]) in joined for place in each.places)
+        is_joined = all(
+            (label_set.listener, each.reasons[0]) in joined for label_set in each.label_sets
+        )
         if each.service.route != EVERY_ROUTE and not is_joined:
             yield each

@@ -184,24 +184,26 @@ class ServedBefore:
         by_row, by_service = defaultdict(list), defaultdict(list)
         looping = _looping(sample for _, sample in samples)
         for listener, sample in samples:
-            place = TrafficScope("", listener, sample.route, sample.pool, sample.backend)
+            label_set = TrafficScope("", listener, sample.route, sample.pool, sample.backend)
             if sample.outcome == SERVED:
                 loops = (sample.pool, sample.address) in looping
-                remarks = self._judge_served(place, sample, loops=loops)
+                remarks = self._judge_served(label_set, sample, loops=loops)
             elif sample.outcome in REFUSALS:
-                remarks = self._judge_refused(place, sample, lies=sample.outcome in false_claims)
+                remarks = self._judge_refused(
+                    label_set, sample, lies=sample.outcome in false_claims
+                )
                 if Remark.STRANGER not in remarks and self._is_outlier(
-                    place, sample, sample.outcome
+                    label_set, sample, sample.outcome
                 ):
                     remarks = (Remark.STRANGER,)
                 elif sample.wants_image and sample.outcome in MISSING:
                     remarks += (Remark.IMAGE,)
             elif sample.outcome in PROVOKABLE:
-                remarks = (Remark.STRANGER,) * self._is_outlier(place, sample, sample.outcome)
+                remarks = (Remark.STRANGER,) * self._is_outlier(label_set, sample, sample.outcome)
             else:
                 continue
-            by_row[place, sample.outcome].append(remarks)
-            by_service[place.service, sample.outcome].append(remarks)
+            by_row[label_set, sample.outcome].append(remarks)
+            by_service[label_set.service, sample.outcome].append(remarks)
         self._latest = {key: it for key, it in self._latest.items() if now - it[0] < CARRY_S}
         self._latest |= {key: (now, each) for key, each in by_service.items()}
         return self._extrapolate(counts, by_row, false_claims)
@@ -215,34 +217,34 @@ class ServedBefore:
         """Divide the clients of each row evenly among the remarks of its samples."""
         found, now = Counter[RowKey](), self._now
         for key, count in counts.items():
-            place, outcome, rest = TrafficScope("", *key[:4]), key[4], count
+            label_set, outcome, rest = TrafficScope("", *key[:4]), key[4], count
             if outcome == Remark.BRIEF:
                 continue
-            _, of_service = self._latest.get((place.service, outcome), (now, []))
-            sampled = by_row.get((place, outcome), of_service)
+            _, of_service = self._latest.get((label_set.service, outcome), (now, []))
+            sampled = by_row.get((label_set, outcome), of_service)
             if outcome == SERVED:
-                _lru_entry(self._addresses, (place.listener, _ANY), None)
+                _lru_entry(self._addresses, (label_set.listener, _ANY), None)
                 brief = min(count, counts.get((*key[:4], Remark.BRIEF), 0))
-                if (brief or not sampled) and self._are_cut_short(place, count - brief, brief):
+                if (brief or not sampled) and self._are_cut_short(label_set, count - brief, brief):
                     found[*key[:4], f"{SERVED}:{Remark.BRIEF}"], rest = brief, count - brief
             sampled = sampled or [(Remark.STRANGER,) * (outcome in false_claims)]
             for index, remarks in enumerate(sampled):
                 found[*key[:4], ":".join((outcome, *remarks))] += (rest + index) // len(sampled)
         return +found
 
-    def _known_page(self, place: TrafficScope, checksum: int) -> _Page | None:
+    def _known_page(self, label_set: TrafficScope, checksum: int) -> _Page | None:
         """Return a page, unless it was never served, or has been worse for long."""
-        page = self._pages.get((place.listener, checksum))
-        settled_s = SETTLED_IN_OUTAGE_S if place.service in self._in_outage else SETTLED_S
+        page = self._pages.get((label_set.listener, checksum))
+        settled_s = SETTLED_IN_OUTAGE_S if label_set.service in self._in_outage else SETTLED_S
         if page and page.worse_since is not None and self._now - page.worse_since > settled_s:
-            del self._pages[place.listener, checksum]
-            self._symptoms.pop(place.service, None)
+            del self._pages[label_set.listener, checksum]
+            self._symptoms.pop(label_set.service, None)
             return None
-        return page and self._touch(place, checksum)
+        return page and self._touch(label_set, checksum)
 
-    def _touch(self, place: TrafficScope, checksum: int) -> _Page:
-        page = self._pages.setdefault((place.listener, checksum), _Page(pool=place.pool))
-        self._pages.move_to_end((place.listener, checksum))
+    def _touch(self, label_set: TrafficScope, checksum: int) -> _Page:
+        page = self._pages.setdefault((label_set.listener, checksum), _Page(pool=label_set.pool))
+        self._pages.move_to_end((label_set.listener, checksum))
         if len(self._pages) > REMEMBERED_MAX:
             self._drop_pages()
         return page
@@ -256,20 +258,20 @@ class ServedBefore:
         for key in sorted(ranks, key=ranks.__getitem__)[-DROPPED_AT_ONCE:]:
             del self._pages[key]
 
-    def _family(self, place: TrafficScope, sample: ClientSample) -> _Page | None:
-        family = self._known_page(place, sample.family)
+    def _family(self, label_set: TrafficScope, sample: ClientSample) -> _Page | None:
+        family = self._known_page(label_set, sample.family)
         return family if family and family.good >= FAMILY_MIN else None
 
-    def _are_cut_short(self, place: TrafficScope, long_lived: int, brief: int) -> bool:
+    def _are_cut_short(self, label_set: TrafficScope, long_lived: int, brief: int) -> bool:
         """Record how many connections lasted or were brief; return whether brief is unusual."""
-        checksum = crc32(f"{place.pool}/{place.route}".encode())
-        page = self._known_page(place, checksum) or self._touch(place, checksum)
+        checksum = crc32(f"{label_set.pool}/{label_set.route}".encode())
+        page = self._known_page(label_set, checksum) or self._touch(label_set, checksum)
         if long_lived:
             page.add_good(times=long_lived)
-        learns, times = place.service not in self._in_outage, max(1, min(long_lived, brief))
+        learns, times = label_set.service not in self._in_outage, max(1, min(long_lived, brief))
         return brief > 0 and page.add_symptom(Remark.BRIEF, self._now, learns=learns, times=times)
 
-    def _is_outlier(self, place: TrafficScope, sample: ClientSample, problem: str) -> bool:
+    def _is_outlier(self, label_set: TrafficScope, sample: ClientSample, problem: str) -> bool:
         """Return whether one odd client repeats a trouble that no other has; it counts once.
 
         An address may be many clients. So it is not a stranger if no other one was served, if it
@@ -279,87 +281,95 @@ class ServedBefore:
         """
         if not sample.page:
             return False
-        page = self._known_page(place, sample.page) or self._family(place, sample)
+        page = self._known_page(label_set, sample.page) or self._family(label_set, sample)
         known = sample.page if page and page.good else 0
-        listener_wide = self._pages.get((place.listener, _ANY))
+        listener_wide = self._pages.get((label_set.listener, _ANY))
         is_usual = known or (listener_wide and listener_wide.good >= NEW_PAGES_MIN)
-        if sample.is_crawler and not is_usual and place.service in self._users:
+        if sample.is_crawler and not is_usual and label_set.service in self._users:
             return True
-        key, fresh = (place.service, problem), _Streak(sample.address, self._now, known)
+        key, fresh = (label_set.service, problem), _Streak(sample.address, self._now, known)
         streak: _Streak = _lru_entry(self._streaks, key, fresh)
         streak.page = streak.page or known
         if streak.address != sample.address or known not in (0, streak.page):
             streak = self._streaks[key] = fresh
         return (
             streak.since < self._now
-            and any(each != sample.address for each in self._users.get(place.service, ()))
-            and not (is_usual and (place.listener, sample.address) in self._addresses)
+            and any(each != sample.address for each in self._users.get(label_set.service, ()))
+            and not (is_usual and (label_set.listener, sample.address) in self._addresses)
         )
 
-    def _judge_served(self, place: TrafficScope, sample: ClientSample, *, loops: bool) -> Remarks:
+    def _judge_served(
+        self, label_set: TrafficScope, sample: ClientSample, *, loops: bool
+    ) -> Remarks:
         """Learn from a served client; return remarks if its redirect or delay is unusual."""
-        own, took_s = self._known_page(place, sample.page), sample.took_ms / 1000
-        page = own or self._family(place, sample)
-        symptoms = _lru_entry(self._symptoms, place.service, set())
+        own, took_s = self._known_page(label_set, sample.page), sample.took_ms / 1000
+        page = own or self._family(label_set, sample)
+        symptoms = _lru_entry(self._symptoms, label_set.service, set())
         symptom = Remark.REDIRECTED if sample.redirects else None
         # A new page has no past, so it is judged like the latest page that has one.
         has_past = page.good if page else Remark.SLOW in symptoms
         if has_past and not symptom and is_slow(took_s, page.usual_s if page else 0.0):
             symptom = Remark.SLOW
-        self._touch(place, _ANY).add_good()
+        self._touch(label_set, _ANY).add_good()
         if page and page.good:
-            self._touch(place, _ANY).good = 0
+            self._touch(label_set, _ANY).good = 0
         if symptom is None:
             symptoms.clear()
-            self._touch(place, sample.page).add_good(took_s)
+            self._touch(label_set, sample.page).add_good(took_s)
             if own is None:
-                self._touch(place, sample.family).add_good(took_s)
-            _lru_entry(self._addresses, (place.listener, sample.address), None)
-            if len(users := _lru_entry(self._users, place.service, set())) <= 1:
+                self._touch(label_set, sample.family).add_good(took_s)
+            _lru_entry(self._addresses, (label_set.listener, sample.address), None)
+            if len(users := _lru_entry(self._users, label_set.service, set())) <= 1:
                 users.add(sample.address)
             if sample.query:
                 _lru_entry(self._queries, (sample.page, sample.query), None)
             return ()
         is_new = not page or (not page.good and page.symptoms.get(symptom, 0) < LOOP_MIN)
-        if loops and is_new and place.pool and place.service in self._users:
+        if loops and is_new and label_set.pool and label_set.service in self._users:
             symptoms.add(symptom)
         if page or symptom not in symptoms:
-            page = page or self._touch(place, sample.page)
-            if page.add_symptom(symptom, self._now, learns=place.service not in self._in_outage):
+            page = page or self._touch(label_set, sample.page)
+            if page.add_symptom(
+                symptom, self._now, learns=label_set.service not in self._in_outage
+            ):
                 symptoms.add(symptom)
         if symptom not in symptoms:
             return ()
-        if self._is_outlier(place, sample, symptom):
+        if self._is_outlier(label_set, sample, symptom):
             return (Remark.STRANGER,)
         if symptom is Remark.SLOW:
             return symptom, Remark.LOST
-        if self._count_affected(place, sample) >= CROWD_MIN:
+        if self._count_affected(label_set, sample) >= CROWD_MIN:
             return symptom, Remark.CROWD
         is_lost = (
-            loops or (page and page.good) or (place.listener, sample.address) in self._addresses
+            loops or (page and page.good) or (label_set.listener, sample.address) in self._addresses
         )
         return (symptom, Remark.LOST) if is_lost else (symptom,)
 
-    def _judge_refused(self, place: TrafficScope, sample: ClientSample, *, lies: bool) -> Remarks:
+    def _judge_refused(
+        self, label_set: TrafficScope, sample: ClientSample, *, lies: bool
+    ) -> Remarks:
         """Return the remarks on a refused client; `lies` means that it made a false claim."""
-        outcome, has_pages = sample.outcome, (place.listener, _ANY) in self._pages
-        page = self._known_page(place, sample.page) if sample.page else None
-        if sample.page and has_pages and not (page or self._family(place, sample)):
+        outcome, has_pages = sample.outcome, (label_set.listener, _ANY) in self._pages
+        page = self._known_page(label_set, sample.page) if sample.page else None
+        if sample.page and has_pages and not (page or self._family(label_set, sample)):
             # A backend has to answer even if it does not have the page.
             is_unanswered = outcome == Reason.GAVE_UP.label
-            are_all_new = self._touch(place, _ANY).good >= NEW_PAGES_MIN and outcome not in MISSING
+            are_all_new = (
+                self._touch(label_set, _ANY).good >= NEW_PAGES_MIN and outcome not in MISSING
+            )
             return () if is_unanswered or are_all_new else (Remark.STRANGER,)
         if outcome in MISSING and sample.query and (sample.page, sample.query) not in self._queries:
             page = None  # Like an id in the path, a value may name something that never existed.
         if page and page.worse_since is None:
             page.worse_since = self._now
-        affected = self._count_affected(place, sample)
-        has_served = (place.listener, _ANY) in self._addresses
+        affected = self._count_affected(label_set, sample)
+        has_served = (label_set.listener, _ANY) in self._addresses
         if outcome in ABOUT_CERTIFICATES and affected >= CERTIFICATE_CROWD_MIN:
             return (Remark.CROWD,)
         if affected >= CROWD_MIN and (page or not has_served):
             return (Remark.CROWD,)
-        is_regular = (place.listener, sample.address) in self._addresses
+        is_regular = (label_set.listener, sample.address) in self._addresses
         is_login_or_tls = not sample.page or outcome == Reason.LOGIN_REFUSED.label
         # Only requests show which addresses are served.
         is_lone_newcomer = has_pages and has_served and affected == 1 and not is_regular
@@ -368,9 +378,9 @@ class ServedBefore:
         is_lost = page and (outcome in MISSING or (is_regular and outcome not in LOGINS))
         return (Remark.LOST,) if is_lost else ()
 
-    def _count_affected(self, place: TrafficScope, sample: ClientSample) -> int:
+    def _count_affected(self, label_set: TrafficScope, sample: ClientSample) -> int:
         """Add a client; return how many addresses have lately had its outcome at the same page."""
-        affected = _lru_entry(self._affected, (place.listener, sample.outcome, sample.page), {})
+        affected = _lru_entry(self._affected, (label_set.listener, sample.outcome, sample.page), {})
         affected[sample.address] = self._now
         if len(affected) > CROWD_MIN:
             del affected[min(affected, key=affected.get)]

@@ -1,8 +1,8 @@
 """Feeds a node's counters to the outage detector, and picks the outages that this node reports.
 
 A 404 may come from a scanner, or from a release that has lost a page. To tell them apart, the node
-remembers what it has served before (the *past*), and keeps that in a file across restarts. A
-*place* is where clients are counted: a node, listener, route, pool and backend.
+remembers what it has served before (the *past*), and keeps that in a file across restarts. Clients
+are counted by label set: a node, listener, route, pool and backend.
 """
 
 import time
@@ -141,7 +141,7 @@ class OutageWatch:
         self._busy_s += STEP_S
         claim = Reason.OWN_CERT_EXPIRED.label
         is_false = any(key[4] == claim for key in grown) and self._are_certificates_valid()
-        failing = {at.service for each in self._detector.outages() for at in each.places}
+        failing = {at.service for each in self._detector.outages() for at in each.label_sets}
         return self._past.remarked(
             grown, fresh, now, in_outage=failing, false_claims=[claim] * is_false
         )
@@ -165,20 +165,20 @@ class OutageWatch:
         return [
             outage._replace(since=outage.since + ahead_s)
             for outage in self._detector.outages()
-            if any(self._can_recur(outage, place) for place in outage.places)
+            if any(self._can_recur(outage, label_set) for label_set in outage.label_sets)
         ]
 
-    def _can_recur(self, outage: Outage, place: TrafficScope) -> bool:
-        """Return False if `place` is another node's, or is known to be repaired or removed."""
+    def _can_recur(self, outage: Outage, label_set: TrafficScope) -> bool:
+        """Return False if `label_set` is another node's, or is known to be repaired or removed."""
         listeners = (each.name for each in self._serving.plane.settings.listeners)
-        if place.node != self._mesh.name or place.listener not in (
+        if label_set.node != self._mesh.name or label_set.listener not in (
             REDIS_PORT,
             NAME_SERVER,
             *listeners,
         ):
             return False
-        if (pool := self._serving.plane.pools.get(PoolName(place.pool))) is None:
-            return not place.pool
+        if (pool := self._serving.plane.pools.get(PoolName(label_set.pool))) is None:
+            return not label_set.pool
         if outage.reasons[0] in WITHOUT_BACKEND:
             return not any(
                 backend.accepts_new and backend.state_since > outage.last
@@ -186,12 +186,12 @@ class OutageWatch:
             )
         return True
 
-    def tls_files(self, place: TrafficScope) -> set[Path]:
-        """Return the files for TLS of the pool at `place`, or else of its listener."""
+    def tls_files(self, label_set: TrafficScope) -> set[Path]:
+        """Return the files for TLS of the pool at `label_set`, or else of its listener."""
         settings = self._reloader.settings
-        if (pool := settings.pools.get(PoolName(place.pool))) is not None:
+        if (pool := settings.pools.get(PoolName(label_set.pool))) is not None:
             return set(_files_in(pool.tls))
-        own = (each.tls for each in settings.listeners if each.name == place.listener)
+        own = (each.tls for each in settings.listeners if each.name == label_set.listener)
         return set(_files_in(tuple(own)))
 
 

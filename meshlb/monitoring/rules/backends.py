@@ -60,7 +60,7 @@ def with_grace(incidents: Iterable[Finding], evidence: Evidence) -> Iterator[Fin
     """Downgrade recent `PASSING` errors to warnings, unless their pool's clients are failing."""
     grace_s = min(GRACE_S, evidence.status.uptime_s - FIRST_CHECKS_S)
     failing = {
-        at.pool for outage in evidence.outages if not outage.is_minor for at in outage.places
+        at.pool for outage in evidence.outages if not outage.is_minor for at in outage.label_sets
     }
     for each in incidents:
         may_pass = (

@@ -37,18 +37,18 @@ def is_failure(outcome: str) -> bool:
     return (reason := Reason.find(outcome)) is not None and reason.blame is Blame.SERVICE
 
 
-def counts_of(place: TrafficScope, outcome: str, clients: int) -> ClientCounts:
+def counts_of(label_set: TrafficScope, outcome: str, clients: int) -> ClientCounts:
     """Classify `clients` with this outcome as served, failed or refused, for the detector."""
     label, *remarks = outcome.split(":")
     if Remark.STRANGER in remarks:
-        return ClientCounts(place, 0, {}, {})
+        return ClientCounts(label_set, 0, {}, {})
     proofs = STEPS_MIN if Remark.CROWD in remarks else int(Remark.LOST in remarks)
     if Remark.IMAGE in remarks:
-        return ClientCounts(place, 0, {}, {Remark.IMAGE.value: clients}, proofs)
+        return ClientCounts(label_set, 0, {}, {Remark.IMAGE.value: clients}, proofs)
     if label == SERVED and remarks and remarks[0] in SYMPTOMS:
-        return ClientCounts(place, 0, {}, {remarks[0]: clients}, proofs)
+        return ClientCounts(label_set, 0, {}, {remarks[0]: clients}, proofs)
     return ClientCounts(
-        place,
+        label_set,
         served=clients if label == SERVED else 0,
         failed={label: clients} if is_failure(label) else {},
         refused={label: clients} if label in REFUSALS else {},

@@ -71,7 +71,7 @@ class Evidence(NamedTuple):
     trust: Sequence["TrustWarning"] = ()
     """The warnings about CAs, revocation lists, tokens and backends' certificates."""
     outages: Sequence[Outage] = ()
-    tls_files: Callable[[TrafficScope], Iterable[object]] = lambda place: ()
+    tls_files: Callable[[TrafficScope], Iterable[object]] = lambda label_set: ()
     """Returns the certificates, CAs and revocation lists of a failing pool or listener."""
     changes: Sequence[RecentChange] = ()
     """The recent reloads, upgrades and overrides, oldest first."""

@@ -51,7 +51,7 @@ def of_outages(evidence: Evidence, others: Sequence[Finding]) -> Iterator[Findin
     """Yield a finding for each outage, with those of the `others` that may explain it."""
     for outage in evidence.outages[:OUTAGES_MAX]:
         reasons = "; ".join(map(describe, outage.reasons[:NAMES_SHOWN]))
-        common, scope = _common_place(outage), outage.scopes[0]
+        common, scope = _common_labels(outage), outage.scopes[0]
         causes = [each.sentence for each in others if _explains(each, outage, evidence)]
         where = f"; listener {common.listener}" if common.listener and not scope.listener else ""
         where += f"; backend {common.backend}" if common.backend and not scope.backend else ""
@@ -66,7 +66,9 @@ def of_outages(evidence: Evidence, others: Sequence[Finding]) -> Iterator[Findin
             since=iso_time(outage.since),
         )._replace(
             about={part: name for part, name in common._asdict().items() if name},
-            backends=tuple(sorted({(it.pool, it.backend) for it in outage.places if it.backend})),
+            backends=tuple(
+                sorted({(it.pool, it.backend) for it in outage.label_sets if it.backend})
+            ),
             causes=(*causes[:NAMES_SHOWN], *_latest_change(evidence, outage)),
         )
 
@@ -87,9 +89,11 @@ def _subject(scopes: Sequence[TrafficScope]) -> str:
     return " at ".join(filter(None, (" of ".join(filter(None, group)) for group in groups)))
 
 
-def _common_place(outage: Outage) -> TrafficScope:
+def _common_labels(outage: Outage) -> TrafficScope:
     """Return the listener, route, pool and backend, where all failures have the same one."""
-    common = (names[0] if len({*names}) == 1 else "" for names in zip(*outage.places, strict=True))
+    common = (
+        names[0] if len({*names}) == 1 else "" for names in zip(*outage.label_sets, strict=True)
+    )
     return TrafficScope(*common)._replace(node="")
 
 
@@ -97,13 +101,13 @@ def _explains(finding: Finding, outage: Outage, evidence: Evidence) -> bool:
     if finding.kind in ("redundancy", "limits_near"):  # These have done no harm yet.
         return False
     if pool := finding.about.get("pool"):
-        return any(place.pool == pool for place in outage.places)
+        return any(label_set.pool == pool for label_set in outage.label_sets)
     if listener := finding.about.get("listener"):
-        return any(place.listener == listener for place in outage.places)
+        return any(label_set.listener == listener for label_set in outage.label_sets)
     reasons = map(Reason.find, outage.reasons[:NAMES_SHOWN])
     if finding.severity != ERROR or EXPLAINS.get(finding.kind, set()).isdisjoint(reasons):
         return False
-    files = (str(file) for place in outage.places for file in evidence.tls_files(place))
+    files = (str(file) for label_set in outage.label_sets for file in evidence.tls_files(label_set))
     return finding.kind != "certificates" or finding.about.get("file", "") in files
 
 
@@ -111,14 +115,17 @@ def _touches(difference: str, outage: Outage) -> bool:
     """Return whether a line of a reload's `changes` is about a listener or pool that fails."""
     table = difference.partition(".")[0]
     if table in ("listener", "pool"):
-        names = (place.pool if table == "pool" else place.listener for place in outage.places)
+        names = (
+            label_set.pool if table == "pool" else label_set.listener
+            for label_set in outage.label_sets
+        )
         return any(re.match(rf'{table}\."?{re.escape(name)}"?[.:]', difference) for name in names)
     return f"[{table}]" == outage.service.listener
 
 
 def _latest_change(evidence: Evidence, outage: Outage) -> Iterator[str]:
     earliest, latest = iso_time(outage.since - CHANGE_BEFORE_S), iso_time(outage.since)
-    pools = {place.pool for place in outage.places}
+    pools = {label_set.pool for label_set in outage.label_sets}
     for change in reversed(evidence.changes):
         text = change.text
         if isinstance(change.differences, list | tuple):

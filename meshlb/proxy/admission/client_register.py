@@ -202,10 +202,10 @@ class ListenerClients:
         """Note that a tunnel of this listener has begun, or has come from another process."""
         self.tunnels_open += 1
 
-    def tunnel_judged(self, reason: Reason, place: str, times: int = 1, *, is_brief: bool) -> None:
+    def tunnel_judged(self, reason: Reason, labels: str, times: int = 1, *, is_brief: bool) -> None:
         """Count the outcome of some tunnels."""
-        self._counters.count(reason, place, times=times)
-        if is_brief and (key := f"{reason.label}/{place}") in self._counters.outcomes:
+        self._counters.count(reason, labels, times=times)
+        if is_brief and (key := f"{reason.label}/{labels}") in self._counters.outcomes:
             self._counters.brief_tunnels[key] += times
 
     def count_bytes(self, backend: Backend, up_bytes: int, down_bytes: int) -> None:

@@ -35,7 +35,7 @@ from meshlb.proxy.decision_cache.invalidation import DecisionCache
 from meshlb.proxy.logs.access_log import AccessLogs
 from meshlb.proxy.logs.connection_log import opening_request, protocol_after
 from meshlb.proxy.logs.failure_log import FailureLog
-from meshlb.proxy.logs.request_counts import place_of
+from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.proxy.route_parts.place import host_of
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
@@ -265,7 +265,7 @@ class ListenerContext:
             is_websocket=is_websocket,
             host=self.clients,
             seen=CLIENT_SENT * has_sent | BACKEND_SENT * has_answered,
-            place="" if is_forward and not is_websocket else place_of(pool, backend, route),
+            labels="" if is_forward and not is_websocket else labels_of(pool, backend, route),
             admission=admission,
             tally=None if line is None else TunnelTally(line, self.recorder.connections.write),
             needs_object=carrier is not None or not self.may_leave_to_c(asked_at),

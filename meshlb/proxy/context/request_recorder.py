@@ -22,7 +22,7 @@ from meshlb.proxy.logs.access_line import FORMS
 from meshlb.proxy.logs.access_log import AccessLog, AccessLogs
 from meshlb.proxy.logs.connection_log import ConnectionLog
 from meshlb.proxy.logs.failure_log import FailureLog
-from meshlb.proxy.logs.request_counts import RequestCounts, place_of
+from meshlb.proxy.logs.request_counts import RequestCounts, labels_of
 from meshlb.proxy.plans.steps import Count
 from meshlb.proxy.route_parts.own_answer import OwnAnswer
 from meshlb.proxy.routing.route import Route
@@ -175,8 +175,8 @@ class RequestRecorder:
             if not times:
                 continue
             self.requests.add_answers(route.pool, status, body_bytes * self.measures_answers, times)
-            place = place_of(route.pool, None, route.name)
-            self._listener_counters.count(reason_of_answer(route, status), place, times)
+            labels = labels_of(route.pool, None, route.name)
+            self._listener_counters.count(reason_of_answer(route, status), labels, times)
             if tally.refusal is not None:
                 self._listener_counters.beyond_limits[f"{tally.refusal.limit} {route.name}"] += (
                     times

@@ -23,7 +23,7 @@ from meshlb.proxy.filters.tracing import caller_of
 from meshlb.proxy.logs import reasons
 from meshlb.proxy.logs.access_line import CLIENT_CLOSED_REQUEST, PROTOCOLS, AccessLine, PinResult
 from meshlb.proxy.logs.connection_log import line_after
-from meshlb.proxy.logs.request_counts import CANDIDATES_MAX, Latest, place_of
+from meshlb.proxy.logs.request_counts import CANDIDATES_MAX, Latest, labels_of
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.outcome import BackendOutcome
 from meshlb.upstream.pool import FILES
@@ -118,7 +118,7 @@ def _count(state: RequestState, outcome: Reason, backend: Backend | None) -> Non
     pool = state.route.pool
     if backend is None and pool is not None:
         backend = pool.backends.get(BackendName(state.failed_backend))
-    labels = place_of(pool, backend, state.route.name)
+    labels = labels_of(pool, backend, state.route.name)
     state.context.listener_counters.count(state.counted_as(outcome), labels)
 
 

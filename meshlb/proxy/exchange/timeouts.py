@@ -25,7 +25,7 @@ from meshlb.proxy.exchange.request_state import (
     AWAITING_UPLOAD,
     DECIDING,
 )
-from meshlb.proxy.logs.request_counts import place_of
+from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.proxy.routing.route import Route
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
 from meshlb.upstream.connections.http1 import Upstream
@@ -172,7 +172,7 @@ def count_silence(
     """Count an exchange in the C code whose backend has sent nothing for `SILENT_S`."""
     if not (is_answering and expects_stream(context.heads.parser.parse(head))):
         reason = Reason.BODY_STALLED if is_answering else Reason.STILL_WAITING
-        context.listener_counters.count(reason, place_of(route.pool, session.backend, route.name))
+        context.listener_counters.count(reason, labels_of(route.pool, session.backend, route.name))
 
 
 def plan_check(exchange: TimedExchange, now: float) -> None:

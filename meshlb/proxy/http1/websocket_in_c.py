@@ -16,7 +16,7 @@ from meshlb.proxy.admission.client_guards import Admission
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.request_state import RequestState
-from meshlb.proxy.logs.request_counts import place_of
+from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.proxy.routing.route import Route
 from meshlb.tunnel.owned_tunnels import TunnelHistory, TunnelPlan
 from meshlb.tunnel.tally import TunnelTally
@@ -80,9 +80,9 @@ class WebSocketPlan(TunnelPlan):
     ) -> None:
         pool, tunnels = route.pool, context.clients.tunnels
         assert pool is not None
-        idle_s, place = context.tunnel_idle_s(pool), place_of(pool, backend, route.name)
+        idle_s, labels = context.tunnel_idle_s(pool), labels_of(pool, backend, route.name)
         terms = tunnels.terms_of(
-            backend.configured_backend, ttl_s, idle_s, True, context.clients, place, rule
+            backend.configured_backend, ttl_s, idle_s, True, context.clients, labels, rule
         )
         super().__init__(tunnels.owned, terms, backend, context.recorder.access_log is not None)
         self._context, self._pool_name = context, pool.name

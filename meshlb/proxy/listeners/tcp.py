@@ -31,7 +31,7 @@ from meshlb.proxy.admission.client_guards import Guards, admission_of
 from meshlb.proxy.listeners.handshakes import ServerNameResult
 from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once, route_to
 from meshlb.proxy.listeners.tcp_plan import ConnectAttempt, FailedAttempt, TcpPlan
-from meshlb.proxy.logs.request_counts import place_of
+from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.reuse import release
@@ -294,8 +294,8 @@ class TcpClient(ReactorStream):
             else:
                 has_waited = self._reactor.now - self._asked_at >= WAITED_S
                 reason = self._failure or (Reason.GAVE_UP if has_waited else Reason.CLIENT_LEFT)
-                place = place_of(self._pool, self._failed[-1] if self._failed else None)
-                self._context.listener_counters.count(reason, place)
+                labels = labels_of(self._pool, self._failed[-1] if self._failed else None)
+                self._context.listener_counters.count(reason, labels)
                 if (line := self._line(None, None)) is not None:
                     ended_by = self._ended_by if self._failure is None else EndedBy.NODE
                     error = Cause.ABORTED if self._ended_by is EndedBy.NODE else None

@@ -24,7 +24,7 @@ from meshlb.net.stream import SocketChannel
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.client_guards import Admission
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.logs.request_counts import place_of
+from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.records import dataclass
 from meshlb.tunnel.owned_tunnels import BareSocket, TunnelHistory, TunnelPlan, socket_of
 from meshlb.tunnel.tally import TunnelTally
@@ -82,9 +82,9 @@ class TcpTunnelPlan(TunnelPlan):
         self._context, self._pool, self._retry = context, pool, tcp.retry
         self._expects_proxy_header = context.settings.proxy_protocol
         tunnels = context.clients.tunnels
-        idle_s, place = context.settings.timeouts.tunnel_idle_s, place_of(pool, backend)
+        idle_s, labels = context.settings.timeouts.tunnel_idle_s, labels_of(pool, backend)
         terms = tunnels.terms_of(
-            backend.configured_backend, ttl_s, idle_s, False, context.clients, place, rule
+            backend.configured_backend, ttl_s, idle_s, False, context.clients, labels, rule
         )
         super().__init__(tunnels.owned, terms, backend, context.recorder.connections.is_on)
         self.connect_s = pool.settings.connect_timeout_s / 2  # Python's attempt has the rest.

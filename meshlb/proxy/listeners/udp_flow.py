@@ -68,7 +68,7 @@ from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once, route_
 from meshlb.proxy.listeners.udp_backlog import UNPACED_MAX, Backlog, BacklogBuffer, BacklogPacer
 from meshlb.proxy.listeners.udp_ports import FlowPorts
 from meshlb.proxy.listeners.udp_transparency import TransparentSender
-from meshlb.proxy.logs.request_counts import place_of
+from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.tunnel.backend_closing import IsLeaving
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
@@ -236,7 +236,7 @@ class UdpFlow:
         "_latest",
         "_listener",
         "_outcome_of_wait",
-        "_place",
+        "_labels",
         "_pool",
         "_received",
         "_received_bytes",
@@ -273,7 +273,7 @@ class UdpFlow:
         self._decision: Decision[Backend] = Decision(None)
         self._backend: Backend | None = None
         self._deciding = False
-        self._place = AT_LISTENER
+        self._labels = AT_LISTENER
         self._asked_at = 0.0  # When the oldest unanswered datagram came; 0: there is none.
         self._served_at = -math.inf
         self._dispatch: Dispatch[Pool, Backend] | None = None
@@ -324,7 +324,7 @@ class UdpFlow:
     def _count(self, reason: Reason) -> None:
         """Count `reason` as the outcome of the datagrams since the previous outcome."""
         self._asked_at = 0.0
-        self._listener.listener_counters.count(reason, self._place)
+        self._listener.listener_counters.count(reason, self._labels)
 
     def _count_bytes(self) -> None:
         """Add the bytes since the last call to those of the backend."""
@@ -537,7 +537,7 @@ class UdpFlow:
                 self._count(Reason.PORT_UNREACHABLE)
             self.close(EndedBy.BACKEND, Reason.PORT_UNREACHABLE)
         else:
-            self._place = place_of(self._pool, None)
+            self._labels = labels_of(self._pool, None)
             self._count(reason)
             self.close(EndedBy.NODE, reason)
 
@@ -582,7 +582,7 @@ class UdpFlow:
             return
         self._deciding = False
         self._sock, self._backend = sock, backend
-        self._place = place_of(self._pool, backend)
+        self._labels = labels_of(self._pool, backend)
         backend.enter()
         self._listener.reactor.catch_up()
         self._listener.reactor.register(sock.fileno(), self._on_replies, READ)
@@ -839,7 +839,7 @@ class UdpFlow:
         if state.fd >= 0:
             kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
             self._sock = socket.socket(type=kind, proto=0, fileno=state.fd)
-        self._place = place_of(pool, backend)
+        self._labels = labels_of(pool, backend)
         self._decision = copy(state.decision)  # Other flows may share it.
         self._latest = None if state.latest is None else bytearray(state.latest)
         self._began_at, self.progress_at = state.began_at, state.progress_at

@@ -39,7 +39,7 @@ from meshlb.proxy.listeners.udp_flow import (
     may_leave_stand_in,
 )
 from meshlb.proxy.listeners.udp_ports import FlowLimit, FlowOwner, FlowPorts
-from meshlb.proxy.logs.request_counts import place_of
+from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 
@@ -129,7 +129,7 @@ class FlowPlan:
             self.backend.udp_port.answered_at = context.reactor.now
         for reason, times in (Reason.SERVED, self.served), (Reason.UNANSWERED, self.unanswered):
             if times:
-                context.listener_counters.count(reason, place_of(self.pool, self.backend), times)
+                context.listener_counters.count(reason, labels_of(self.pool, self.backend), times)
         self.received_bytes = self.sent_bytes = self.served = self.unanswered = 0
 
 

@@ -226,7 +226,7 @@ def still_there(named: Mapping[str, T], pools: Mapping[PoolName, Pool]) -> dict[
     return {at: each for at, each in named.items() if find_counted(at, pools) is not None}
 
 
-def place_of(pool: Pool | None, backend: Backend | None, route: str = "") -> str:
+def labels_of(pool: Pool | None, backend: Backend | None, route: str = "") -> str:
     """Return the label "pool/backend/route" for `ListenerCounters.count`; parts may be empty."""
     return f"{name_of(pool, backend if pool else None)}/{route}"
 

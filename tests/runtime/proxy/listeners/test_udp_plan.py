@@ -176,7 +176,7 @@ async def test_a_spare_socket_gets_a_new_port_and_no_late_reply(unhurried, bind,
 
 
 @pytest.mark.plants_bug
-@pytest.mark.parametrize("broken", ["udp_plan.UdpPlan.adopt", "udp_flow.place_of"])
+@pytest.mark.parametrize("broken", ["udp_plan.UdpPlan.adopt", "udp_flow.labels_of"])
 async def test_a_flow_that_python_fails_to_take_over_leaves_nothing_behind(monkeypatch, broken):
     async with running(is_probed=False) as rig:
         client = rig.client()

@@ -8,7 +8,7 @@ import pytest
 
 from meshlb.core.monitoring.outages import (
     FORGET_S,
-    PLACES_MAX,
+    LABEL_SETS_MAX,
     SCOPES_MAX,
     ClientCounts,
     OutageDetector,
@@ -20,16 +20,16 @@ DOOR = TrafficScope("n1", "web")
 Clients = Callable[[int], Iterable[ClientCounts]]
 
 
-def served(count: int = 1, place: TrafficScope = APP) -> ClientCounts:
-    return ClientCounts(place, count, {}, {})
+def served(count: int = 1, label_set: TrafficScope = APP) -> ClientCounts:
+    return ClientCounts(label_set, count, {}, {})
 
 
-def failed(count: int = 1, place: TrafficScope = APP, reason: str = "5xx") -> ClientCounts:
-    return ClientCounts(place, 0, {reason: count}, {})
+def failed(count: int = 1, label_set: TrafficScope = APP, reason: str = "5xx") -> ClientCounts:
+    return ClientCounts(label_set, 0, {reason: count}, {})
 
 
-def refused(count: int = 1, place: TrafficScope = APP, reason: str = "404") -> ClientCounts:
-    return ClientCounts(place, 0, {}, {reason: count})
+def refused(count: int = 1, label_set: TrafficScope = APP, reason: str = "404") -> ClientCounts:
+    return ClientCounts(label_set, 0, {}, {reason: count})
 
 
 def every(period_s: int, *counts: ClientCounts) -> Clients:
@@ -177,7 +177,7 @@ def test_many_pools_that_fail_alike_are_one_outage_of_their_listener() -> None:
     scene = ClockedDetector()
     scene.run(10, every(1, *(failed(1, APP._replace(pool=f"p{n}")) for n in range(100))))
     (outage,) = scene.detector.outages()
-    assert (outage.service.listener, len(outage.places)) == ("web", PLACES_MAX)
+    assert (outage.service.listener, len(outage.label_sets)) == ("web", LABEL_SETS_MAX)
 
 
 def test_another_process_continues_an_outage() -> None:
@@ -190,8 +190,8 @@ def test_another_process_continues_an_outage() -> None:
 
 def test_scopes_are_bounded_and_forgotten() -> None:
     detector = OutageDetector()
-    places = (TrafficScope("n1", str(n), "/", str(n), "s1") for n in range(SCOPES_MAX // 8))
-    detector.step((served(1, place) for place in places), 0)
+    label_sets = (TrafficScope("n1", str(n), "/", str(n), "s1") for n in range(SCOPES_MAX // 8))
+    detector.step((served(1, label_set) for label_set in label_sets), 0)
     assert len(detector.pack()["habits"]) == SCOPES_MAX
     detector.forget_idle(FORGET_S)
     assert not detector.pack()["habits"]
@@ -228,17 +228,19 @@ def test_a_steady_client_that_hangs_is_an_outage_unless_waiting_is_usual() -> No
         assert scene.run(40)[6:] == [outages] * 14
 
 
-@pytest.mark.parametrize(("place", "reason"), [(DOOR, "proxy_header"), (APP, "closed_unanswered")])
-def test_steady_clients_of_which_none_was_ever_served_are_a_warning(place, reason) -> None:
-    assert not any(ClockedDetector().run(3_000, every(60, refused(30, place, reason))))
+@pytest.mark.parametrize(
+    ("label_set", "reason"), [(DOOR, "proxy_header"), (APP, "closed_unanswered")]
+)
+def test_steady_clients_of_which_none_was_ever_served_are_a_warning(label_set, reason) -> None:
+    assert not any(ClockedDetector().run(3_000, every(60, refused(30, label_set, reason))))
     scene = ClockedDetector()
-    scene.run(20, every(1, refused(1, place, reason)))
+    scene.run(20, every(1, refused(1, label_set, reason)))
     assert [each.is_minor for each in scene.detector.outages()] == [True]
     assert scene.run(2, USERS) == [0]
     restarted = ClockedDetector()
     restarted.detector.resume(scene.detector.habits(), 0)
     restarted.run(1_200)
-    restarted.run(20, every(1, refused(1, place, reason)))
+    restarted.run(20, every(1, refused(1, label_set, reason)))
     assert [each.is_minor for each in restarted.detector.outages()] == [True]
 
 
