@@ -7,7 +7,7 @@ changes, and has the connections closed that are *apart*: at another backend tha
 `shared`, it only counts them.
 
 It also keeps the pins of these rooms alive, and claims a pin again that has expired in spite of
-that, as after a long stall. A *place* is a room together with the backend that its connections use.
+that, as after a long stall.
 
 Decision: docs/adr/0087-connections-follow-a-shared-pin.md.
 """
@@ -31,7 +31,7 @@ from meshlb.node.room_waits import RoomWaits
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.store import LmdbPins
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
-from meshlb.tunnel.room_register import ROWS_MAX, RoomPlace, RoomReport
+from meshlb.tunnel.room_register import ROWS_MAX, RoomBackend, RoomReport
 from meshlb.upstream.pool import Among
 from meshlb.wire.messages import Rank
 
@@ -52,12 +52,12 @@ log = structlog.get_logger()
 class RoomProcess(Protocol):
     """This process, a worker or an earlier process."""
 
-    def close_rooms(self, places: Sequence[RoomPlace]) -> None:
+    def close_rooms(self, room_backends: Sequence[RoomBackend]) -> None:
         """Close its connections of these rooms and backends; a lost command is repeated."""
 
 
-_Room: TypeAlias = dict[tuple[RoomProcess, RoomPlace], int]
-"""The number of connections that each process has at each place."""
+_Room: TypeAlias = dict[tuple[RoomProcess, RoomBackend], int]
+"""The number of connections that each process has at each room backend."""
 
 
 class Rooms:
@@ -68,7 +68,7 @@ class Rooms:
         self._plane, self._register = plane, plane.tunnels.rooms
         self._rooms: dict[SessionKey, _Room] = {}
         self.waits = RoomWaits(plane)
-        self._writing: set[tuple[RoomProcess, RoomPlace]] = set()
+        self._writing: set[tuple[RoomProcess, RoomBackend]] = set()
         self._apart: dict[SessionKey, _Room] = {}
         self._due: set[SessionKey] = set()
         self._unsettled: set[SessionKey] = set()
@@ -91,8 +91,8 @@ class Rooms:
     def connections_of(self, key: SessionKey) -> Counter[BackendName]:
         """Return how many connections of a room are at each backend."""
         found = Counter[BackendName]()
-        for (_, place), count in self._rooms.get(key, {}).items():
-            found[place.backend] += count
+        for (_, room_backend), count in self._rooms.get(key, {}).items():
+            found[room_backend.backend] += count
         return found
 
     def writing_at(self, backends: Collection[BackendId]) -> set[int]:
@@ -103,8 +103,8 @@ class Rooms:
         """Return how many connections are apart from their pins, for each pool and rule."""
         found = Counter[tuple[PoolName, str]]()
         for room in self._apart.values():
-            for (_, place), count in room.items():
-                found[place.pool, place.rule] += count
+            for (_, room_backend), count in room.items():
+                found[room_backend.pool, room_backend.rule] += count
         find_rule = self._register.find_rule
         return [(of[0], rule, count) for of, count in found.items() if (rule := find_rule(*of))]
 
@@ -116,28 +116,35 @@ class Rooms:
         Raises:
             ValueError: the report is malformed.
         """
-        if not all(n >= 0 and 0 < place.ttl_s <= LIFETIME_S_MAX for place, n in report.rows):
+        if not all(
+            n >= 0 and 0 < room_backend.ttl_s <= LIFETIME_S_MAX for room_backend, n in report.rows
+        ):
             raise ValueError("a number in the report of rooms is out of range")
         known = self._rooms.values() if report.is_first else ()
-        gone = [(place, 0) for room in known for holder, place in room if holder is process]
-        for place, count in (*gone, *report.rows):
-            room = self._rooms.setdefault(place.key, {})
-            room[process, place] = count
-            self._writing.discard((process, place))
+        gone = [
+            (room_backend, 0)
+            for room in known
+            for holder, room_backend in room
+            if holder is process
+        ]
+        for room_backend, count in (*gone, *report.rows):
+            room = self._rooms.setdefault(room_backend.key, {})
+            room[process, room_backend] = count
+            self._writing.discard((process, room_backend))
             if not count:
-                del room[process, place]
+                del room[process, room_backend]
             if not room:
-                del self._rooms[place.key]
-                self._void.pop(place.key, None)
-            self._due.add(place.key)
+                del self._rooms[room_backend.key]
+                self._void.pop(room_backend.key, None)
+            self._due.add(room_backend.key)
             self._wake()
-        self._writing.update((process, place) for place in report.writing)
+        self._writing.update((process, room_backend) for room_backend in report.writing)
 
     def review_all(self, among: Among = None) -> None:
         """Review all rooms soon, or those of some pools."""
         self._due.update(self._apart)
         for key, room in self._rooms.items():
-            if among is None or any(place.pool in among for _, place in room):
+            if among is None or any(room_backend.pool in among for _, room_backend in room):
                 self._due.add(key)
                 self._wake()
 
@@ -193,7 +200,7 @@ class Rooms:
             self._repeat_at = math.inf
 
     def _review_some(self, keys: Sequence[SessionKey]) -> None:
-        orders: dict[RoomProcess, list[RoomPlace]] = {}
+        orders: dict[RoomProcess, list[RoomBackend]] = {}
         for key in keys:
             self._apart.pop(key, None)
             with Contained("rooms") as review:
@@ -202,27 +209,36 @@ class Rooms:
                 self._repeat(key)
             elif apart:
                 self._apart[key] = apart
-                for process, place in apart:
-                    if self._register.is_shared(place.pool, place.rule):
-                        orders.setdefault(process, []).append(place)
+                for process, room_backend in apart:
+                    if self._register.is_shared(room_backend.pool, room_backend.rule):
+                        orders.setdefault(process, []).append(room_backend)
                         self._repeat(key)
-                        self._log_closing(place)
-        for process, places in orders.items():
-            for start in range(0, len(places), ROWS_MAX):
-                process.close_rooms(places[start : start + ROWS_MAX])
+                        self._log_closing(room_backend)
+        for process, room_backends in orders.items():
+            for start in range(0, len(room_backends), ROWS_MAX):
+                process.close_rooms(room_backends[start : start + ROWS_MAX])
 
     def _review(self, key: SessionKey, room: _Room) -> _Room:
         """Keep the pin of a room alive, and return the connections that are apart from it."""
-        table, (_, place) = self._plane.table, max(room, key=room.__getitem__)
-        self._plane.tunnels.renew_pins(key, place.ttl_s)
-        self._renew_at = min(self._renew_at, trio.current_time() + place.ttl_s / RENEWALS_PER_TTL)
+        table, (_, room_backend) = self._plane.table, max(room, key=room.__getitem__)
+        self._plane.tunnels.renew_pins(key, room_backend.ttl_s)
+        self._renew_at = min(
+            self._renew_at, trio.current_time() + room_backend.ttl_s / RENEWALS_PER_TTL
+        )
         pin, stored = table.look_up(key, table.now()), self._stored(key)
-        rule = self._register.find_rule(place.pool, place.rule)
+        rule = self._register.find_rule(room_backend.pool, room_backend.rule)
         if pin is None and rule is not None and rule.is_shared:
             if stored is not None and stored.is_tombstone:
                 return dict(room)
             self._claim_again(
-                Proposal(key, place.pool, place.backend, rule.kind.recorded_as, rule.ttl_s, None)
+                Proposal(
+                    key,
+                    room_backend.pool,
+                    room_backend.backend,
+                    rule.kind.recorded_as,
+                    rule.ttl_s,
+                    None,
+                )
             )
         elif pin is not None and pin.rank is Rank.PROVISIONAL and pin != stored:
             self._repeat(key)  # A local pin ends without a change in the store.
@@ -241,35 +257,44 @@ class Rooms:
     def _end_claim(self, key: SessionKey, answer: Pin | NoQuorumError) -> None:
         self._claiming.discard(key)
 
-    def _is_apart(self, place: RoomPlace, pin: Pin | None) -> bool:
+    def _is_apart(self, room_backend: RoomBackend, pin: Pin | None) -> bool:
         """Return whether a client that joined the room now might get to another server."""
-        if place.key in self._void or self._register.find_rule(place.pool, place.rule) is None:
-            return self._register.is_shared(place.pool, place.rule)  # It may get another key.
+        if (
+            room_backend.key in self._void
+            or self._register.find_rule(room_backend.pool, room_backend.rule) is None
+        ):
+            return self._register.is_shared(
+                room_backend.pool, room_backend.rule
+            )  # It may get another key.
         if pin is None:
             return False
-        if pin.backend != place.backend:
+        if pin.backend != room_backend.backend:
             return True
-        pool, table = self._plane.pools.get(place.pool), self._plane.table
-        if pool is None or (backend := pool.backends.get(place.backend)) is None:
+        pool, table = self._plane.pools.get(room_backend.pool), self._plane.table
+        if pool is None or (backend := pool.backends.get(room_backend.backend)) is None:
             return False  # The next client moves the pin, if there is one.
-        if str(backend.address) != place.address:
+        if str(backend.address) != room_backend.address:
             return True
         of_ip = (
-            table.look_up(endpoint_key(place.key), table.now())
+            table.look_up(endpoint_key(room_backend.key), table.now())
             if backend.has_many_endpoints
             else None
         )
-        return of_ip is not None and bool(place.ip) and of_ip.backend != code_of(place.ip)
+        return (
+            of_ip is not None
+            and bool(room_backend.ip)
+            and of_ip.backend != code_of(room_backend.ip)
+        )
 
     def _repeat(self, key: SessionKey) -> None:
         self._unsettled.add(key)
         self._repeat_at = min(self._repeat_at, trio.current_time() + REPEAT_S)
 
-    def _log_closing(self, place: RoomPlace) -> None:
+    def _log_closing(self, room_backend: RoomBackend) -> None:
         if trio.current_time() >= self._log_at:
             self._log_at = trio.current_time() + LOG_EVERY_S
             log.info(
                 "closing connections whose shared pin has moved",
-                pool=place.pool,
-                backend=place.backend,
+                pool=room_backend.pool,
+                backend=room_backend.backend,
             )

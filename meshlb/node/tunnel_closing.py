@@ -13,7 +13,7 @@ from meshlb.model import BackendId, BackendName, BackendState, PoolName, Session
 from meshlb.node.data_planes import DataPlanes
 from meshlb.node.upgrade.earlier_processes import EarlierProcesses
 from meshlb.node.upgrade.serving_handover import ServingHandover
-from meshlb.proxy.upgrade.staying_connections import BackendPlace
+from meshlb.proxy.upgrade.staying_connections import BackendRef
 from meshlb.upstream.backend import Backend
 from meshlb.workers.messages import CloseSurplus, CloseTunnels
 from meshlb.workers.worker_slot import WorkerSlot
@@ -69,7 +69,7 @@ class TunnelClosing:
         backend = self._find_backend(*name)
         if backend and backend.admin_state is not BackendState.UP and not self._handover.is_paused:
             self._planes.notify(CloseTunnels(name, upto))
-            self._earlier.close_tunnels(BackendPlace(*name, str(backend.address)), upto)
+            self._earlier.close_tunnels(BackendRef(*name, str(backend.address)), upto)
 
     def close_sessions(self, name: BackendId, keys: tuple[SessionKey, ...]) -> None:
         """Close the tunnels of sessions that have left a backend, in all pools that share them."""
@@ -78,6 +78,6 @@ class TunnelClosing:
         if pool is None or backend_name not in pool.backends:
             return
         for each in pool.sharing(backend_name):
-            place = BackendPlace(each.name, backend_name, str(each.backends[backend_name].address))
+            ref = BackendRef(each.name, backend_name, str(each.backends[backend_name].address))
             self._planes.notify(CloseTunnels((each.name, backend_name), 0, keys))
-            self._earlier.close_tunnels(place, 0, keys)
+            self._earlier.close_tunnels(ref, 0, keys)

@@ -33,7 +33,7 @@ from meshlb.tunnel.opening import (
     is_cut_short,
     judge,
 )
-from meshlb.tunnel.room_register import RoomPlace, RoomRegister
+from meshlb.tunnel.room_register import RoomBackend, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import Tunnel, TunnelHost, TunnelState, TunnelTerms
 from meshlb.upstream.backend import Backend
@@ -209,8 +209,8 @@ class TunnelPlan:
     def join_room(self, tunnel: OwnedClient) -> None:
         """Enter a tunnel into the `RoomRegister`."""
         if (key := self.owner.key_of(tunnel)) is not None:
-            place = RoomPlace.at(self.backend, key, self.terms.rule, self.terms.ttl_s)
-            self.owner.registry.rooms.join(tunnel, place)
+            room_backend = RoomBackend.at(self.backend, key, self.terms.rule, self.terms.ttl_s)
+            self.owner.registry.rooms.join(tunnel, room_backend)
 
     def leave_room(self, tunnel: OwnedClient) -> None:
         """Remove a tunnel from the register, because it ends or goes to Python."""
@@ -290,14 +290,14 @@ class OwnedTunnels:
     Attributes:
         count, websockets: how many are open, and how many of these are WebSockets.
         plans: the plans that have had tunnels since the last `sum_up`.
-        in_rooms: the same as `RoomRegister.places`.
+        in_rooms: the same as `RoomRegister.backend_of`.
         unlogged: the plan, the history and the time of each ended tunnel that has no line yet.
     """
 
     count: int
     websockets: int
     plans: dict[TunnelPlan, None]
-    in_rooms: dict[object, RoomPlace]
+    in_rooms: dict[object, RoomBackend]
     unlogged: list[tuple[TunnelPlan, tuple[Any, ...], float]]
 
     __slots__ = (
@@ -315,7 +315,7 @@ class OwnedTunnels:
         self.reactor, self.registry = reactor, registry
         self.count = self.websockets = 0
         self.plans, self.unlogged = {}, []
-        self.in_rooms = registry.rooms.places
+        self.in_rooms = registry.rooms.backend_of
         self._plans_max = SPARE_PLANS_MAX
 
     def where(self, applies: Callable[[TunnelTerms], bool]) -> list[OwnedClient]:

@@ -38,7 +38,7 @@ from meshlb.tunnel.opening import (
     judge,
 )
 from meshlb.tunnel.owned_tunnels import OwnedTunnels, TunnelPlan
-from meshlb.tunnel.room_register import RoomPlace, RoomRegister
+from meshlb.tunnel.room_register import RoomBackend, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelHost, TunnelState, TunnelTerms
 from meshlb.upstream.backend import Backend
@@ -336,17 +336,17 @@ class Tunnels:
 
     def outside_rooms(self) -> list[Tunnel]:
         """Return the tunnels in Python that have a session key, but are not in `rooms`."""
-        return [each for each in self._open if each.key and each not in self.rooms.places]
+        return [each for each in self._open if each.key and each not in self.rooms.backend_of]
 
     def join_room(self, tunnel: Tunnel) -> None:
         """Enter a tunnel that has a session key into `rooms`."""
         assert tunnel.key is not None
         terms = tunnel.terms
-        place = RoomPlace.at(terms.backend, tunnel.key, terms.rule, terms.ttl_s)
+        room_backend = RoomBackend.at(terms.backend, tunnel.key, terms.rule, terms.ttl_s)
         if terms.backend.endpoints:
             with suppress(OSError):  # A broken tunnel is about to end.
-                place = place._replace(ip=address_pair_of(tunnel.upstream.fd)[0].host)
-        self.rooms.join(tunnel, place)
+                room_backend = room_backend._replace(ip=address_pair_of(tunnel.upstream.fd)[0].host)
+        self.rooms.join(tunnel, room_backend)
 
     def reroute(self, tunnel: Tunnel) -> None:
         """Have `rooms` close a tunnel with a session key, as its route leads to another pool."""
@@ -381,7 +381,7 @@ class Tunnels:
 
     def renew(self, tunnel: Tunnel) -> None:
         """Keep the pins of `tunnel` alive: the one to its backend, and the one to its endpoint."""
-        if tunnel.key is not None and tunnel not in self.rooms.places:  # The node renews rooms.
+        if tunnel.key is not None and tunnel not in self.rooms.backend_of:  # The node renews rooms.
             self.renew_pins(tunnel.key, tunnel.terms.ttl_s)
 
     def renew_pins(self, session_key: SessionKey, ttl_s: float) -> None:

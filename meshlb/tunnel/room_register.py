@@ -1,9 +1,9 @@
 """Knows which connections of one process belong to which room, and at which backend they are.
 
 A room is a session key that many clients share, such as the id of a chat. When its pin moves, its
-connections have to be found without looking at all others. So each process keeps them by *place*
-(room and backend), and reports their numbers to the node's main process, which compares them with
-the pins (`node.rooms`).
+connections have to be found without looking at all others. So each process keeps them by
+`RoomBackend` (room and backend), and reports their numbers to the node's main process, which
+compares them with the pins (`node.rooms`).
 
 The register has all tunnels, streams and unanswered requests of rules with `shared`. Of other rules
 it has only the tunnels that `room_census` has found at another backend than their pin names.
@@ -19,10 +19,10 @@ from meshlb.upstream.backend import Backend, Endpoint
 from meshlb.upstream.pool import Pool
 
 ROWS_MAX: Final = 1_024
-"""The most places in one message between two processes."""
+"""The most room backends in one message between two processes."""
 
 REROUTED: Final = "rerouted"
-"""The `RoomPlace.rule` of a connection whose route now leads to another pool. No rule has this
+"""The `RoomBackend.rule` of a connection whose route now leads to another pool. No rule has this
 label, so the connection is closed like that of a removed rule."""
 
 
@@ -31,7 +31,7 @@ def is_shared_label(label: str) -> bool:
     return bool(label) and label.split(" ", 2)[-1].startswith("1")
 
 
-class RoomPlace(NamedTuple):
+class RoomBackend(NamedTuple):
     """A room and a backend with some of its connections. The `control_channel` carries it."""
 
     key: SessionKey
@@ -45,8 +45,8 @@ class RoomPlace(NamedTuple):
     """The IP address, if `address` has a host name."""
 
     @classmethod
-    def at(cls, backend: Backend, key: SessionKey, rule: str, ttl_s: float) -> "RoomPlace":
-        """Return the place of a connection to `backend`, which may be an endpoint."""
+    def at(cls, backend: Backend, key: SessionKey, rule: str, ttl_s: float) -> "RoomBackend":
+        """Return the room backend of a connection to `backend`, which may be an endpoint."""
         configured_backend, ip = (
             backend.configured_backend,
             backend.ip if isinstance(backend, Endpoint) else "",
@@ -63,33 +63,33 @@ class RoomPlace(NamedTuple):
 
 
 class RoomReport(NamedTuple):
-    """A process's current connection count for each place where connections opened or closed."""
+    """A process's current connection count for each room backend where connections opened or closed."""
 
     is_first: bool
     """Whether all earlier reports of that process are void."""
-    rows: tuple[tuple[RoomPlace, int], ...]
-    writing: tuple[RoomPlace, ...] = ()
-    """The places among `rows` that have some of the `RoomRegister.writes`."""
+    rows: tuple[tuple[RoomBackend, int], ...]
+    writing: tuple[RoomBackend, ...] = ()
+    """The room backends among `rows` that have some of the `RoomRegister.writes`."""
 
 
 class RoomRegister:
     """The register of one process.
 
     Attributes:
-        places: the place of each connection; the C code reads it too.
+        backend_of: the `RoomBackend` of each connection; the C code reads it too.
         writes: the unanswered requests that may be saves, each with when it has to end.
         find_pool: returns the current pool with a name, if there is one.
         on_news: called when `take_reports` has something again.
     """
 
     def __init__(self) -> None:
-        self.places: dict[object, RoomPlace] = {}
+        self.backend_of: dict[object, RoomBackend] = {}
         self.writes: dict[object, float] = {}
         self.find_pool: Callable[[PoolName], Pool | None] = lambda name: None
         self.on_news: Callable[[], None] = lambda: None
-        self._connections: dict[RoomPlace, set[object]] = {}
-        self._changed: dict[RoomPlace, bool] = {}
-        """The places to report, each with whether its last report had any connections."""
+        self._connections: dict[RoomBackend, set[object]] = {}
+        self._changed: dict[RoomBackend, bool] = {}
+        """The room backends to report, each with whether its last report had any connections."""
         self._is_first = False
 
     def find_rule(self, name: PoolName, label: str) -> KeyRule | None:
@@ -104,32 +104,34 @@ class RoomRegister:
         rules = (*pool.rules, *pool.chooser.sessions.id_rules)
         return all(rule.is_shared for rule in rules if rule.label == label)
 
-    def join(self, connection: object, place: RoomPlace) -> None:
+    def join(self, connection: object, room_backend: RoomBackend) -> None:
         """Enter a connection, unless it is there already."""
-        if connection not in self.places:
-            self._note_change(place)
-            others = self._connections.setdefault(place, set())
-            # Equal places share one object, which saves memory.
-            self.places[connection] = self.places[next(iter(others))] if others else place
+        if connection not in self.backend_of:
+            self._note_change(room_backend)
+            others = self._connections.setdefault(room_backend, set())
+            # Equal room backends share one object, which saves memory.
+            self.backend_of[connection] = (
+                self.backend_of[next(iter(others))] if others else room_backend
+            )
             others.add(connection)
 
     def leave(self, connection: object) -> None:
         """Remove a connection, if it is there."""
-        if (place := self.places.pop(connection, None)) is None:
+        if (room_backend := self.backend_of.pop(connection, None)) is None:
             return
-        self._note_change(place)
+        self._note_change(room_backend)
         self.writes.pop(connection, None)
-        self._connections[place].remove(connection)
-        if not self._connections[place]:
-            del self._connections[place]
-            if not self._changed[place]:
-                del self._changed[place]
+        self._connections[room_backend].remove(connection)
+        if not self._connections[room_backend]:
+            del self._connections[room_backend]
+            if not self._changed[room_backend]:
+                del self._changed[room_backend]
 
     def reroute(self, connection: object) -> None:
         """Have a connection closed, because its route leads to another pool now."""
-        place, ends_at = self.places[connection], self.writes.get(connection)
+        room_backend, ends_at = self.backend_of[connection], self.writes.get(connection)
         self.leave(connection)
-        self.join(connection, place._replace(rule=REROUTED))
+        self.join(connection, room_backend._replace(rule=REROUTED))
         if ends_at is not None:
             self.writes[connection] = ends_at
 
@@ -140,16 +142,16 @@ class RoomRegister:
     def end_write(self, connection: object) -> None:
         """Note that a request has its response, and stays as a stream."""
         if self.writes.pop(connection, None) is not None:
-            self._note_change(self.places[connection])
+            self._note_change(self.backend_of[connection])
 
-    def connections_at(self, place: RoomPlace) -> list[object]:
-        """Return the tunnels and exchanges at `place`."""
-        return list(self._connections.get(place, ()))
+    def connections_at(self, room_backend: RoomBackend) -> list[object]:
+        """Return the tunnels and exchanges at `room_backend`."""
+        return list(self._connections.get(room_backend, ()))
 
-    def _note_change(self, place: RoomPlace) -> None:
+    def _note_change(self, room_backend: RoomBackend) -> None:
         if not self._changed:
             self.on_news()
-        self._changed.setdefault(place, place in self._connections)
+        self._changed.setdefault(room_backend, room_backend in self._connections)
 
     def start_over(self) -> None:
         """Report everything again, because another process gets the reports from now on."""
@@ -159,8 +161,13 @@ class RoomRegister:
     def take_reports(self) -> Iterator[RoomReport]:
         """Yield what has changed since the last call."""
         while self._changed or self._is_first:
-            places = [self._changed.popitem()[0] for _ in range(min(ROWS_MAX, len(self._changed)))]
-            rows = tuple((place, len(self._connections.get(place, ()))) for place in places)
+            room_backends = [
+                self._changed.popitem()[0] for _ in range(min(ROWS_MAX, len(self._changed)))
+            ]
+            rows = tuple(
+                (room_backend, len(self._connections.get(room_backend, ())))
+                for room_backend in room_backends
+            )
             is_first, self._is_first = self._is_first, False
-            writing = {self.places[each] for each in self.writes}.intersection(places)
+            writing = {self.backend_of[each] for each in self.writes}.intersection(room_backends)
             yield RoomReport(is_first, rows, tuple(writing))

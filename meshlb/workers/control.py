@@ -79,8 +79,8 @@ def apply(plane: DataPlane, notice: Notice) -> None:
             address_draining.close_after_response(plane)
         case KeepConnections():
             address_draining.keep_connections(plane)
-        case CloseRooms(places):
-            plane.room_connections.close_rooms(places)
+        case CloseRooms(room_backends):
+            plane.room_connections.close_rooms(room_backends)
         case CloseSurplus(tunnels, kind):
             plane.surplus.close(tunnels, ConnectionKind(kind))
         case CloseTunnels((pool, name), upto, keys):

@@ -23,7 +23,7 @@ from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.errors import WireError, WorkerError
 from meshlb.logs.bugs import Bug
 from meshlb.model import BackendId, BackendName, BackendState, PoolName, SessionKey
-from meshlb.tunnel.room_register import RoomPlace, RoomReport
+from meshlb.tunnel.room_register import RoomBackend, RoomReport
 from meshlb.upstream.backend import EndpointState
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import PayloadCodec, pack
@@ -160,7 +160,7 @@ class KeepConnections(NamedTuple):
 class CloseRooms(NamedTuple):
     """A command to close the connections of shared session keys whose pins have moved."""
 
-    places: tuple[RoomPlace, ...]
+    places: tuple[RoomBackend, ...]
 
 
 class CloseSurplus(NamedTuple):

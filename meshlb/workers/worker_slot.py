@@ -20,7 +20,7 @@ from meshlb.files.disk_waits import waits_for_disk
 from meshlb.logs.bugs import bugs, report_bug
 from meshlb.logs.recent_events import recent
 from meshlb.net.loop_lag import LoopLag
-from meshlb.tunnel.room_register import RoomPlace, RoomReport
+from meshlb.tunnel.room_register import RoomBackend, RoomReport
 from meshlb.workers import messages
 from meshlb.workers.channel import Channel
 from meshlb.workers.table import UNSENT_BYTES_MAX
@@ -212,10 +212,10 @@ class WorkerSlot:
                 )
                 self.kill()
 
-    def close_rooms(self, places: Sequence[RoomPlace]) -> None:
-        """Make the worker end its connections at these places, unless it is behind with reading."""
+    def close_rooms(self, room_backends: Sequence[RoomBackend]) -> None:
+        """Make the worker end its connections to these rooms, unless it is behind with reading."""
         if self.channel is not None and self.channel.outbox_bytes < UNSENT_BYTES_MAX:
-            self.send(messages.CloseRooms(tuple(places)))
+            self.send(messages.CloseRooms(tuple(room_backends)))
 
     def _answer(self, channel: Channel, answer: messages.ClaimResult) -> None:
         # A worker that does not read is killed by the next `send`.

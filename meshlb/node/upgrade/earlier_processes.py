@@ -37,8 +37,8 @@ from meshlb.proxy.context.pins_during_upgrade import PinQuery
 from meshlb.proxy.data_plane.cutting_off import CutOffServer
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.logs.request_counts import still_there
-from meshlb.proxy.upgrade.staying_connections import BackendPlace, Fingerprints, LoginTerms, judge
-from meshlb.tunnel.room_register import RoomPlace, RoomReport
+from meshlb.proxy.upgrade.staying_connections import BackendRef, Fingerprints, LoginTerms, judge
+from meshlb.tunnel.room_register import RoomBackend, RoomReport
 from meshlb.upstream.backend import ALL_ADDRESSES, Backend
 from meshlb.wire.topics import PayloadCodec, pack
 from meshlb.workers.upgrade.control_channel import ControlChannel
@@ -102,7 +102,7 @@ class EarlierProcessRecord:
         self.listeners: dict[str, tuple[int, int]] = {}
         self.websockets = 0
         self.tunnels_of = Counter[str]()
-        self.backends: dict[BackendPlace, int] = {}
+        self.backends: dict[BackendRef, int] = {}
         self.tunnels: dict[str, int] = {}
         self.waiting: dict[str, int] = {}
         self.logins: list[LoginTerms] = []
@@ -130,19 +130,21 @@ class EarlierProcessRecord:
         self.tunnels_of = Counter(
             {str(kind): int(n) for kind, n in payload.get("kinds", {}).items()}
         )
-        self.backends = {_place(at): int(count) for at, count in payload["backends"]}
+        self.backends = {_backend_ref(at): int(count) for at, count in payload["backends"]}
         self.tunnels = {str(at): int(count) for at, count in payload.get("tunnels", {}).items()}
         self.waiting = {str(at): int(count) for at, count in payload.get("waiting", {}).items()}
-        self.logins = [LoginTerms(name, mark, _place(at)) for name, mark, at in payload["logins"]]
+        self.logins = [
+            LoginTerms(name, mark, _backend_ref(at)) for name, mark, at in payload["logins"]
+        ]
 
     def revoke_access_decisions(self) -> None:
         """Make the process have its clients checked against the access rules again soon."""
         self.needs_review = True
 
-    def close_rooms(self, places: Sequence[RoomPlace]) -> None:
+    def close_rooms(self, room_backends: Sequence[RoomBackend]) -> None:
         """Tell the process to close its connections of these rooms, unless it hangs."""
         if self.channel.has_room:
-            self.channel.put("close_rooms", places=places)
+            self.channel.put("close_rooms", places=room_backends)
 
     def stop(self, within_s: float) -> None:
         """Tell the process to end its connections."""
@@ -157,9 +159,9 @@ class EarlierProcessRecord:
             await channel.send(FdMessage("hello", payload))
 
 
-def _place(packed: Sequence[Any]) -> BackendPlace:
+def _backend_ref(packed: Sequence[Any]) -> BackendRef:
     pool, name, address = map(str, packed)
-    return BackendPlace(PoolName(pool), BackendName(name), address)
+    return BackendRef(PoolName(pool), BackendName(name), address)
 
 
 class EarlierProcesses:
@@ -318,8 +320,8 @@ class EarlierProcesses:
         connections: Counter[str] = Counter()
         for process in self.all:
             connections.update({name: sum(both) for name, both in process.listeners.items()})
-            for place, count in process.backends.items():
-                if (backend := place.find(self._plane)) is not None:
+            for ref, count in process.backends.items():
+                if (backend := ref.find(self._plane)) is not None:
                     wanted[backend] += count
         for backend in (wanted - self._entered).elements():
             backend.enter()
@@ -365,13 +367,13 @@ class EarlierProcesses:
         self, process: EarlierProcessRecord, count: int, kind: ConnectionKind
     ) -> None:
         """Make `process` close tunnels; it does not know itself which backends still serve."""
-        found = ((place, place.find(self._plane)) for place in process.backends)
-        serving = [place for place, backend in found if backend and backend.accepts_pinned]
+        found = ((ref, ref.find(self._plane)) for ref in process.backends)
+        serving = [ref for ref, backend in found if backend and backend.accepts_pinned]
         if process.channel.is_flushed:
             process.channel.put("surplus", websockets=count, kind=kind.value, backends=serving)
 
     def close_tunnels(
-        self, backend: BackendPlace, upto: int, keys: tuple[SessionKey, ...] = ()
+        self, backend: BackendRef, upto: int, keys: tuple[SessionKey, ...] = ()
     ) -> None:
         """Make earlier processes close tunnels to a backend; see `BackendClosing`."""
         for process in self.all:
@@ -380,12 +382,12 @@ class EarlierProcesses:
 
     def _cut_off(self, server: CutOffServer, *, is_repeated: bool = False) -> None:
         """Make earlier processes reset their connections to `server`."""
-        place = server.pool, server.name, server.address
+        ref = server.pool, server.name, server.address
         for process in self.all:
             if process.channel.is_flushed or not is_repeated:
-                process.channel.put("cut_off", backend=place, ips=server.ips)
+                process.channel.put("cut_off", backend=ref, ips=server.ips)
                 if server.ips == ALL_ADDRESSES:  # Releases up to 0.3.2 know only this order.
-                    process.channel.put("close", backend=place, upto=POSITIONS)
+                    process.channel.put("close", backend=ref, upto=POSITIONS)
 
     async def ask(self, what: str, *, timeout_s: float, **payload: Any) -> bool:
         """Send the query `what` to all earlier processes; return whether any reports busy."""

@@ -14,7 +14,7 @@ from meshlb.proxy.exchange.room_streams import end_stream, join_earlier_streams
 from meshlb.tunnel.backend_closing import BackendClosing
 from meshlb.tunnel.registry import tunnel_of
 from meshlb.tunnel.room_census import RoomCensus
-from meshlb.tunnel.room_register import RoomPlace
+from meshlb.tunnel.room_register import RoomBackend
 
 
 class RoomConnections:
@@ -42,21 +42,21 @@ class RoomConnections:
         self.census.expedite()
         self._reactor.in_turns(self._clients.without_idle_in_c(), join_earlier_streams)
 
-    def close_rooms(self, places: Iterable[RoomPlace]) -> None:
+    def close_rooms(self, room_backends: Iterable[RoomBackend]) -> None:
         """End the tunnels and streams of these rooms and backends, so that clients reconnect."""
         rooms = self._clients.tunnels.rooms
 
         def close(connection: Any) -> None:
             if isinstance(connection, Exchange):
                 # The connection may have its next request by now.
-                if rooms.places.get(connection) in to_close:
+                if rooms.backend_of.get(connection) in to_close:
                     end_stream(connection)
             elif (tunnel := tunnel_of(connection)) is not None:
                 self._backend_closing.close_quickly(tunnel)
 
-        to_close = set(places)
+        to_close = set(room_backends)
         connections: list[Any] = [
-            each for place in to_close for each in rooms.connections_at(place)
+            each for room_backend in to_close for each in rooms.connections_at(room_backend)
         ]
         self._reactor.catch_up()
         self._reactor.in_turns(connections, close)

@@ -22,7 +22,7 @@ from meshlb.outcomes import Reason
 from meshlb.proxy.buffers.never_buffered import is_conversation
 from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.timeouts import TimedExchange
-from meshlb.tunnel.room_register import REROUTED, RoomPlace
+from meshlb.tunnel.room_register import REROUTED, RoomBackend
 from meshlb.upstream.connections.http1 import Upstream
 
 IN_C_S_MAX: Final = 0.4
@@ -84,7 +84,7 @@ def _join(exchange: RoomExchange) -> None:
     exchange.is_in_room = True
     # The node renews the pins of rooms, but one request must not make a trial pin last.
     ttl_s = rule.ttl_s if is_stream or exchange.state.pinned_to else min(rule.ttl_s, TRIAL_S)
-    rooms.join(exchange, RoomPlace.at(upstream.backend, key, rule.label, ttl_s))
+    rooms.join(exchange, RoomBackend.at(upstream.backend, key, rule.label, ttl_s))
     if upstream.answering:
         rooms.end_write(exchange)
     elif not _may_start_over(exchange, upstream, request):
@@ -96,7 +96,7 @@ def _join(exchange: RoomExchange) -> None:
 def follow_route(exchange: RoomExchange, pools: Collection[str]) -> None:
     """Have an exchange of a room ended if its route now leads to other `pools`."""
     rooms = exchange.context.clients.tunnels.rooms
-    if pools and exchange.state.pool_name not in pools and exchange in rooms.places:
+    if pools and exchange.state.pool_name not in pools and exchange in rooms.backend_of:
         rooms.reroute(exchange)
 
 
@@ -171,16 +171,16 @@ async def _follow_with_old_settings(exchange: RoomExchange, forwarded_at: float)
     """
     context, state = exchange.context, exchange.state
     rooms = context.clients.tunnels.rooms
-    if (place := rooms.places.get(exchange)) is None:
+    if (room_backend := rooms.backend_of.get(exchange)) is None:
         return
-    pin = await context.table.decide(partial(context.table.look_up, place.key))
+    pin = await context.table.decide(partial(context.table.look_up, room_backend.key))
     context.reactor.catch_up()
     upstream, request = exchange.upstream, state.request
     if upstream is None or request is None or upstream.answering:
         return
     if state.forwarded_at != forwarded_at:  # This is another attempt, or the next request.
         return
-    if pin is not None and pin.backend != place.backend and place.rule != REROUTED:
+    if pin is not None and pin.backend != room_backend.backend and room_backend.rule != REROUTED:
         backends = (pool.backends.get(pin.backend) for pool in state.find_route(request).pools)
         if any(each is not None and each.accepts_pinned for each in backends):
             _start_over(exchange, upstream, request)

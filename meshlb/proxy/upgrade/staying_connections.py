@@ -35,7 +35,7 @@ QUERIES_MAX: Final = 256
 """The most admissions, each with a request head, sent to the new process at a time."""
 
 
-class BackendPlace(NamedTuple):
+class BackendRef(NamedTuple):
     """Identifies a backend across the old and the new process."""
 
     pool: PoolName
@@ -54,7 +54,7 @@ class LoginTerms(NamedTuple):
 
     listener: str
     fingerprint: bytes
-    backend: BackendPlace
+    backend: BackendRef
 
     def hold_in(self, plane: DataPlane, fingerprints: "Fingerprints") -> bool:
         """Return whether `plane` has the same listener settings, and can still use the backend."""
@@ -148,8 +148,8 @@ class StayingConnections:
         self._guards: dict[str, DelegatedGuards] = {}
         self._fingerprints = Fingerprints()
         self._since = math.inf
-        self._places = {
-            backend: BackendPlace(pool.name, backend.name, str(backend.address))
+        self._refs = {
+            backend: BackendRef(pool.name, backend.name, str(backend.address))
             for pool in plane.pools.values()
             for backend in pool.backends.values()
         }
@@ -191,9 +191,9 @@ class StayingConnections:
                 found[listener.name] = clients + len(own), tunnels + own.tunnels_open
         return found
 
-    def backends(self) -> list[tuple[BackendPlace, int]]:
+    def backends(self) -> list[tuple[BackendRef, int]]:
         """Return the number of exchanges and tunnels at each backend that has any."""
-        return [(at, each.connections) for each, at in self._places.items() if each.connections]
+        return [(at, each.connections) for each, at in self._refs.items() if each.connections]
 
     def waiting(self) -> dict[str, int]:
         """Return the number of queued requests and tunnels, by `pool/backend`, if there are any."""
@@ -222,13 +222,13 @@ class StayingConnections:
     def logins(self) -> dict[LoginTerms, list[Http1Connection]]:
         """Return the clients with such a login, grouped by what must not change for them."""
         found: dict[LoginTerms, list[Http1Connection]] = {}
-        gone = BackendPlace(PoolName(""), BackendName(""), "")
+        gone = BackendRef(PoolName(""), BackendName(""), "")
         for listener in self._plane.stream_listeners:
             for client in listener.clients:
                 if isinstance(client, Http1Connection) and (backend := client.login_backend):
-                    place = self._places.get(backend, gone)
+                    ref = self._refs.get(backend, gone)
                     terms = LoginTerms(
-                        listener.name, self._fingerprints.of(listener.settings, self._plane), place
+                        listener.name, self._fingerprints.of(listener.settings, self._plane), ref
                     )
                     found.setdefault(terms, []).append(client)
         return found

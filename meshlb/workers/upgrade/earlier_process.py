@@ -35,9 +35,9 @@ from meshlb.proxy.data_plane import address_draining
 from meshlb.proxy.data_plane.cutting_off import CutOffServer
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.upgrade import handover
-from meshlb.proxy.upgrade.staying_connections import BackendPlace, LoginTerms, StayingConnections
+from meshlb.proxy.upgrade.staying_connections import BackendRef, LoginTerms, StayingConnections
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
-from meshlb.tunnel.room_register import RoomPlace
+from meshlb.tunnel.room_register import RoomBackend
 from meshlb.workers.upgrade.control_channel import PART, ControlChannel
 from meshlb.workers.upgrade.pin_queries import note_answers, pack_queries
 
@@ -302,8 +302,8 @@ class EarlierProcess:
                 self._note_access_decisions(payload["verdicts"])
             case "dismiss":
                 logins = self._lingering.logins()
-                for listener, fingerprint, place in payload["logins"]:
-                    terms = LoginTerms(listener, fingerprint, BackendPlace(*place))
+                for listener, fingerprint, ref in payload["logins"]:
+                    terms = LoginTerms(listener, fingerprint, BackendRef(*ref))
                     for client in logins.get(terms, ()):
                         client.dismiss()
             case "long":
@@ -311,20 +311,20 @@ class EarlierProcess:
             case "leave":
                 self._nursery.start_soon(run_once, PART, self._leave, payload)
             case "surplus":
-                places = (BackendPlace(*place) for place in payload["backends"])
-                serving = {place.find(self._plane) for place in places}
+                refs = (BackendRef(*ref) for ref in payload["backends"])
+                serving = {ref.find(self._plane) for ref in refs}
                 kind = ConnectionKind(payload.get("kind", ConnectionKind.WEBSOCKETS))
                 self._plane.surplus.close(
                     payload["websockets"], kind, is_serving=serving.__contains__
                 )
             case "close":
-                if (backend := BackendPlace(*payload["backend"]).find(self._plane)) is not None:
+                if (backend := BackendRef(*payload["backend"]).find(self._plane)) is not None:
                     keys = frozenset(payload.get("keys", ()))
                     self._plane.backend_closing.close(backend, payload["upto"], keys)
             case "close_rooms":
-                self._plane.room_connections.close_rooms(map(RoomPlace._make, payload["places"]))
+                self._plane.room_connections.close_rooms(map(RoomBackend._make, payload["places"]))
             case "cut_off":
-                self._cut_off(BackendPlace(*payload["backend"]), tuple(payload["ips"]))
+                self._cut_off(BackendRef(*payload["backend"]), tuple(payload["ips"]))
             case "stop":
                 self.stop(payload["within_s"])
             case "next":
@@ -334,14 +334,14 @@ class EarlierProcess:
             case _:
                 message.close()
 
-    def _cut_off(self, place: BackendPlace, ips: tuple[str, ...]) -> None:
-        backend = place.find(self._plane)
+    def _cut_off(self, ref: BackendRef, ips: tuple[str, ...]) -> None:
+        backend = ref.find(self._plane)
         if backend is not None and self._is_replaced.is_set():
             # Queued clients must not take the places that become free.
-            self._plane.pools[place.pool].on_state = None
+            self._plane.pools[ref.pool].on_state = None
             backend.set_cut_off(ips)
         name = None if backend is None else backend.name
-        self._plane.cut_offs.reset_connections(CutOffServer(place.pool, name, place.address, ips))
+        self._plane.cut_offs.reset_connections(CutOffServer(ref.pool, name, ref.address, ips))
 
     def _note_access_decisions(self, access_decisions: Sequence[Sequence[Any]]) -> None:
         for (listener, admission), access_decision in zip(
@@ -350,7 +350,7 @@ class EarlierProcess:
             self._lingering.note_access_decision(listener, admission, access_decision)
             # A decision begins with (connection admitted, request admitted).
             self._has_refusals = self._has_refusals or not all(access_decision[:2])
-        if self._plane.tunnels.rooms.places:  # Their routes may lead to other pools now.
+        if self._plane.tunnels.rooms.backend_of:  # Their routes may lead to other pools now.
             self._has_refusals = True
         self._ask()
 

@@ -174,7 +174,7 @@ async def test_a_tcp_connection_follows_a_reload_to_another_pool(tmp_path):
         await rig.exchange(b"hello")
         await (await rig.accept()).hear(b"hello")
         await reload_with_green(rig, tmp_path, 'pool = "green"', TCP_ROOMS)
-        places = rig.plane.tunnels.rooms.places
+        places = rig.plane.tunnels.rooms.backend_of
         await eventually(lambda: [place.rule for place in places.values()] == [REROUTED])
 
 

@@ -36,7 +36,7 @@ def reported(rig) -> list[int]:
 
 
 def close_all_rooms(rig) -> None:
-    rig.plane.room_connections.close_rooms(rig.plane.tunnels.rooms.places.values())
+    rig.plane.room_connections.close_rooms(rig.plane.tunnels.rooms.backend_of.values())
 
 
 async def test_a_room_is_reported_when_clients_come_and_go(tmp_path):
@@ -51,7 +51,7 @@ async def test_a_room_is_reported_when_clients_come_and_go(tmp_path):
         for end in second:
             await end.close()
         await eventually(lambda: not rig.plane.tunnels)
-        assert (reported(rig), rig.plane.tunnels.rooms.places) == ([0], {})
+        assert (reported(rig), rig.plane.tunnels.rooms.backend_of) == ([0], {})
 
 
 async def test_a_drain_closes_a_busy_websocket_between_two_messages(tmp_path, without_pauses):
@@ -87,7 +87,7 @@ async def test_a_tcp_connection_of_a_room_is_closed(tmp_path):
             client = await rig.exchange(b"hello")
             backend = await rig.accept()
             await backend.hear(b"hello")
-            await eventually(lambda: len(rig.plane.tunnels.rooms.places) == 1)
+            await eventually(lambda: len(rig.plane.tunnels.rooms.backend_of) == 1)
             close_all_rooms(rig)
             assert await client.broken() == b""
             assert await backend.broken() == b""
@@ -103,11 +103,11 @@ async def test_an_event_stream_of_a_room_is_ended(tmp_path, is_known, rest):
             await client.ask(backend, get())
         await backend.say(EVENTS_START + CHUNKS + b"data: 1" + rest)
         await client.until(b"data: 1")
-        await eventually(lambda: len(rig.plane.tunnels.rooms.places) == 1)
+        await eventually(lambda: len(rig.plane.tunnels.rooms.backend_of) == 1)
         close_all_rooms(rig)
         await (client.until(b"\r\n0\r\n\r\n") if rest else client.broken())
         await backend.gone()
-        assert not rig.plane.tunnels.rooms.places
+        assert not rig.plane.tunnels.rooms.backend_of
 
 
 async def test_a_download_of_a_room_may_finish(tmp_path):
@@ -131,15 +131,15 @@ async def test_a_call_with_a_large_message_is_not_taken_for_a_stream(
             nursery.start_soon(backend.say, b"HTTP/1.1 200 OK\r\n\r\n" + bytes(size_bytes) + b"!")
             await client.until(b"!")
         await trio.sleep(2 * UNARY_S_MIN)
-        await eventually(lambda: len(rig.plane.tunnels.rooms.places) == 1)
+        await eventually(lambda: len(rig.plane.tunnels.rooms.backend_of) == 1)
         close_all_rooms(rig)
-        assert len(rig.plane.tunnels.rooms.places) == (not is_stream)
+        assert len(rig.plane.tunnels.rooms.backend_of) == (not is_stream)
         await backend.close()
 
 
 async def until_rooms_are_closed(rig) -> None:
-    await eventually(lambda: bool(rig.plane.tunnels.rooms.places))
-    while rig.plane.tunnels.rooms.places:
+    await eventually(lambda: bool(rig.plane.tunnels.rooms.backend_of))
+    while rig.plane.tunnels.rooms.backend_of:
         close_all_rooms(rig)
         await trio.sleep(0.05)
 
@@ -163,7 +163,7 @@ async def test_a_get_starts_over_a_limited_number_of_times(tmp_path, monkeypatch
         await backend.answer(client)
         await client.ask(backend, get(b"/export"))
         for _ in range(room_streams.MOVES_MAX):
-            await eventually(lambda: bool(rig.plane.tunnels.rooms.places))
+            await eventually(lambda: bool(rig.plane.tunnels.rooms.backend_of))
             close_all_rooms(rig)
             await backend.gone()
             backend = await rig.accept()
@@ -176,8 +176,8 @@ async def test_the_time_at_the_old_backend_does_not_count_against_a_routes_timeo
     routes = 'routes = [{ path = "/", pool = "app", timeout = "1h" }]'
     async with scripted(tmp_path, sticky=BY_HOST, listener=routes) as rig:
         client, _ = await rig.asked(get())
-        await eventually(lambda: bool(rig.plane.tunnels.rooms.places))
-        (exchange,) = rig.plane.tunnels.rooms.places
+        await eventually(lambda: bool(rig.plane.tunnels.rooms.backend_of))
+        (exchange,) = rig.plane.tunnels.rooms.backend_of
         ends_at = exchange.state.timeout_at()
         await trio.sleep(2 * room_streams.POLL_S_MIN)
         exchange.context.reactor.catch_up()
