@@ -253,6 +253,7 @@ class Reload(NamedTuple):
     settings: bytes
     """A pickle as in `Setup`, or of a `SitesChange`."""
     places: dict[BackendId, int]
+    """The index of each backend on the scoreboard."""
     listeners: tuple[str, ...]
     backends: tuple[BackendSeen, ...]
     """The states of all backends; with a `SitesChange`, these and `places` are for its pools."""
@@ -266,6 +267,7 @@ class BackendsFound(NamedTuple):
     listed: bytes
     """A pickle of the settings of all its backends."""
     places: dict[BackendId, int]
+    """The index of each backend on the scoreboard."""
     backends: tuple[BackendSeen, ...]
 
 

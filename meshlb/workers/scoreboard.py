@@ -36,7 +36,7 @@ from meshlb.proxy.buffers.memory_and_disk_limits import BufferUsage
 
 WORKERS_MAX: Final = 256
 BACKENDS_MAX: Final = 4_096
-"""The number of backends with a place on the scoreboard; connections to others are counted by each
+"""The number of backends with an index on the scoreboard; connections to others are counted by each
 worker separately."""
 
 ELSEWHERE: Final = 0
@@ -108,8 +108,8 @@ class Scoreboard:
             self._ordered_numbers[_CHANGES] += 1
         else:
             self._ordered_numbers[_DEGRADED] = 1
-        for place in moved:
-            self._moves[place] = moves[place]
+        for index in moved:
+            self._moves[index] = moves[index]
         moved.clear()
         self._ordered_moves[0] = 0 if self.is_degraded() else moves[0]
 
@@ -156,29 +156,29 @@ class Scoreboard:
 
     # Connections -------------------------------------------------------------------------
 
-    def occupancy(self, place: int, *, worker: int, workers: int) -> "SharedOccupancy":
+    def occupancy(self, index: int, *, worker: int, workers: int) -> "SharedOccupancy":
         """Return a view of one backend's connection counts, which writes the cell of `worker`.
 
         The main process's number is `workers + 1`.
         """
-        assert 0 <= place < BACKENDS_MAX
+        assert 0 <= index < BACKENDS_MAX
         assert workers <= WORKERS_MAX
-        return SharedOccupancy(self._cells, place * _ROWS, worker=worker, workers=workers)
+        return SharedOccupancy(self._cells, index * _ROWS, worker=worker, workers=workers)
 
-    def set_elsewhere(self, place: int, connections: int) -> None:
-        """Set the number of connections of other nodes to the backend at `place`."""
-        self._cells[place * _ROWS + ELSEWHERE] = connections
+    def set_elsewhere(self, index: int, connections: int) -> None:
+        """Set the number of connections of other nodes to the backend at `index`."""
+        self._cells[index * _ROWS + ELSEWHERE] = connections
 
-    def is_idle(self, place: int) -> bool:
-        """Return whether no process of this node has a connection to the backend at `place`."""
-        return not any(self._cells[place * _ROWS + ELSEWHERE + 1 : (place + 1) * _ROWS])
+    def is_idle(self, index: int) -> bool:
+        """Return whether no process of this node has a connection to the backend at `index`."""
+        return not any(self._cells[index * _ROWS + ELSEWHERE + 1 : (index + 1) * _ROWS])
 
-    def clear(self, worker: int, places: Mapping[BackendId, int]) -> None:
+    def clear(self, worker: int, indices: Mapping[BackendId, int]) -> None:
         """Clear the clients, buffers and connections of a worker that has ended."""
         self._buffers[worker] = self._buffers[_ROWS + worker] = 0
         self.set_clients(worker, VACANT)
-        for place in places.values():
-            self._cells[place * _ROWS + worker] = 0
+        for index in indices.values():
+            self._cells[index * _ROWS + worker] = 0
 
 
 class SharedOccupancy:
@@ -208,12 +208,12 @@ class SharedOccupancy:
         return sum(self._cells[self._start : self._end])
 
 
-class BackendPlaces:
-    """Assigns each backend a *place*: the index of its connection counts on the scoreboard.
+class BackendIndices:
+    """Assigns each backend the index of its connection counts on the scoreboard.
 
-    A backend that is gone keeps its place: its last tunnels are counted there, and it may return.
-    Another backend gets the place only if no other is left and no process of this node is connected
-    there any more; so new names do not exhaust the places over days.
+    A backend that is gone keeps its index: its last tunnels are counted there, and it may return.
+    Another backend gets the index only if no other is left and no process of this node is connected
+    there any more; so new names do not exhaust the indices over days.
     """
 
     def __init__(self, scoreboard: Scoreboard) -> None:
@@ -224,29 +224,29 @@ class BackendPlaces:
 
     @property
     def present(self) -> dict[BackendId, int]:
-        """The places of backends that are not gone."""
+        """The indices of backends that are not gone."""
         return {backend: at for backend, at in self.all.items() if backend not in self._gone}
 
     def of(self, pool: PoolName, backend: BackendName) -> int | None:
-        """Return the place of a backend, a new one if needed; None if the scoreboard is full.
+        """Return the index of a backend, a new one if needed; None if the scoreboard is full.
 
-        The place is not reused before `have` or `have_in` has marked the backend as gone.
+        The index is not reused before `have` or `have_in` has marked the backend as gone.
         """
         wanted = pool, backend
         self._gone.pop(wanted, None)
-        place = self.all.get(wanted)
-        if place is None:
-            place = len(self.all)
-            if place >= BACKENDS_MAX:
+        index = self.all.get(wanted)
+        if index is None:
+            index = len(self.all)
+            if index >= BACKENDS_MAX:
                 idle = (gone for gone in self._gone if self._scoreboard.is_idle(self.all[gone]))
                 former = next(idle, None)
                 if former is None:
                     return None
                 del self._gone[former]
-                place = self.all.pop(former)
-                self._scoreboard.set_elsewhere(place, 0)
-            self.all[wanted] = place
-        return place
+                index = self.all.pop(former)
+                self._scoreboard.set_elsewhere(index, 0)
+            self.all[wanted] = index
+        return index
 
     def have(self, backends: Iterable[BackendId]) -> None:
         """Note that exactly these backends exist from now on."""

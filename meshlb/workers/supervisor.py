@@ -8,10 +8,9 @@ pause. A worker that sends nothing for too long is killed.
 The data plane of the main process holds the sockets and runs the health checks. If there are
 workers, it accepts no TCP clients.
 
-The main process shares counters with its workers in the *scoreboard*,
-where a backend's *place* is its index. `run` starts `_keep_filled` for each slot, and `open` lets
-the workers accept clients. An upgrade calls `pause` and `send_connections`, and then `release` if
-workers keep some clients, or `resume` if it has failed.
+The main process shares counters with its workers in the *scoreboard*. `run` starts `_keep_filled`
+for each slot, and `open` lets the workers accept clients. An upgrade calls `pause` and
+`send_connections`, and then `release` if workers keep some clients, or `resume` if it has failed.
 """
 
 import pickle
@@ -47,7 +46,7 @@ from meshlb.upstream.pool import Among, Pool, pools_among
 from meshlb.wire.messages import Payload
 from meshlb.workers import control, messages
 from meshlb.workers.health import HealthFeed, obey
-from meshlb.workers.scoreboard import BACKENDS_MAX, BackendPlaces, Scoreboard
+from meshlb.workers.scoreboard import BACKENDS_MAX, BackendIndices, Scoreboard
 from meshlb.workers.worker_process import Standby, WorkerProcess
 from meshlb.workers.worker_slot import TICK_S, WorkerSlot
 
@@ -112,7 +111,7 @@ class Supervisor:
         self._table_now = table_now
         self._is_strict = is_strict
         self._scoreboard = Scoreboard.make()
-        self._places = BackendPlaces(self._scoreboard)
+        self._indices = BackendIndices(self._scoreboard)
         self._is_scoreboard_full = False
         self.slots = [WorkerSlot(n, on_news=self._receive_news) for n in range(1, count + 1)]
         self._health_feed = HealthFeed(self.slots)
@@ -160,10 +159,10 @@ class Supervisor:
         self._scoreboard.set_readers(store.environment.readers)
 
     def _make_backend(self, pool: PoolName, settings: BackendSettings) -> Backend:
-        place = self._places.of(pool, settings.name)
+        index = self._indices.of(pool, settings.name)
         on_change = partial(self._health_feed.notice_change, pool)
-        was_full, self._is_scoreboard_full = self._is_scoreboard_full, place is None
-        if place is None:
+        was_full, self._is_scoreboard_full = self._is_scoreboard_full, index is None
+        if index is None:
             if not was_full:
                 log.warning(
                     "too many backends for the shared scoreboard: `max_connections` of the rest is"
@@ -173,14 +172,14 @@ class Supervisor:
                     counted_together=BACKENDS_MAX,
                 )
             return Backend(settings, on_change=on_change)
-        occupancy = self._scoreboard.occupancy(place, worker=self.size + 1, workers=self.size)
+        occupancy = self._scoreboard.occupancy(index, worker=self.size + 1, workers=self.size)
         return Backend(settings, occupancy=occupancy, on_change=on_change)
 
     def set_elsewhere(self, backend: BackendId, connections: int) -> None:
         """Set the number of connections of other nodes to a backend, which all workers add."""
-        place = self._places.all.get(backend)
-        if place is not None:
-            self._scoreboard.set_elsewhere(place, connections)
+        index = self._indices.all.get(backend)
+        if index is not None:
+            self._scoreboard.set_elsewhere(index, connections)
 
     # Messages to all workers -------------------------------------------------------------
 
@@ -280,7 +279,7 @@ class Supervisor:
             self.accepting.set()
             return
         self._plane = plane
-        self._places.have(_backends(plane.pools.values()))
+        self._indices.have(_backends(plane.pools.values()))
         self._contents = contents_of(plane.settings)
         self._health_feed.follow(plane)
         try:
@@ -338,15 +337,15 @@ class Supervisor:
             settings = self._settings()
             self._contents = contents_of(settings)
             packed = pickle.dumps((settings, self._contents))
-            self._places.have(_backends(pools.values()))
-            places = self._places.present
+            self._indices.have(_backends(pools.values()))
+            indices = self._indices.present
         else:
             listed = {pool.name: pool.settings_now for pool in pools_among(pools, change.pools)}
             packed = pickle.dumps(replace(change, pools={**change.pools, **listed}))
-            places = self._places_in(change.pools)
+            indices = self._indices_in(change.pools)
         serial, states = self._health_feed.restart(None if change is None else change.pools)
         for slot in self.slots:  # Also to those not ready yet: their setup had earlier settings.
-            slot.send(messages.Reload(serial, packed, places, names, states), fds)
+            slot.send(messages.Reload(serial, packed, indices, names, states), fds)
         self._discovered.difference_update(change.pools if change else tuple(self._discovered))
         self._is_reload_unfinished = self._is_reload_due = False
 
@@ -387,14 +386,14 @@ class Supervisor:
         with Contained(messages.PART):
             serial, states = self._health_feed.restart({pool.name})
             listed = pickle.dumps(pool.settings_now.backends)
-            places = self._places_in({pool.name})
-            self.send(messages.BackendsFound(serial, pool.name, listed, places, states))
+            indices = self._indices_in({pool.name})
+            self.send(messages.BackendsFound(serial, pool.name, listed, indices, states))
 
-    def _places_in(self, pools: Collection[PoolName]) -> dict[BackendId, int]:
-        """Note which backends these pools have now, and return their places."""
-        backends, places = list(_backends(pools_among(self._running.pools, pools))), self._places
-        places.have_in(pools, backends)
-        return {backend: places.all[backend] for backend in backends if backend in places.all}
+    def _indices_in(self, pools: Collection[PoolName]) -> dict[BackendId, int]:
+        """Note which backends these pools have now, and return their indices."""
+        backends, indices = list(_backends(pools_among(self._running.pools, pools))), self._indices
+        indices.have_in(pools, backends)
+        return {backend: indices.all[backend] for backend in backends if backend in indices.all}
 
     # Handover to another process ---------------------------------------------------------
 
@@ -488,7 +487,7 @@ class Supervisor:
             slot.tried.set()
             lived_s = trio.current_time() - began_at
             with Contained("workers"):
-                self._scoreboard.clear(slot.number, self._places.all)
+                self._scoreboard.clear(slot.number, self._indices.all)
                 self._ended.retire(slot.counters)
             slot.vacate()
             self._standby.replace_soon()
@@ -536,7 +535,7 @@ class Supervisor:
             number=slot.number,
             workers=self.size,
             settings=pickle.dumps((self._settings(), self._contents)),
-            places=self._places.present,
+            places=self._indices.present,
             listeners=names,
             directory=str(self._store.environment.directory),
             clock_ahead_s=self._clock_ahead_s(),

@@ -128,7 +128,7 @@ class Worker:
         self._scoreboard = Scoreboard(scoreboard_fd)
         self._given = dict(zip(setup.listeners, map(_socket_of, fds), strict=True))
         """The listening sockets from the main process that the data plane has not taken yet."""
-        self._places = setup.places
+        self._indices = setup.places
         """The index of each backend on the scoreboard, the memory that all processes share."""
         self._counters = WorkerCounters()
         self._table = self._open_table(setup.directory, setup.clock_ahead_s)
@@ -228,11 +228,11 @@ class Worker:
         return sock
 
     def _make_backend(self, pool: PoolName, settings: BackendSettings) -> Backend:
-        place = self._places.get((pool, settings.name))
-        if place is None:
+        index = self._indices.get((pool, settings.name))
+        if index is None:
             return Backend(settings)
         occupancy = self._scoreboard.occupancy(
-            place, worker=self._setup.number, workers=self._setup.workers
+            index, worker=self._setup.number, workers=self._setup.workers
         )
         return Backend(settings, occupancy=occupancy)
 
@@ -350,23 +350,23 @@ class Worker:
         sent = pickle.loads(change.settings)
         if isinstance(sent, SitesChange):
             keep_pauses_short()
-            self._replace_places(sent.pools, change.places)
+            self._replace_indices(sent.pools, change.places)
             await self._plane.apply(sent.applied_to(self._plane.settings))
         else:
-            self._places = change.places
+            self._indices = change.places
             await self._plane.apply(with_contents(*sent))
         self._apply_states(change.backends)
         for sock in self._take_given().values():
             sock.close()  # The data plane already had it.
         self._channel.put(messages.Applied(change.serial))
 
-    def _replace_places(self, pools: Collection[PoolName], places: dict[BackendId, int]) -> None:
-        for backend in [backend for backend in self._places if backend[0] in pools]:
-            del self._places[backend]
-        self._places |= places
+    def _replace_indices(self, pools: Collection[PoolName], indices: dict[BackendId, int]) -> None:
+        for backend in [backend for backend in self._indices if backend[0] in pools]:
+            del self._indices[backend]
+        self._indices |= indices
 
     def _update_backends(self, found: messages.BackendsFound) -> None:
-        self._replace_places({found.pool}, found.places)
+        self._replace_indices({found.pool}, found.places)
         if found.pool in self._plane.pools:
             self._plane.set_backends(found.pool, pickle.loads(found.listed))
             self._apply_states(found.backends)

@@ -8,7 +8,7 @@ import pytest
 from meshlb.core.pins.digest import Buckets
 from meshlb.model import BackendId, BackendName, PoolName
 from meshlb.workers import scoreboard as scoreboard_module
-from meshlb.workers.scoreboard import WORKERS_MAX, BackendPlaces, Scoreboard
+from meshlb.workers.scoreboard import WORKERS_MAX, BackendIndices, Scoreboard
 
 APP, OTHER = PoolName("app"), PoolName("other")
 
@@ -20,10 +20,10 @@ def scoreboard() -> Iterator[Scoreboard]:
     scoreboard.close()
 
 
-def place_of(places: BackendPlaces, pool: PoolName, name: str) -> int:
-    place = places.of(pool, BackendName(name))
-    assert place is not None
-    return place
+def index_of(indices: BackendIndices, pool: PoolName, name: str) -> int:
+    index = indices.of(pool, BackendName(name))
+    assert index is not None
+    return index
 
 
 def test_connection_counts_are_shared_among_workers(scoreboard: Scoreboard) -> None:
@@ -54,12 +54,12 @@ def test_backends_do_not_mix(scoreboard: Scoreboard) -> None:
 
 
 def test_the_connections_of_a_worker_that_is_gone_are_gone(scoreboard: Scoreboard) -> None:
-    places = BackendPlaces(scoreboard)
-    s1, s2 = place_of(places, APP, "s1"), place_of(places, APP, "s2")
-    for place in (s1, s2):
-        scoreboard.occupancy(place, worker=1, workers=2).own[0] += 4
-        scoreboard.occupancy(place, worker=2, workers=2).own[0] += 1
-    scoreboard.clear(1, places.all)
+    indices = BackendIndices(scoreboard)
+    s1, s2 = index_of(indices, APP, "s1"), index_of(indices, APP, "s2")
+    for index in (s1, s2):
+        scoreboard.occupancy(index, worker=1, workers=2).own[0] += 4
+        scoreboard.occupancy(index, worker=2, workers=2).own[0] += 1
+    scoreboard.clear(1, indices.all)
     assert [scoreboard.occupancy(p, worker=2, workers=2).here() for p in (s1, s2)] == [1, 1]
 
 
@@ -89,7 +89,7 @@ def test_workers_learn_of_the_moves_of_a_write_and_of_no_others(scoreboard: Scor
     moves, moved = Buckets().moves, {7}
     moves[7] = moves[8] = 2
     scoreboard.note_write(True, moves, moved)
-    assert ([scoreboard.moves[place] for place in (0, 7, 8)], moved) == ([1, 2, 0], set())
+    assert ([scoreboard.moves[index] for index in (0, 7, 8)], moved) == ([1, 2, 0], set())
 
 
 def test_a_failed_write_marks_the_store_degraded_and_is_not_a_change(
@@ -105,14 +105,14 @@ def test_a_backend_keeps_its_slot_and_a_full_board_has_none_to_give(
     scoreboard: Scoreboard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scoreboard_module, "BACKENDS_MAX", 2)
-    places = BackendPlaces(scoreboard)
-    s1 = places.of(APP, BackendName("s1"))
-    s2 = places.of(OTHER, BackendName("s1"))
+    indices = BackendIndices(scoreboard)
+    s1 = indices.of(APP, BackendName("s1"))
+    s2 = indices.of(OTHER, BackendName("s1"))
     assert s1 is not None
     assert s2 is not None
     assert s1 != s2
-    assert places.of(APP, BackendName("s3")) is None
-    assert places.of(APP, BackendName("s1")) == s1
+    assert indices.of(APP, BackendName("s3")) is None
+    assert indices.of(APP, BackendName("s1")) == s1
 
 
 def backends(*names: str, pool: PoolName = APP) -> list[BackendId]:
@@ -123,18 +123,18 @@ def test_the_slot_of_a_removed_backend_is_reused_after_its_last_connection(
     scoreboard: Scoreboard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scoreboard_module, "BACKENDS_MAX", 2)
-    places = BackendPlaces(scoreboard)
-    first = place_of(places, APP, "s1")
-    place_of(places, APP, "s2")
-    places.have(backends("s1", "s2"))
+    indices = BackendIndices(scoreboard)
+    first = index_of(indices, APP, "s1")
+    index_of(indices, APP, "s2")
+    indices.have(backends("s1", "s2"))
     left = scoreboard.occupancy(first, worker=1, workers=1)
     left.own[0] += 1
     scoreboard.set_elsewhere(first, 7)
-    places.have(backends("s2"))
-    assert places.of(APP, BackendName("s3")) is None, "its last tunnel is still open"
+    indices.have(backends("s2"))
+    assert indices.of(APP, BackendName("s3")) is None, "its last tunnel is still open"
     left.own[0] -= 1
-    assert places.of(APP, BackendName("s3")) == first
-    assert places.all.keys() == {*backends("s2", "s3")}
+    assert indices.of(APP, BackendName("s3")) == first
+    assert indices.all.keys() == {*backends("s2", "s3")}
     assert left.everywhere() == 0, "what other nodes had at the one before does not count"
 
 
@@ -142,46 +142,46 @@ def test_a_returning_backend_gets_its_old_slot(
     scoreboard: Scoreboard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scoreboard_module, "BACKENDS_MAX", 2)
-    places = BackendPlaces(scoreboard)
-    first, _ = place_of(places, APP, "s1"), place_of(places, APP, "s2")
-    places.have(backends("s2"))
-    assert places.present.keys() == {*backends("s2")}
-    assert places.of(APP, BackendName("s1")) == first
-    assert places.of(APP, BackendName("s3")) is None
+    indices = BackendIndices(scoreboard)
+    first, _ = index_of(indices, APP, "s1"), index_of(indices, APP, "s2")
+    indices.have(backends("s2"))
+    assert indices.present.keys() == {*backends("s2")}
+    assert indices.of(APP, BackendName("s1")) == first
+    assert indices.of(APP, BackendName("s3")) is None
 
 
 def test_backends_that_a_reload_prepares_share_no_place(
     scoreboard: Scoreboard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scoreboard_module, "BACKENDS_MAX", 3)
-    places = BackendPlaces(scoreboard)
+    indices = BackendIndices(scoreboard)
     for name in ("s1", "s2", "s3"):
-        place_of(places, APP, name)
-    places.have(backends("s1"))
-    prepared = {place_of(places, APP, "s4"), place_of(places, OTHER, "s5")}
+        index_of(indices, APP, name)
+    indices.have(backends("s1"))
+    prepared = {index_of(indices, APP, "s4"), index_of(indices, OTHER, "s5")}
     assert len(prepared) == 2
-    places.have_in({APP}, backends("s1"))  # The name of the pool is looked up meanwhile.
-    assert places.of(APP, BackendName("s6")) is None
+    indices.have_in({APP}, backends("s1"))  # The name of the pool is looked up meanwhile.
+    assert indices.of(APP, BackendName("s6")) is None
 
 
 def test_new_names_each_minute_fill_no_board(
     scoreboard: Scoreboard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scoreboard_module, "BACKENDS_MAX", 8)
-    places = BackendPlaces(scoreboard)
-    place_of(places, OTHER, "s1")
-    places.have(backends("s1", pool=OTHER))
+    indices = BackendIndices(scoreboard)
+    index_of(indices, OTHER, "s1")
+    indices.have(backends("s1", pool=OTHER))
     for minute in range(100):
         names = [f"pod-{minute}", f"pod-{minute + 1}"]
-        taken = {place_of(places, APP, name) for name in names}
+        taken = {index_of(indices, APP, name) for name in names}
         assert len(taken) == 2
-        places.have_in({APP}, backends(*names))
+        indices.have_in({APP}, backends(*names))
     for number in range(100):
         pool = PoolName(f"pool-{number}")
-        place_of(places, pool, "s1")
-        places.have([*backends("s1", pool=pool), *backends("s1", pool=OTHER)])
-    assert len(places.all) == 8
-    assert (OTHER, "s1") in places.all
+        index_of(indices, pool, "s1")
+        indices.have([*backends("s1", pool=pool), *backends("s1", pool=OTHER)])
+    assert len(indices.all) == 8
+    assert (OTHER, "s1") in indices.all
 
 
 def test_a_replaced_backend_shares_its_count_with_its_successor(scoreboard: Scoreboard) -> None:
