@@ -63,7 +63,7 @@ class RoomBackend(NamedTuple):
 
 
 class RoomReport(NamedTuple):
-    """A process's current connection count for each room backend where connections opened or closed."""
+    """A process's connection count for each room backend where connections opened or closed."""
 
     is_first: bool
     """Whether all earlier reports of that process are void."""

@@ -442,7 +442,7 @@ class TunnelTerms:
     host: "TunnelHost"
     """The listener, which is notified once for each tunnel that has ended."""
     labels: str = ""
-    """The label under which the outcome is counted, `pool/backend/route`; empty: not counted
+    """The labels under which the outcome is counted, `pool/backend/route`; empty: not counted
     here."""
     rule: str = ""
     """The `KeyRule.label` of the pins; empty if there are none, or if it is not known."""

@@ -523,7 +523,7 @@ class _History:
         )
 
     def scopes_of_refusal(self, label_set: TrafficScope) -> set[TrafficScope]:
-        """Return the scopes of `label_set`; for a new pool or route, those of its route or listener."""
+        """Return its scopes; for a new pool or route, those of its route or listener."""
         at_route = TrafficScope(label_set.node, label_set.listener, label_set.route)
         at_listener = TrafficScope(label_set.node, label_set.listener)
         for each in (label_set, at_route, at_listener):
