@@ -14,7 +14,7 @@ from meshlb.wire.messages import Payload
 from meshlb.workers.control import apply
 from meshlb.workers.messages import Admitted, ShareLimits
 
-PLACES: Final = 1 << 16
+OFFSETS: Final = 1 << 16
 """The range of numbers from which the nodes of a cluster may start their round robin."""
 
 
@@ -34,7 +34,7 @@ class ProcessLimits:
         self._shares: ShareLimits | None = None
         # The rank is random, so that a single node that is restarted often does not always start at
         # one backend.
-        self.share_limits(part=1.0, nodes=1, owed_s=0.0, place=random.randrange(PLACES))
+        self.share_limits(part=1.0, nodes=1, owed_s=0.0, offset=random.randrange(OFFSETS))
         planes.workers.on_admitted = self._receive_from_worker
         planes.workers.known_admitted = self.known_admitted
 
@@ -44,18 +44,18 @@ class ProcessLimits:
         pools = self._plane.pools.values()
         return self._plane.limits.has_any or any(pool.settings.max_connections for pool in pools)
 
-    def share_limits(self, *, part: float, nodes: int, owed_s: float, place: int = 0) -> None:
+    def share_limits(self, *, part: float, nodes: int, owed_s: float, offset: int = 0) -> None:
         """Share the request limits with other nodes.
 
         Args:
             part: the share of each limit that these nodes have together.
             nodes: the number of nodes that reach each other, including this one.
             owed_s: see `Limits.share`.
-            place: this node's rank among them, which staggers their round robin; the ranks need
+            offset: this node's rank among them, which staggers their round robin; the ranks need
                 not start at 0.
         """
         processes = self.accepting_processes
-        shares = ShareLimits(part, nodes * processes, place=place * processes)
+        shares = ShareLimits(part, nodes * processes, place=offset * processes)
         if shares != self._shares:  # A change of `owed_s` alone is not sent.
             self._shares = shares
             self._planes.notify(shares._replace(owed_s=owed_s))

@@ -23,7 +23,7 @@ from meshlb.core.load import rate_limits
 from meshlb.core.membership.members import Member
 from meshlb.model import BootId, MemberState, NodeName
 from meshlb.net import alarms
-from meshlb.node.process_limits import PLACES, ProcessLimits
+from meshlb.node.process_limits import OFFSETS, ProcessLimits
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
@@ -51,7 +51,7 @@ def _round_robin_offset(name: NodeName, reachable: Collection[Member]) -> int:
     """
     nodes = sorted((member.name, member.boot_id) for member in reachable)
     names = [each for each, _ in nodes]
-    return nodes[0][1] % PLACES + names.index(name) if name in names else 0
+    return nodes[0][1] % OFFSETS + names.index(name) if name in names else 0
 
 
 class ClusterLimits:
@@ -127,7 +127,7 @@ class ClusterLimits:
             part=self._share,
             nodes=len(reachable),
             owed_s=owed_s,
-            place=_round_robin_offset(self._mesh.name, reachable),
+            offset=_round_robin_offset(self._mesh.name, reachable),
         )
 
     def _may_be_admitting(self, member: Member, now: float) -> bool:

@@ -30,7 +30,7 @@ from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.affinity.room_names import RoomNames
 from meshlb.core.affinity.session_key import CookieOptions, KeyRule
 from meshlb.core.load.rate_limits import LimitSharing
-from meshlb.core.upstream.balancing import HASHED_MAX, FindPlace, Policy, policy_named
+from meshlb.core.upstream.balancing import HASHED_MAX, FindOffset, Policy, policy_named
 from meshlb.counters import QueueCounters
 from meshlb.model import BackendName, BackendState, PoolName, StickyBy
 from meshlb.net.tls.to_backends import ClientTls
@@ -148,7 +148,7 @@ class Pool:
         self._cookie_secrets = context.cookie_secrets
         seals_as = settings.seals_as if isinstance(settings, RemotePoolSettings) else self._owner
         self._sealer = _sealer(seals_as or name, sealed, context)
-        self._policy: Policy = _policy(settings, before, context.find_place)
+        self._policy: Policy = _policy(settings, before, context.find_offset)
         self.chooser = self._chooser(
             context, meets_tls=meets_tls, takes_connections=takes_connections
         )
@@ -563,12 +563,12 @@ def _sealer(pool: PoolName, cookie: KeyRule | None, context: PoolContext) -> Coo
     )
 
 
-def _policy(settings: PoolSettings, before: Pool | None, find_place: FindPlace) -> Policy:
+def _policy(settings: PoolSettings, before: Pool | None, find_offset: FindOffset) -> Policy:
     """Return the policy of `before` if of the same kind, as it knows which backend is next."""
     # All nodes have to choose alike, even while they do not know the same backends.
     is_open = settings.discover is not None
     count = HASHED_MAX + 1 if is_open else len(settings.backends)
-    policy = policy_named(settings.balance, backends=count, find_place=find_place)
+    policy = policy_named(settings.balance, backends=count, find_offset=find_offset)
     if before is not None and type(before._policy) is type(policy):
         return before._policy
     return policy

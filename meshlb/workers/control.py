@@ -70,8 +70,8 @@ def apply(plane: DataPlane, notice: Notice) -> None:
             plane.date_cookies(ahead_s)
         case Certificates(issued):
             plane.use_issued(issued)
-        case ShareLimits(part, processes, owed_s, place):
-            plane.place = place
+        case ShareLimits(part, processes, owed_s, offset):
+            plane.round_offset = offset
             plane.limits.share(part=part, processes=processes, owed_s=owed_s)
         case Admitted(payload, is_total):
             plane.limits.receive(payload, trio.current_time(), is_total=is_total)

@@ -288,7 +288,7 @@ class ShareLimits(NamedTuple):
     owed_s: float = 0.0
     """The requests that others have admitted but not reported, as seconds at each limit's rate."""
     place: int = 0
-    """The offset of this node's first process among them; see `DataPlane.place`."""
+    """The offset of this node's first process among them; see `DataPlane.round_offset`."""
 
 
 class ReportRooms(NamedTuple):

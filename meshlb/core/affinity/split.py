@@ -33,7 +33,7 @@ from meshlb.core.affinity.table import StickTable
 from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by, version_name
 from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.core.upstream.balancing import FindPlace, first_place, score
+from meshlb.core.upstream.balancing import FindOffset, no_offset, score
 from meshlb.model import BACKUP_WEIGHT, BackendName, KeySource, PoolName, SessionKey
 
 _GOLDEN_RATIO: Final = (math.sqrt(5) - 1) / 2
@@ -82,16 +82,16 @@ class Splits:
         turns: the number of the next draw.
     """
 
-    def __init__(self, table: StickTable, find_place: FindPlace = first_place) -> None:
-        """Start without overrides; for `find_place`, see `balancing.RoundRobin`."""
+    def __init__(self, table: StickTable, find_offset: FindOffset = no_offset) -> None:
+        """Start without overrides; for `find_offset`, see `balancing.RoundRobin`."""
         self.table = table
         self.overrides: Mapping[str, SplitOverride] = {}
         self.turns: dict[str, int] = {}
-        self._find_place = find_place
+        self._find_offset = find_offset
 
     def take_turns(self, name: str, count: int) -> range:
         """Return the numbers of the next draws of a split."""
-        first = self.turns[name] if name in self.turns else self._find_place()
+        first = self.turns[name] if name in self.turns else self._find_offset()
         self.turns[name] = first + count
         return range(first, first + count)
 

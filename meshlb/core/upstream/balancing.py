@@ -6,7 +6,7 @@ policy only weighs them.
 * `RoundRobin`: each backend in turn, the heavier ones more often, but never in a burst. The
   algorithm is nginx's: at each choice every candidate gains its weight; the richest is picked and
   pays the sum of all weights. Weights 5, 1, 1 give a a b a c a a. Each process of a cluster enters
-  the round at its own place, so that the first sessions of all nodes do not start at one backend.
+  the round at its own offset, so that the first sessions of all nodes do not start at one backend.
 * `LeastConnections`: the backend with the fewest connections relative to its weight; equals take
   turns.
 * `least_loaded`: the same by any other load, which the member uses for `least-sessions`. Where no
@@ -154,10 +154,10 @@ def shares_of(candidates: Sequence[Candidate]) -> list[int]:
     shares = [GRAIN * candidate.weight for candidate in candidates]
     total = sum(shares)
     warmest = max((each.warmth for each in candidates if each.weight > 0), default=0)
-    for place, candidate in enumerate(candidates):
+    for index, candidate in enumerate(candidates):
         if candidate.warmth < warmest:
-            part, share = candidate.warmth / warmest, shares[place]
-            shares[place] = math.ceil(part * share * (total - share) / (total - part * share))
+            part, share = candidate.warmth / warmest, shares[index]
+            shares[index] = math.ceil(part * share * (total - share) / (total - part * share))
     return shares
 
 
@@ -187,11 +187,11 @@ class _Equals:
 SKIPPED_MAX: Final = 4_096
 """The most turns that a process skips before its first choice; this takes some milliseconds."""
 
-FindPlace = Callable[[], int]
+FindOffset = Callable[[], int]
 """Returns the index of this process among all that balance, as far as it is known now."""
 
 
-def first_place() -> int:
+def no_offset() -> int:
     """Return the index of a process that is the only one to balance."""
     return 0
 
@@ -207,9 +207,9 @@ class RoundRobin:
     follows_load: ClassVar[bool] = False
     hashes_key: ClassVar[bool] = False
 
-    def __init__(self, find_place: FindPlace = first_place) -> None:
-        """Start as many turns into the round as `find_place` returns at the first choice."""
-        self._find_place: FindPlace | None = find_place
+    def __init__(self, find_offset: FindOffset = no_offset) -> None:
+        """Start as many turns into the round as `find_offset` returns at the first choice."""
+        self._find_offset: FindOffset | None = find_offset
         self._credit: dict[BackendName, tuple[int, int]] = {}
         """By backend: (its credit, nginx's `current_weight`; the sum of all shares at the time)."""
         self._seen: Sequence[Any] = ()
@@ -223,8 +223,8 @@ class RoundRobin:
         """The choices among the present candidates that were not put back."""
         self._rescaled: dict[BackendName, tuple[int, int]] = {}
         """The credits as they were before they were scaled to the present sum of shares."""
-        self._entered_by: FindPlace | None = None
-        """The `find_place` that `_skip_turns` has used up for the present candidates. It and
+        self._entered_by: FindOffset | None = None
+        """The `find_offset` that `_skip_turns` has used up for the present candidates. It and
         `_rescaled` are restored if all choices are put back."""
 
     def choose(self, candidates: Sequence[C], key: bytes = b"") -> C | None:
@@ -234,7 +234,7 @@ class RoundRobin:
             if self._unused:
                 self._refund_unused()
             self._used, self._rescaled, self._entered_by = 0, {}, None
-        if self._find_place is not None:
+        if self._find_offset is not None:
             self._skip_turns(candidates)
         self._used += 1
         if candidates is self._seen:
@@ -288,47 +288,47 @@ class RoundRobin:
         if not self._used:
             self._credit |= self._rescaled
             if self._entered_by is not None:
-                self._credit, self._find_place = {}, self._entered_by
+                self._credit, self._find_offset = {}, self._entered_by
 
     def _skip_turns(self, candidates: Sequence[C]) -> None:
         """Leave the first turns to the processes that come before this one."""
         round_turns = min(sum(candidate.weight for candidate in candidates), SKIPPED_MAX)
-        if round_turns > 0 and self._find_place is not None:
-            find_place, self._find_place = self._find_place, None
-            for _ in range(find_place() % round_turns):
+        if round_turns > 0 and self._find_offset is not None:
+            find_offset, self._find_offset = self._find_offset, None
+            for _ in range(find_offset() % round_turns):
                 self.choose(candidates)
-            self._used, self._entered_by = 0, find_place
+            self._used, self._entered_by = 0, find_offset
 
     def _next(self) -> Any:
         """Choose among the grouped candidates by looking at only one of each weight."""
         best: _Equals | None = None
-        best_credit = best_place = 0
+        best_credit = best_index = 0
         for equals in self._equals:
             equals.gained += equals.weight
-            paid, place, _ = equals.heap[0]
+            paid, index, _ = equals.heap[0]
             credit = equals.gained - paid
             if (
                 best is None
                 or credit > best_credit
-                or (credit == best_credit and place < best_place)
+                or (credit == best_credit and index < best_index)
             ):
-                best, best_credit, best_place = equals, credit, place
+                best, best_credit, best_index = equals, credit, index
         if best is None:
             return None
-        paid, place, chosen = best.heap[0]
-        heapq.heapreplace(best.heap, (paid + self._total, place, chosen))
+        paid, index, chosen = best.heap[0]
+        heapq.heapreplace(best.heap, (paid + self._total, index, chosen))
         return chosen
 
     def _put_together(self, candidates: Sequence[C]) -> None:
         """Group the candidates by weight, and copy their credits into the heaps for `_next`."""
         by_weight: dict[int, _Equals] = {}
-        for place, (candidate, weight) in enumerate(zip(candidates, self._shares, strict=True)):
+        for index, (candidate, weight) in enumerate(zip(candidates, self._shares, strict=True)):
             if weight <= 0:
                 continue
             equals = by_weight.get(weight)
             if equals is None:
                 equals = by_weight[weight] = _Equals(weight)
-            equals.heap.append((-self._credit[candidate.name][0], place, candidate))
+            equals.heap.append((-self._credit[candidate.name][0], index, candidate))
         self._equals = list(by_weight.values())
         for equals in self._equals:
             heapq.heapify(equals.heap)
@@ -360,9 +360,9 @@ class LeastConnections:
     follows_load: ClassVar[bool] = True
     hashes_key: ClassVar[bool] = False
 
-    def __init__(self, find_place: FindPlace = first_place) -> None:
-        """Let equals take turns; for `find_place`, see `RoundRobin`."""
-        self._among_equals = RoundRobin(find_place)
+    def __init__(self, find_offset: FindOffset = no_offset) -> None:
+        """Let equals take turns; for `find_offset`, see `RoundRobin`."""
+        self._among_equals = RoundRobin(find_offset)
         self._seen: Sequence[Any] | None = None
         self._idlest: list[Any] = []
         """The shortlist of a large pool, good for `_left` more choices; see `LOOKED_AT_MAX`."""
@@ -370,7 +370,7 @@ class LeastConnections:
         self._looks = 0
         self._was_idlest: dict[BackendName, int] = {}
         """By backend: the number (`_looks`) of the last shortlist that it was on."""
-        self._turns = RoundRobin(find_place)
+        self._turns = RoundRobin(find_offset)
         """The round robin over all candidates, which gives cold backends their turns."""
         self._turn: Candidate | None = None
         self._all: Sequence[Any] = ()
@@ -428,12 +428,12 @@ class LeastConnections:
             self._looks += 1
             known = self._was_idlest
             ranked = [
-                (candidate.load / candidate.weight, known.get(candidate.name, 0), place)
-                for place, candidate in enumerate(candidates)
+                (candidate.load / candidate.weight, known.get(candidate.name, 0), index)
+                for index, candidate in enumerate(candidates)
                 if candidate.weight > 0
             ]
-            places = [place for _, _, place in heapq.nsmallest(LOOKED_AT_MAX, ranked)]
-            self._idlest = [candidates[place] for place in places]
+            indices = [index for _, _, index in heapq.nsmallest(LOOKED_AT_MAX, ranked)]
+            self._idlest = [candidates[index] for index in indices]
             empty_if_over(known, BACKENDS_MAX)
             for candidate in self._idlest:
                 known[candidate.name] = self._looks
@@ -478,9 +478,9 @@ class Rendezvous:
     follows_load: ClassVar[bool] = False
     hashes_key: ClassVar[bool] = True
 
-    def __init__(self, find_place: FindPlace = first_place) -> None:
-        """Choose in turn if there is no key; for `find_place`, see `RoundRobin`."""
-        self._without_key = RoundRobin(find_place)
+    def __init__(self, find_offset: FindOffset = no_offset) -> None:
+        """Choose in turn if there is no key; for `find_offset`, see `RoundRobin`."""
+        self._without_key = RoundRobin(find_offset)
 
     def choose(self, candidates: Sequence[C], key: bytes) -> C | None:
         """Return the backend with the best score for `key`, or the next in turn without a key."""
@@ -523,9 +523,9 @@ class MultiProbe:
     follows_load: ClassVar[bool] = False
     hashes_key: ClassVar[bool] = True
 
-    def __init__(self, find_place: FindPlace = first_place) -> None:
-        """Choose in turn if there is no key; for `find_place`, see `RoundRobin`."""
-        self._without_key = RoundRobin(find_place)
+    def __init__(self, find_offset: FindOffset = no_offset) -> None:
+        """Choose in turn if there is no key; for `find_offset`, see `RoundRobin`."""
+        self._without_key = RoundRobin(find_offset)
         self._seen: Sequence[Any] | None = None
         self._places: list[int] = []
         self._owners: list[tuple[Any, float]] = []
@@ -583,7 +583,7 @@ class MultiProbe:
         self._owners = [(candidates[number], weight) for _, _, weight, number in ring]
 
 
-_POLICIES: Final[Mapping[str, Callable[[FindPlace], Policy]]] = MappingProxyType(
+_POLICIES: Final[Mapping[str, Callable[[FindOffset], Policy]]] = MappingProxyType(
     {
         "round-robin": RoundRobin,
         "least-connections": LeastConnections,
@@ -613,14 +613,14 @@ def weights_that_fit(weights: Mapping[N, int], free: Mapping[N, int], moving: in
     return roomy or dict(weights)
 
 
-def policy_named(name: str, *, backends: int = 1, find_place: FindPlace = first_place) -> Policy:
+def policy_named(name: str, *, backends: int = 1, find_offset: FindOffset = no_offset) -> Policy:
     """Return a new policy for one pool.
 
     Args:
         name: the policy's name in the configuration (`balance`).
         backends: how many backends are configured, on all nodes, whatever their state.
-        find_place: see `RoundRobin`.
+        find_offset: see `RoundRobin`.
     """
     if name == "rendezvous" and backends > HASHED_MAX:
-        return MultiProbe(find_place)
-    return _POLICIES[name](find_place)
+        return MultiProbe(find_offset)
+    return _POLICIES[name](find_offset)

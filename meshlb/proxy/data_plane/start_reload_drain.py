@@ -102,7 +102,7 @@ class DataPlane:
         backend_closing: closes the tunnels to a drained backend.
         limits: count clients' requests for routes with a rate limit.
         splits: the overrides and turns of the routes that split their sessions.
-        place: the rank of this node's first process among all processes of the cluster; see
+        round_offset: the rank of this node's first process among all processes of the cluster; see
             `core.upstream.balancing.RoundRobin`.
     """
 
@@ -137,7 +137,7 @@ class DataPlane:
         self._inherited_sockets = dict(sockets)
         self._counters = ProxyCounters()
         self.limits = Limits()
-        self.place = 0
+        self.round_offset = 0
         self.table = PinsDuringUpgrade(table, table_now)
         tunnels = Tunnels(reactor, self._counters, self.table, self.table.now)
         self.clients = ClientRegister(reactor, tunnels, self._clients_by_listener)
@@ -158,9 +158,9 @@ class DataPlane:
             on_failure=lambda backend: self.backend_watch.health.report_failure(backend),
             identify=self._identify,
             side=lambda: self.limits.side,
-            find_place=lambda: self.place + role.number,
+            find_offset=lambda: self.round_offset + role.number,
         )
-        self.splits = Splits(self.table, self._factory.find_place)
+        self.splits = Splits(self.table, self._factory.find_offset)
         self.pools: Mapping[PoolName, Pool] = self._factory.first_pools(settings)
         self._resources = ListenerResources(self._factory, settings)
         self._try_files(settings)

@@ -57,7 +57,7 @@ from meshlb.core.protocols.proxy_protocol import (
     write_header,
     write_own_header,
 )
-from meshlb.core.upstream.balancing import FindPlace, first_place
+from meshlb.core.upstream.balancing import FindOffset, no_offset
 from meshlb.counters import ProxyCounters
 from meshlb.errors import NoQuorumError, UpstreamError
 from meshlb.logs.throttle import LogThrottle
@@ -134,7 +134,7 @@ class PoolContext:
         cookie_secrets: the first encrypts load-balancer cookies and TLS tickets, all decrypt them.
         key_secret: the key for the hash of session keys; the same on all nodes.
         merges_names: whether all members merge the names of rooms; see `room_names`.
-        find_place: see `core.upstream.balancing.RoundRobin`.
+        find_offset: see `core.upstream.balancing.RoundRobin`.
         speed_up_tls: gets each connection whose handshake is done; see `TlsChannel.records`.
     """
 
@@ -146,7 +146,7 @@ class PoolContext:
     key_secret: bytes
     merges_names: bool = True
     cookie_clock: CookieClock = field(default_factory=CookieClock)
-    find_place: FindPlace = first_place
+    find_offset: FindOffset = no_offset
     samples: SampleQueue = field(default_factory=SampleQueue)
     speed_up_tls: Callable[[TlsChannel], None] = lambda _: None
 
@@ -179,7 +179,7 @@ class Connector:
             settings.proxy_protocol or any(each.proxy_protocol for each in settings.backends)
         )
         self.endpoints = EndpointChooser(
-            pool, context.table, context.table_now, context.find_place, chooser.gate
+            pool, context.table, context.table_now, context.find_offset, chooser.gate
         )
         self.names_hosts = settings.tls is not None and settings.tls.use_request_host
         self.meter = meter or SessionMeter(is_sticky=bool(settings.sticky))

@@ -25,7 +25,7 @@ from meshlb.core.affinity.table import StickTable
 from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.core.pins.pin import MS_PER_S, NO_BACKEND, Pin, Proposal, endpoint_key
 from meshlb.core.pins.quota import is_on_trial
-from meshlb.core.upstream.balancing import FindPlace, first_place, score
+from meshlb.core.upstream.balancing import FindOffset, no_offset, score
 from meshlb.errors import NoQuorumError, SharedKeyError
 from meshlb.model import PoolName, SessionKey
 from meshlb.upstream.backend import NOT_PROBED, Backend, Endpoint
@@ -58,21 +58,21 @@ def best_endpoints(backend: Backend, failed: Collection[Backend] = ()) -> list[E
 class EndpointChooser:
     """Finds the endpoint of a session, for the backends of one pool."""
 
-    __slots__ = ("_find_place", "_first_seen", "_gate", "_pool", "_table", "_table_now")
+    __slots__ = ("_find_offset", "_first_seen", "_gate", "_pool", "_table", "_table_now")
 
     def __init__(
         self,
         pool: PoolName,
         table: StickTable,
         table_now: Callable[[], float],
-        find_place: FindPlace = first_place,
+        find_offset: FindOffset = no_offset,
         gate: RoomGate | None = None,
     ) -> None:
         """Look pins up in `table`, whose clock is `table_now`.
 
-        Requests without a session take the endpoints in turn, beginning at `find_place`.
+        Requests without a session take the endpoints in turn, beginning at `find_offset`.
         """
-        self._find_place = find_place
+        self._find_offset = find_offset
         self._first_seen = FirstSeen()
         self._gate = gate or RoomGate()
         self._pool = pool
@@ -90,7 +90,7 @@ class EndpointChooser:
             return None
         if rule is None or key is None:
             if backend.turn is None:
-                backend.turn = self._find_place()
+                backend.turn = self._find_offset()
             backend.turn += 1
             here = _not_draining(here)
             return here[backend.turn % len(here)]

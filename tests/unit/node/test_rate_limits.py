@@ -56,8 +56,8 @@ class Node:
         versions = {self.witness: WITNESS, self.older: older}
         return [replace(m, versions=versions.get(m.name, OURS)) for m in listed]
 
-    def share_limits(self, *, part: float, nodes: int, owed_s: float, place: int) -> None:
-        self.part, self.owed_s, self.place = part, owed_s, place
+    def share_limits(self, *, part: float, nodes: int, owed_s: float, offset: int) -> None:
+        self.part, self.owed_s, self.offset = part, owed_s, offset
         self.limits.share(part=part, processes=nodes, owed_s=owed_s)
 
     def receive_admitted(self, payload: bytes, *, is_total: bool = False) -> None:
@@ -236,13 +236,13 @@ def test_a_malformed_broadcast_changes_nothing() -> None:
 
 
 def test_members_derive_consecutive_positions_from_the_same_base() -> None:
-    places = []
+    offsets = []
     for name in ("n0", "n1", "n2"):
         node = Node()
         node.name, node.boots = NodeName(name), [77, 5, 6]
         node.sharing.count_nodes(0.0)
-        places.append(node.place)
-    assert places == [77, 78, 79]
+        offsets.append(node.offset)
+    assert offsets == [77, 78, 79]
 
 
 async def test_the_majority_has_the_whole_limit_after_a_minute(autojump_clock: MockClock) -> None:

@@ -118,8 +118,8 @@ def test_hundreds_share_by_weight_too(policy):
 def test_the_first_sessions_of_several_processes_spread_by_weight(policy, first):
     among = candidates(a=2, b=1, c=1)
     begun = Counter[str]()
-    for place in range(first, first + 4):
-        chosen = policy_named(policy, find_place=lambda place=place: place).choose(among, b"")
+    for offset in range(first, first + 4):
+        chosen = policy_named(policy, find_offset=lambda offset=offset: offset).choose(among, b"")
         assert chosen is not None
         begun[chosen.name] += 1
     assert begun == {"a": 2, "b": 1, "c": 1}
@@ -209,8 +209,8 @@ def test_least_connections_skips_a_cold_backend_that_is_the_busier_one():
 def test_a_process_skips_a_limited_number_of_turns_at_its_start() -> None:
     among = candidates(a=1_000, b=1_000, c=1_000, d=1_000, e=1_000)
     first, beyond = (
-        policy_named("round-robin", find_place=lambda place=place: place).choose(among, b"")
-        for place in (0, SKIPPED_MAX)
+        policy_named("round-robin", find_offset=lambda offset=offset: offset).choose(among, b"")
+        for offset in (0, SKIPPED_MAX)
     )
     assert beyond is first
 
