@@ -118,9 +118,9 @@ def _other_families(cluster: ClusterSettings) -> Iterator[str]:
 def _forbidden_tls_1_2(settings: Settings) -> Iterator[str]:
     for owners, tables in (("listeners", settings.listeners), ("pools", settings.pools.values())):
         if any(each.tls is not None and each.tls.min_version == "1.2" for each in tables):
-            from meshlb.config.certificates.tls_policy import TLS_VERSIONS, allowed_terms
+            from meshlb.config.certificates.tls_policy import TLS_VERSIONS, allowed_params
 
-            if TLS_VERSIONS["1.2"] not in allowed_terms(is_server=owners == "listeners").versions:
+            if TLS_VERSIONS["1.2"] not in allowed_params(is_server=owners == "listeners").versions:
                 yield (
                     f"tls.min_version: this machine's policy leaves {owners} only TLS 1.3; change"
                     ' openssl.cnf, or set "1.3"'

@@ -129,7 +129,7 @@ class BackendClosing:
         for tunnel in list(islice(self._due, EXAMINED_MAX)):
             times = self._due.pop(tunnel)
             try:
-                if not tunnel.terms.is_websocket:
+                if not tunnel.params.is_websocket:
                     self._cut(tunnel, times)
                 elif self._closing.may_ask(tunnel):
                     self._close_websocket(tunnel, times)

@@ -35,7 +35,7 @@ from meshlb.tunnel.opening import (
 )
 from meshlb.tunnel.room_register import RoomBackend, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
-from meshlb.tunnel.tunnel import Tunnel, TunnelHost, TunnelState, TunnelTerms
+from meshlb.tunnel.tunnel import Tunnel, TunnelHost, TunnelParams, TunnelState
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.outcome import HealthSignal
 
@@ -83,7 +83,7 @@ class Registry(Protocol):
 
     def take_over(
         self,
-        terms: TunnelTerms,
+        params: TunnelParams,
         key: SessionKey | None,
         states: Sequence[TunnelState],
         admission: Hashable,
@@ -150,22 +150,22 @@ class TunnelPlan:
         "is_shared",
         "is_websocket",
         "owner",
+        "params",
         "renew_every_s",
         "short_of_ports_until",
         "take_back",
-        "terms",
         "tunnels",
         "up_bytes",
     )
 
     def __init__(
-        self, owner: "OwnedTunnels", terms: TunnelTerms, backend: Backend, is_logged: bool
+        self, owner: "OwnedTunnels", params: TunnelParams, backend: Backend, is_logged: bool
     ) -> None:
-        self.owner, self.terms, self.backend, self.host = owner, terms, backend, terms.host
+        self.owner, self.params, self.backend, self.host = owner, params, backend, params.host
         self.tunnels = owner.reactor.owned_clients()
-        self.idle_s, self.renew_every_s = terms.idle_s, terms.renew_every_s
-        self.is_websocket, self.is_logged = terms.is_websocket, is_logged
-        self.is_shared = owner.registry.rooms.is_shared(terms.backend.pool, terms.rule)
+        self.idle_s, self.renew_every_s = params.idle_s, params.renew_every_s
+        self.is_websocket, self.is_logged = params.is_websocket, is_logged
+        self.is_shared = owner.registry.rooms.is_shared(params.backend.pool, params.rule)
         self.up_bytes = self.down_bytes = self.connects = self.active_s = self.dropped = 0
         self.evidence = {}
         self.address, self.take_back = b"", None
@@ -178,21 +178,21 @@ class TunnelPlan:
 
     def sum_up(self) -> None:
         """Move what the C code has counted to the counters."""
-        counters, terms = self.owner.registry.counters, self.terms
+        counters, params = self.owner.registry.counters, self.params
         counters.connects += self.connects
         if self.up_bytes or self.down_bytes:
             counters.relayed_up_bytes += self.up_bytes
             counters.relayed_down_bytes += self.down_bytes
-            terms.host.count_bytes(terms.backend, self.up_bytes, self.down_bytes)
-        terms.host.count_use(terms.backend, "active_s", self.active_s)
-        terms.host.count_use(terms.backend, "dropped", self.dropped)
+            params.host.count_bytes(params.backend, self.up_bytes, self.down_bytes)
+        params.host.count_use(params.backend, "active_s", self.active_s)
+        params.host.count_use(params.backend, "dropped", self.dropped)
         self.up_bytes = self.down_bytes = self.connects = self.active_s = self.dropped = 0
-        for seen, times in self.evidence.items() if terms.labels else ():
+        for seen, times in self.evidence.items() if params.labels else ():
             age_s = 0.0 if seen & WAS_BRIEF else WAITED_S
-            reason = judge(seen, age_s, is_websocket=terms.is_websocket)
-            is_brief = is_cut_short(seen, age_s, is_websocket=terms.is_websocket)
-            terms.host.tunnel_judged(reason, terms.labels, times, is_brief=is_brief)
-            terms.host.count_use(terms.backend, "websockets", times * terms.is_websocket)
+            reason = judge(seen, age_s, is_websocket=params.is_websocket)
+            is_brief = is_cut_short(seen, age_s, is_websocket=params.is_websocket)
+            params.host.tunnel_judged(reason, params.labels, times, is_brief=is_brief)
+            params.host.count_use(params.backend, "websockets", times * params.is_websocket)
         self.evidence.clear()
 
     # Calls from the C code
@@ -204,12 +204,12 @@ class TunnelPlan:
 
     def renew(self, key: SessionKey) -> None:
         """Keep the pins of a tunnel alive."""
-        self.owner.registry.renew_pins(key, self.terms.ttl_s)
+        self.owner.registry.renew_pins(key, self.params.ttl_s)
 
     def join_room(self, tunnel: OwnedClient) -> None:
         """Enter a tunnel into the `RoomRegister`."""
         if (key := self.owner.key_of(tunnel)) is not None:
-            room_backend = RoomBackend.at(self.backend, key, self.terms.rule, self.terms.ttl_s)
+            room_backend = RoomBackend.at(self.backend, key, self.params.rule, self.params.ttl_s)
             self.owner.registry.rooms.join(tunnel, room_backend)
 
     def leave_room(self, tunnel: OwnedClient) -> None:
@@ -253,9 +253,9 @@ class TunnelPlan:
                 )
             ]
             admission, tally = self.describe(history)
-            seen = history.seen if self.terms.labels and not is_judged else None
+            seen = history.seen if self.params.labels and not is_judged else None
             tunnel = registry.take_over(
-                self.terms, history.key, states, admission, seen=seen, renew_at=renew_at
+                self.params, history.key, states, admission, seen=seen, renew_at=renew_at
             )
         except Exception:
             if len(registry) == tunnels_before:  # A registered tunnel does this when it ends.
@@ -318,9 +318,9 @@ class OwnedTunnels:
         self.in_rooms = registry.rooms.backend_of
         self._plans_max = SPARE_PLANS_MAX
 
-    def where(self, applies: Callable[[TunnelTerms], bool]) -> list[OwnedClient]:
+    def where(self, applies: Callable[[TunnelParams], bool]) -> list[OwnedClient]:
         """Return the tunnels for whose settings `applies` is true, oldest first."""
-        found = [each for plan in self.plans if applies(plan.terms) for each in plan.tunnels]
+        found = [each for plan in self.plans if applies(plan.params) for each in plan.tunnels]
         return sorted(found, key=attrgetter("began_at"))
 
     def key_of(self, tunnel: OwnedClient) -> SessionKey | None:

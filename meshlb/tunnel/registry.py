@@ -1,7 +1,8 @@
 """Holds all tunnels of one process: starts them, keeps their pins alive, counts and closes them.
 
-A tunnel is either a `Tunnel` object or a struct in the C fast path (`owned_tunnels`). Its *terms*
-are its backend and time-outs; its *admission* is what access rules know about its client.
+A tunnel is either a `Tunnel` object or a struct in the C fast path (`owned_tunnels`). Its
+`TunnelParams` are its backend and time-outs; its *admission* is what access rules know about its
+client.
 
 A `Tunnel` enters by `start` if it is new, by `adopt` from another process, or by `take_over` from
 the C code, and leaves by `release`. Meanwhile `note` collects *evidence* (`seen`), a bit mask of
@@ -40,7 +41,7 @@ from meshlb.tunnel.opening import (
 from meshlb.tunnel.owned_tunnels import OwnedTunnels, TunnelPlan
 from meshlb.tunnel.room_register import RoomBackend, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
-from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelHost, TunnelState, TunnelTerms
+from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelHost, TunnelParams, TunnelState
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.outcome import HealthSignal
 from meshlb.upstream.pool import Pool
@@ -48,8 +49,8 @@ from meshlb.upstream.pool import Pool
 RENEWALS_PER_TTL = 4
 """How often an open tunnel, or a long response, renews its pin within the pin's idle lifetime."""
 
-TERMS_MAX = 128
-"""How many `TunnelTerms`, and how many admissions, are cached so that tunnels can share them."""
+PARAMS_MAX = 128
+"""How many `TunnelParams`, and how many admissions, are cached so that tunnels can share them."""
 
 
 def _itself(value: Hashable) -> Hashable:
@@ -57,7 +58,7 @@ def _itself(value: Hashable) -> Hashable:
     return value
 
 
-def _terms_of(
+def _params_of(
     backend: Backend,
     ttl_s: float | None,
     idle_s: float,
@@ -65,10 +66,10 @@ def _terms_of(
     host: TunnelHost,
     labels: str,
     rule: str,
-) -> TunnelTerms:
-    """Return the terms of new tunnels; `ttl_s` is None if they have no pins."""
+) -> TunnelParams:
+    """Return the parameters of new tunnels; `ttl_s` is None if they have no pins."""
     renew_every_s = idle_s if ttl_s is None else ttl_s / RENEWALS_PER_TTL
-    return TunnelTerms(
+    return TunnelParams(
         backend, ttl_s or 0.0, renew_every_s, idle_s, is_websocket, host, labels, rule
     )
 
@@ -105,7 +106,7 @@ class Tunnels:
         sockmaps: the inherited sockmaps that are still in use, by name.
         rooms: the tunnels and streams (SSE, gRPC) that must follow their pin; see `room_register`.
         owned: the tunnels that the C code owns.
-        terms_of, plan_of: cached constructors of `TunnelTerms` and `TunnelPlan`.
+        params_of, plan_of: cached constructors of `TunnelParams` and `TunnelPlan`.
         shared: returns an admission, or an equal one of another tunnel, which saves memory.
         carriers: for each tunnel in an HTTP/2 stream, its client's connection.
     """
@@ -127,9 +128,9 @@ class Tunnels:
         self._reactor = reactor
         self._table = table
         self._table_now = table_now
-        self.terms_of = lru_cache(TERMS_MAX)(_terms_of)
-        self.plan_of = lru_cache(TERMS_MAX)(partial(TunnelPlan, self.owned))
-        self.shared = lru_cache(TERMS_MAX)(_itself)
+        self.params_of = lru_cache(PARAMS_MAX)(_params_of)
+        self.plan_of = lru_cache(PARAMS_MAX)(partial(TunnelPlan, self.owned))
+        self.shared = lru_cache(PARAMS_MAX)(_itself)
         self._open: dict[Tunnel, int | None] = {}
         """The tunnels in Python, each with its evidence; None if no outcome is left to count."""
         self._by_backend: Counter[Backend] = Counter()
@@ -144,16 +145,16 @@ class Tunnels:
         """Iterate over all tunnels; see `where`."""
         return self.where(bool)
 
-    def where(self, applies: Callable[[TunnelTerms], bool]) -> Iterator[Tunnel]:
-        """Iterate over the open tunnels whose terms satisfy `applies`; some may end meanwhile.
+    def where(self, applies: Callable[[TunnelParams], bool]) -> Iterator[Tunnel]:
+        """Iterate over the open tunnels whose parameters satisfy `applies`; some may end meanwhile.
 
         The oldest come first, but those of the C code last: each is converted when it is reached.
         """
         return filter(None, map(tunnel_of, self.find(applies)))
 
-    def forget_terms(self) -> None:
+    def forget_params(self) -> None:
         """Empty the caches that would keep replaced backends, and their pools, in memory."""
-        self.terms_of.cache_clear()
+        self.params_of.cache_clear()
         self.plan_of.cache_clear()
 
     def count_bytes(self) -> None:
@@ -162,9 +163,9 @@ class Tunnels:
         for tunnel in list(self._open):
             tunnel.count_bytes()
 
-    def find(self, applies: Callable[[TunnelTerms], bool]) -> list[Tunnel | OwnedClient]:
+    def find(self, applies: Callable[[TunnelParams], bool]) -> list[Tunnel | OwnedClient]:
         """Like `where`, but leave C's tunnels unconverted; `tunnel_of` converts one."""
-        return [*(each for each in self._open if applies(each.terms)), *self.owned.where(applies)]
+        return [*(each for each in self._open if applies(each.params)), *self.owned.where(applies)]
 
     def local_host_of(self, tunnel: Tunnel | OwnedClient) -> str:
         """Return the IP address that the client of a tunnel has connected to; empty once closed."""
@@ -197,7 +198,7 @@ class Tunnels:
     def to(self, backend: Backend) -> list[Tunnel | OwnedClient]:
         """Find the tunnels to `backend`, also to a predecessor that a reload has replaced."""
         same = {backend, *_retired(self._per_backend()).get((backend.name, backend.address), ())}
-        return self.find(lambda terms: terms.backend in same)
+        return self.find(lambda params: params.backend in same)
 
     def counts(self, pools: Iterable[Pool]) -> Counter[str]:
         """Return the tunnels of each backend that has any, such as `{"app/web1": 3}`; see `to`."""
@@ -214,7 +215,7 @@ class Tunnels:
         counts = dict(self._by_backend)
         for plan in self.owned.plans:
             if count := len(plan.tunnels):
-                counts[plan.terms.backend] = counts.get(plan.terms.backend, 0) + count
+                counts[plan.params.backend] = counts.get(plan.params.backend, 0) + count
         return counts
 
     def start(
@@ -237,7 +238,7 @@ class Tunnels:
 
         The caller has called `backend.enter()`. The backend is recorded as working now, since no
         response will tell. At its end the tunnel calls `backend.leave()` and notifies `host`, the
-        listener, which uses `admission` to recheck access. For `labels`, see `TunnelTerms`; `seen`
+        listener, which uses `admission` to recheck access. For `labels`, see `TunnelParams`; `seen`
         says who has sent bytes before the start, in bits of `opening`.
 
         Returns:
@@ -246,19 +247,19 @@ class Tunnels:
         backend.record(HealthSignal.GOOD)
         rule = decision.rule
         ttl_s, label = (None, "") if rule is None else (rule.ttl_s, rule.label)
-        terms = self.terms_of(
+        params = self.params_of(
             backend.configured_backend, ttl_s, idle_s, is_websocket, host, labels, label
         )
         key = decision.key if rule is not None else None
         kept = self.shared(admission)
         fast_path = self._reactor.fast_path
         if fast_path and not needs_object and downstream.suits_c and upstream.suits_c:
-            plan = self.plan_of(terms, backend, tally is not None)
+            plan = self.plan_of(params, backend, tally is not None)
             ends = downstream.leave_to_c(), upstream.leave_to_c()
             fast_path.relay(plan, *ends, key, kept, tally, seen)
             return None
         down, up = TunnelEnd.of(self._reactor, downstream), TunnelEnd.of(self._reactor, upstream)
-        tunnel = self._join(terms, key, down, up, kept)
+        tunnel = self._join(params, key, down, up, kept)
         if labels:
             self._open[tunnel] = seen
         if seen:
@@ -269,7 +270,7 @@ class Tunnels:
 
     def adopt(
         self,
-        terms: TunnelTerms,
+        params: TunnelParams,
         key: SessionKey | None,
         downstream: TunnelState,
         upstream: TunnelState,
@@ -277,16 +278,16 @@ class Tunnels:
         tally: TunnelTally | None = None,
     ) -> Tunnel:
         """Continue a tunnel that another process has sent."""
-        terms.backend.enter()
+        params.backend.enter()
         down, up = map(self._end_of, (downstream, upstream))
-        tunnel = self._join(terms, key, down, up, self.shared(admission))
+        tunnel = self._join(params, key, down, up, self.shared(admission))
         tunnel.tally = tally
         tunnel.open_ends()
         return tunnel
 
     def take_over(
         self,
-        terms: TunnelTerms,
+        params: TunnelParams,
         key: SessionKey | None,
         states: Sequence[TunnelState],
         admission: Hashable,
@@ -296,9 +297,9 @@ class Tunnels:
     ) -> Tunnel:
         """Register a tunnel from the C code, unopened; `seen` is None if its outcome is counted."""
         down, up = map(self._end_of, states)
-        tunnel = self._join(terms, key, down, up, self.shared(admission), renew_at)
+        tunnel = self._join(params, key, down, up, self.shared(admission), renew_at)
         self._open[tunnel] = seen
-        terms.host.tunnel_began()
+        params.host.tunnel_began()
         return tunnel
 
     def _end_of(self, state: TunnelState) -> TunnelEnd:
@@ -308,7 +309,7 @@ class Tunnels:
 
     def _join(
         self,
-        terms: TunnelTerms,
+        params: TunnelParams,
         key: SessionKey | None,
         down: TunnelEnd,
         up: TunnelEnd,
@@ -317,7 +318,7 @@ class Tunnels:
     ) -> Tunnel:
         tunnel = Tunnel(
             self,
-            terms,
+            params,
             key=key,
             downstream=down,
             upstream=up,
@@ -328,9 +329,9 @@ class Tunnels:
         if not self._open:
             self._emptied = trio.Event()
         self._open[tunnel] = None
-        self._by_backend[terms.backend] += 1
-        self._count(terms, 1)
-        if key is not None and self.rooms.is_shared(terms.backend.pool, terms.rule):
+        self._by_backend[params.backend] += 1
+        self._count(params, 1)
+        if key is not None and self.rooms.is_shared(params.backend.pool, params.rule):
             self.join_room(tunnel)
         return tunnel
 
@@ -341,9 +342,9 @@ class Tunnels:
     def join_room(self, tunnel: Tunnel) -> None:
         """Enter a tunnel that has a session key into `rooms`."""
         assert tunnel.key is not None
-        terms = tunnel.terms
-        room_backend = RoomBackend.at(terms.backend, tunnel.key, terms.rule, terms.ttl_s)
-        if terms.backend.endpoints:
+        params = tunnel.params
+        room_backend = RoomBackend.at(params.backend, tunnel.key, params.rule, params.ttl_s)
+        if params.backend.endpoints:
             with suppress(OSError):  # A broken tunnel is about to end.
                 room_backend = room_backend._replace(ip=address_pair_of(tunnel.upstream.fd)[0].host)
         self.rooms.join(tunnel, room_backend)
@@ -354,11 +355,11 @@ class Tunnels:
             self.join_room(tunnel)  # It has not joined if its pool is gone.
             self.rooms.reroute(tunnel)
 
-    def _count(self, terms: TunnelTerms, change: int) -> None:
-        if terms.is_websocket:
+    def _count(self, params: TunnelParams, change: int) -> None:
+        if params.is_websocket:
             self._websockets += change
-        elif count := self._streams_at.pop(terms.host, 0) + change:
-            self._streams_at[terms.host] = count
+        elif count := self._streams_at.pop(params.host, 0) + change:
+            self._streams_at[params.host] = count
 
     def note(self, tunnel: Tunnel, seen: int) -> None:
         """Add evidence for the outcome of `tunnel`; `seen` has bits of `opening`."""
@@ -371,18 +372,18 @@ class Tunnels:
     def judge(self, tunnel: Tunnel) -> bool:
         """Count the outcome of `tunnel`; return False if that has been done before."""
         if (seen := self._open[tunnel]) is not None:
-            self._open[tunnel], terms = None, tunnel.terms
+            self._open[tunnel], params = None, tunnel.params
             seen |= tunnel.closing
-            reason = judge(seen, tunnel.age_s, is_websocket=terms.is_websocket)
-            is_brief = is_cut_short(seen, tunnel.age_s, is_websocket=terms.is_websocket)
-            terms.host.tunnel_judged(reason, terms.labels, is_brief=is_brief)
-            terms.host.count_use(terms.backend, "websockets", terms.is_websocket)
+            reason = judge(seen, tunnel.age_s, is_websocket=params.is_websocket)
+            is_brief = is_cut_short(seen, tunnel.age_s, is_websocket=params.is_websocket)
+            params.host.tunnel_judged(reason, params.labels, is_brief=is_brief)
+            params.host.count_use(params.backend, "websockets", params.is_websocket)
         return seen is not None
 
     def renew(self, tunnel: Tunnel) -> None:
         """Keep the pins of `tunnel` alive: the one to its backend, and the one to its endpoint."""
         if tunnel.key is not None and tunnel not in self.rooms.backend_of:  # The node renews rooms.
-            self.renew_pins(tunnel.key, tunnel.terms.ttl_s)
+            self.renew_pins(tunnel.key, tunnel.params.ttl_s)
 
     def renew_pins(self, session_key: SessionKey, ttl_s: float) -> None:
         """Keep the pins of a session alive, which may have its connection in another process."""
@@ -396,19 +397,19 @@ class Tunnels:
 
     def release(self, tunnel: Tunnel) -> None:
         """Remove `tunnel`, which has ended."""
-        backend = tunnel.terms.backend
+        backend = tunnel.params.backend
         backend.leave()
         self._by_backend[backend] -= 1
         if not self._by_backend[backend]:
             del self._by_backend[backend]
         self.judge(tunnel)
         del self._open[tunnel]
-        self._count(tunnel.terms, -1)
+        self._count(tunnel.params, -1)
         self.carriers.pop(tunnel, None)
         self.rooms.leave(tunnel)
         if not self._open:
             self._emptied.set()
-        tunnel.terms.host.tunnel_ended()
+        tunnel.params.host.tunnel_ended()
 
     async def wait_empty(self) -> None:
         """Return when no tunnel is left."""

@@ -16,7 +16,7 @@ from meshlb.core.clock.ticks import next_tick
 from meshlb.model import SessionKey, StickyBy
 from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.surplus_closing import EXAMINED_MAX
-from meshlb.tunnel.tunnel import TunnelTerms
+from meshlb.tunnel.tunnel import TunnelParams
 
 PAUSE_S_MIN: Final = 10.0
 TUNNELS_PER_S: Final = 100
@@ -47,34 +47,34 @@ class RoomCensus:
     async def _look_at_owned(self) -> None:
         owned = self._tunnels.owned
         for plan in [each for each in owned.plans if not each.is_shared]:
-            plan.is_shared = self._is_shared(plan.terms)
-            if plan.is_shared or self._is_counted(plan.terms):
+            plan.is_shared = self._is_shared(plan.params)
+            if plan.is_shared or self._is_counted(plan.params):
                 for number, client in enumerate(list(plan.tunnels)):
                     if number % EXAMINED_MAX == 0:
                         await trio.lowlevel.checkpoint()
-                    if plan.is_shared or self._seems_apart(owned.key_of(client), plan.terms):
+                    if plan.is_shared or self._seems_apart(owned.key_of(client), plan.params):
                         plan.join_room(client)
 
     async def _look_at_others(self) -> None:
         for number, tunnel in enumerate(self._tunnels.outside_rooms()):
             if number % EXAMINED_MAX == 0:
                 await trio.lowlevel.checkpoint()
-            is_apart = self._is_counted(terms := tunnel.terms) and self._seems_apart(
-                tunnel.key, terms
+            is_apart = self._is_counted(params := tunnel.params) and self._seems_apart(
+                tunnel.key, params
             )
-            if not tunnel.closed and (is_apart or self._is_shared(terms)):
+            if not tunnel.closed and (is_apart or self._is_shared(params)):
                 self._tunnels.join_room(tunnel)
 
-    def _is_shared(self, terms: TunnelTerms) -> bool:
-        return self._tunnels.rooms.is_shared(terms.backend.pool, terms.rule)
+    def _is_shared(self, params: TunnelParams) -> bool:
+        return self._tunnels.rooms.is_shared(params.backend.pool, params.rule)
 
-    def _is_counted(self, terms: TunnelTerms) -> bool:
-        rule = self._tunnels.rooms.find_rule(terms.backend.pool, terms.rule)
+    def _is_counted(self, params: TunnelParams) -> bool:
+        rule = self._tunnels.rooms.find_rule(params.backend.pool, params.rule)
         return rule is not None and rule.by is not StickyBy.COOKIE
 
-    def _seems_apart(self, key: SessionKey | None, terms: TunnelTerms) -> bool:
+    def _seems_apart(self, key: SessionKey | None, params: TunnelParams) -> bool:
         if key is None:
             return False
         # An earlier process sees no pins, and a worker not all. The main process then decides.
         pin = self._table.look_up(key, self._table_now())
-        return pin is None or pin.backend != terms.backend.name
+        return pin is None or pin.backend != params.backend.name

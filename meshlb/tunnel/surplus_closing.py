@@ -89,12 +89,12 @@ class SurplusClosing:
         kinds = tunnel_kinds(self._listeners())
 
         def may_close(tunnel: Tunnel) -> bool:
-            terms = tunnel.terms
-            of_listener = kinds.get(terms.host.name)
-            if kind is not (ConnectionKind.WEBSOCKETS if terms.is_websocket else of_listener):
+            params = tunnel.params
+            of_listener = kinds.get(params.host.name)
+            if kind is not (ConnectionKind.WEBSOCKETS if params.is_websocket else of_listener):
                 return False
             # The destinations of a forward proxy are in no pool, and have no state.
-            return of_listener is ConnectionKind.FORWARD or is_serving(terms.backend)
+            return of_listener is ConnectionKind.FORWARD or is_serving(params.backend)
 
         # The previous command may have a sweep left. More than that must not pile up into a burst.
         self._due = count + (min(self._due, count) if kind is self._kind else 0)
@@ -131,11 +131,11 @@ class SurplusClosing:
         self._candidates = chain(self._candidates, busy)
 
     def _may_ask(self, tunnel: Tunnel) -> bool:
-        return self._closing.may_ask(tunnel) if tunnel.terms.is_websocket else not tunnel.closed
+        return self._closing.may_ask(tunnel) if tunnel.params.is_websocket else not tunnel.closed
 
     def _ask(self, tunnel: Tunnel) -> bool:
         carrier = self._tunnels.carriers.get(tunnel)
-        end = self._closing.ask if tunnel.terms.is_websocket else self._close_if_silent
+        end = self._closing.ask if tunnel.params.is_websocket else self._close_if_silent
         if not end(tunnel):
             return False
         # Otherwise a client with HTTP/2 would come back on its present connection, to this node.

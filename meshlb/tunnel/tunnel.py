@@ -301,7 +301,7 @@ class TunnelEnd(ReactorStream):
 
     def _note_close(self, chunk: bytes) -> None:
         tunnel = self.tunnel
-        if tunnel.terms.is_websocket and not tunnel.closing:
+        if tunnel.params.is_websocket and not tunnel.closing:
             tunnel.closing = close_frame_in(chunk, is_from_backend=self is tunnel.upstream)
 
     def _splice(self) -> bool:
@@ -386,7 +386,7 @@ class TunnelEnd(ReactorStream):
         self.tunnel.note_end(self)
         self.ended = True
         source, sink = self._sock, self.peer._sock
-        if isinstance(sink, TlsChannel) and was_cut(source) and not self.tunnel.terms.is_websocket:
+        if isinstance(sink, TlsChannel) and was_cut(source) and not self.tunnel.params.is_websocket:
             sink.omit_close_notify()
         self.watch_reading(False)
         if not self.peer.backlog:
@@ -423,10 +423,10 @@ class TunnelEnd(ReactorStream):
 
 
 @dataclass(slots=True, eq=False)
-class TunnelTerms:
+class TunnelParams:
     """The backend and settings of a tunnel; tunnels share one such object to save memory.
 
-    An upgrade sends the terms of each tunnel along.
+    An upgrade sends the parameters of each tunnel along.
     """
 
     backend: "Backend"
@@ -520,7 +520,7 @@ class TunnelOwner(Protocol):
 
 
 class Tunnel:
-    """Two ends, their terms and their time-outs.
+    """Two ends, their parameters and their time-outs.
 
     At rest, the tunnel has two descriptors instead of its ends, and the reactor calls the tunnel
     itself for their events. Access to `downstream` or `upstream` wakes it.
@@ -549,8 +549,8 @@ class Tunnel:
         "closed",
         "closing",
         "key",
+        "params",
         "tally",
-        "terms",
     )
 
     _downstream: TunnelEnd | int
@@ -563,7 +563,7 @@ class Tunnel:
     def __init__(
         self,
         owner: TunnelOwner,
-        terms: TunnelTerms,
+        params: TunnelParams,
         *,
         key: SessionKey | None,
         downstream: TunnelEnd,
@@ -578,16 +578,16 @@ class Tunnel:
         self.admission: Hashable = None
         self.tally: TunnelTally | None = None
         self.began_at = reactor.now
-        self.terms = terms
+        self.params = params
         self.key = key
         self.closed = self.client_sent_last = False
         self.carries_tls: bool | None = None
         self.closing = 0
         self._join(downstream, upstream)
-        self._renew_at = reactor.now + terms.renew_every_s if renew_at is None else renew_at
+        self._renew_at = reactor.now + params.renew_every_s if renew_at is None else renew_at
         # A tunnel whose outcome is counted gets an early first check, which judges it.
-        first_s = SILENT_S - self.age_s if terms.labels else RECHECK_S_MAX
-        due_at = min(downstream.progress_at + terms.idle_s, self._renew_at, reactor.now + first_s)
+        first_s = SILENT_S - self.age_s if params.labels else RECHECK_S_MAX
+        due_at = min(downstream.progress_at + params.idle_s, self._renew_at, reactor.now + first_s)
         reactor.schedule(self, max(reactor.now, due_at))
 
     def _join(self, downstream: TunnelEnd, upstream: TunnelEnd) -> None:
@@ -705,11 +705,11 @@ class Tunnel:
         self.count_bytes()
         is_new = self._owner.judge(self)
         if active_s and not is_new:
-            self.terms.host.count_use(self.terms.backend, "active_s", active_s)
+            self.params.host.count_use(self.params.backend, "active_s", active_s)
         if self._is_delivering:
             return self._deliver(now)
-        terms = self.terms
-        idle_at = self._progress_at + terms.idle_s
+        params = self.params
+        idle_at = self._progress_at + params.idle_s
         if now >= idle_at:
             self.note_ended_by(EndedBy.TIMEOUT)
             if self.owes_bytes:
@@ -718,7 +718,7 @@ class Tunnel:
                 self.close()
             return None
         if now >= self._renew_at:
-            self._renew_at = now + terms.renew_every_s
+            self._renew_at = now + params.renew_every_s
             self._owner.renew(self)
         self.rest()
         is_busy = is_new and active_s and now < self._progress_at + 1
@@ -737,12 +737,12 @@ class Tunnel:
 
     def note_end(self, end: TunnelEnd, *, is_reset: bool = False) -> None:
         """Note for the outcome that the connection of `end` was closed or reset by its peer."""
-        if self.terms.is_websocket:
+        if self.params.is_websocket:
             is_last = self.downstream.progress_at > self.upstream.progress_at
             if is_dropped(
                 self.closing | CLIENT_SENT_LAST * is_last, by_backend=end is self._upstream
             ):
-                self.terms.host.count_use(self.terms.backend, "dropped", 1)
+                self.params.host.count_use(self.params.backend, "dropped", 1)
             self.closing |= END_JUDGED
         if end is self._downstream:
             self._owner.note(self, CLIENT_ENDED)
@@ -762,7 +762,7 @@ class Tunnel:
     @property
     def age_s(self) -> float:
         """The seconds since the start, or since the latest renewal of the pin."""
-        return self._reactor.now - self._renew_at + self.terms.renew_every_s
+        return self._reactor.now - self._renew_at + self.params.renew_every_s
 
     @property
     def owes_bytes(self) -> bool:
@@ -818,7 +818,7 @@ class Tunnel:
 
         A WebSocket needs no reset, because a complete one ends with a Close frame.
         """
-        if not (self.closed or self.terms.is_websocket):
+        if not (self.closed or self.params.is_websocket):
             for end in (self.downstream, self.upstream):
                 if not end.shut:
                     end.reset_on_close()
@@ -892,7 +892,7 @@ class Tunnel:
                 seen |= CLIENT_SENT_LAST
                 self.client_sent_last = True
             self._owner.note(self, seen)
-            self.terms.host.count_bytes(self.terms.backend, down.moved_bytes, up.moved_bytes)
+            self.params.host.count_bytes(self.params.backend, down.moved_bytes, up.moved_bytes)
             if self.tally is not None:
                 self.tally.received_bytes += down.moved_bytes
                 self.tally.sent_bytes += up.moved_bytes

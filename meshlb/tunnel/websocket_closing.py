@@ -88,7 +88,7 @@ class WebSocketClosing:
 
     def may_ask(self, tunnel: Tunnel) -> bool:
         """Return whether `tunnel` is an open WebSocket that has had no Close frame."""
-        return tunnel.terms.is_websocket and not (tunnel.closed or tunnel in self._answers_due)
+        return tunnel.params.is_websocket and not (tunnel.closed or tunnel in self._answers_due)
 
     def ask(self, tunnel: Tunnel, *, quiet_s: float = QUIET_S) -> bool:
         """Send the Close frame if the backend is between two frames; return whether it was."""

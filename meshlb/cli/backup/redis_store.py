@@ -15,7 +15,7 @@ from redis import Connection, ResponseError, SSLConnection
 from meshlb.cli.backup.copy_state import RedisRun
 from meshlb.cli.client import ClientTls
 from meshlb.cli.exit_codes import CommandUsageError
-from meshlb.config.certificates.tls_policy import allowed_terms
+from meshlb.config.certificates.tls_policy import allowed_params
 from meshlb.wire import backup
 from meshlb.wire.backup import SavedValue, ValueWrite
 
@@ -72,10 +72,10 @@ class RedisStore:
             options |= {"ssl_ca_certs": tls.ca, "ssl_certfile": tls.cert, "ssl_keyfile": tls.key}
             options |= {"ssl_cert_reqs": "required", "ssl_check_hostname": True}
             try:
-                terms = allowed_terms(is_server=False)
+                params = allowed_params(is_server=False)
             except ValueError as error:
                 raise CommandUsageError(str(error)) from None
-            options |= {"ssl_ciphers": terms.ciphers, "ssl_min_version": terms.versions[0]}
+            options |= {"ssl_ciphers": params.ciphers, "ssl_min_version": params.versions[0]}
         elif any(tls):
             raise CommandUsageError("--redis-ca, --redis-cert and --redis-key need rediss://")
         kind: Any = SSLConnection if parts.scheme == "rediss" else Connection

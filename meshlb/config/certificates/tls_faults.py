@@ -32,7 +32,7 @@ from meshlb.config.certificates.loading import (
     server_names,
     subject_of,
 )
-from meshlb.config.certificates.tls_policy import allowed_terms, trial_context
+from meshlb.config.certificates.tls_policy import allowed_params, trial_context
 
 if TYPE_CHECKING:  # Nodes up to 0.3.1 import this module late, and their `paths` lacks the name.
     from meshlb.config.paths import OptionPath
@@ -93,7 +93,7 @@ def _forbidden_by_machine(document: Document) -> Iterator[str]:
             if isinstance(table, Mapping):
                 needs_1_3 = owner == "cluster" or table.get("min_version") == "1.3"
                 try:
-                    allowed_terms("1.3" if needs_1_3 else "1.2", is_server=owner != "pool.*")
+                    allowed_params("1.3" if needs_1_3 else "1.2", is_server=owner != "pool.*")
                 except ValueError as error:
                     yield f"{paths.show(option_path)}: {error}"
 

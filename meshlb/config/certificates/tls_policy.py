@@ -38,7 +38,7 @@ class _Policy(NamedTuple):
     security_level: int
 
 
-class TlsTerms(NamedTuple):
+class TlsParams(NamedTuple):
     """What meshlb and the machine both allow; `ciphers` is an OpenSSL cipher string."""
 
     ciphers: str
@@ -46,14 +46,14 @@ class TlsTerms(NamedTuple):
 
 
 def restricted(context: Context, min_version: str = "1.2", *, to_node: bool = False) -> Context:
-    """Apply `allowed_terms` to a new context and return it; `ValueError` if nothing is allowed.
+    """Apply `allowed_params` to a new context and return it; `ValueError` if nothing is allowed.
 
-    Set `to_node` for a link between nodes: both ends get a server's terms, at a safe level.
+    Set `to_node` for a link between nodes: both ends get a server's parameters, at a safe level.
     """
     is_server = to_node or context.protocol == ssl.PROTOCOL_TLS_SERVER
-    terms = allowed_terms(min_version, is_server=is_server)
-    context.set_ciphers(_with_level(terms.ciphers, to_node=to_node))
-    context.minimum_version, context.maximum_version = terms.versions[0], terms.versions[-1]
+    params = allowed_params(min_version, is_server=is_server)
+    context.set_ciphers(_with_level(params.ciphers, to_node=to_node))
+    context.minimum_version, context.maximum_version = params.versions[0], params.versions[-1]
     return context
 
 
@@ -65,7 +65,7 @@ def trial_context(*, to_node: bool = False) -> ssl.SSLContext:
 
 
 @functools.cache
-def allowed_terms(min_version: str = "1.2", *, is_server: bool) -> TlsTerms:
+def allowed_params(min_version: str = "1.2", *, is_server: bool) -> TlsParams:
     """Return what a server or a client may use.
 
     Raises:
@@ -94,7 +94,7 @@ def allowed_terms(min_version: str = "1.2", *, is_server: bool) -> TlsTerms:
             " that in openssl.cnf, or with `update-crypto-policies`"
         )
     # OpenSSL refuses an empty list, even if TLS 1.2 is off.
-    return TlsTerms(_with_level(ciphers or own), versions)
+    return TlsParams(_with_level(ciphers or own), versions)
 
 
 @functools.cache

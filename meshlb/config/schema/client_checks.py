@@ -9,11 +9,11 @@ from meshlb.config.schema.sites import Sites
 from meshlb.config.schema.tls import ClientCheckSettings, TlsSettings
 from meshlb.core.protocols.tls.names_and_tickets import ServerNames
 
-CheckTerms = tuple[Path | None, Path | None, str, int]
+CheckParams = tuple[Path | None, Path | None, str, int]
 """The options of a `ClientCheckSettings`; hosts with equal ones may share connections."""
 
 
-def terms_of(settings: ClientCheckSettings) -> CheckTerms:
+def params_of(settings: ClientCheckSettings) -> CheckParams:
     """Return the options that `settings` have about clients."""
     return (
         settings.client_ca,
@@ -45,4 +45,4 @@ class ChecksByHost:
 
     def differ(self, one: bytes, other: bytes) -> bool:
         """Return whether two hosts have different demands."""
-        return terms_of(self.find(one)) != terms_of(self.find(other))
+        return params_of(self.find(one)) != params_of(self.find(other))

@@ -458,8 +458,8 @@ def _packed(id_: bytes, counts: Mapping[bytes, float]) -> Iterator[Payload]:
 class LimitPlan:
     """The limits of a configuration that is not in force yet, used in place of `Limits`.
 
-    Limits that are in use keep their previous terms until `apply`, which distributes all limits
-    only once, however many are new.
+    Limits that are in use keep their previous parameters until `apply`, which distributes all
+    limits only once, however many are new.
     """
 
     def __init__(self, limits: Limits, contested: Collection[bytes]) -> None:

@@ -30,7 +30,7 @@ import structlog
 
 from meshlb.bounded import keep_newest
 from meshlb.config.schema import CertificateSettings, TlsSettings
-from meshlb.config.schema.client_checks import ChecksByHost, CheckTerms, terms_of
+from meshlb.config.schema.client_checks import CheckParams, ChecksByHost, params_of
 from meshlb.config.schema.sites import NO_SITES, Sites, deep_wildcards
 from meshlb.config.schema.tls import ClientCheckSettings
 from meshlb.core.configuration.acme_schedule import NOTHING_ISSUED, IssuedCertificates
@@ -262,10 +262,10 @@ class ServerTls:
     ) -> Mapping[tuple[bytes, ...], TicketContext]:
         """If the settings match `before`, adopt its ticket keys and return its contexts."""
         settings = self._settings
-        self._terms: object = purpose, settings.min_version, settings.resumption, self._protocols
+        self._params: object = purpose, settings.min_version, settings.resumption, self._protocols
         self._contexts: dict[tuple[bytes, ...], TicketContext] = {}
         """The contexts other than the default one, by the content of their files."""
-        if before is None or before._terms != self._terms:
+        if before is None or before._params != self._params:
             return {}
         self._keys = before._keys
         return before._contexts
@@ -276,8 +276,8 @@ class ServerTls:
             self._sites.use(sites, changed)
             self._by_host = ChecksByHost(self._settings, sites)
             used = (self._settings, *self._settings.hosts, *self._by_host.of_sites.values())
-            for terms in self._checks.keys() - map(terms_of, used):
-                del self._checks[terms]
+            for params in self._checks.keys() - map(params_of, used):
+                del self._checks[params]
             if self._by_host:
                 self._check_by_host()
 
@@ -324,15 +324,15 @@ class ServerTls:
             return None
 
     def _check_of(self, settings: ClientCheckSettings) -> ClientCheck:
-        terms = terms_of(settings)
-        if terms not in self._checks:
-            self._checks[terms] = client_check_of(settings)
-        return self._checks[terms]
+        params = params_of(settings)
+        if params not in self._checks:
+            self._checks[params] = client_check_of(settings)
+        return self._checks[params]
 
     def _read_checks(self, sites: Sites | None) -> None:
         """Read what is demanded of clients; the files of sites are read on demand."""
         self._by_host = ChecksByHost(self._settings, sites or NO_SITES)
-        self._checks: dict[CheckTerms, ClientCheck] = {}
+        self._checks: dict[CheckParams, ClientCheck] = {}
         self._check = self._check_of(self._settings)
         if self._settings.hosts and openssl_of_python() is None:
             raise ValueError("`hosts` needs CPython with OpenSSL 3; give each host a listener")
@@ -500,10 +500,10 @@ class ServerTls:
 
     def _completed(self, context: TicketContext) -> TicketContext:
         """Apply the listener's settings to a context that has its certificate."""
-        from meshlb.config.certificates.tls_policy import allowed_terms
+        from meshlb.config.certificates.tls_policy import allowed_params
 
-        terms = allowed_terms(self._settings.min_version, is_server=True)
-        context.minimum_version = terms.versions[0]
+        params = allowed_params(self._settings.min_version, is_server=True)
+        context.minimum_version = params.versions[0]
         if self._protocols:
             _speak(context, self._protocols, self._compiled)
         self._check.load(context)

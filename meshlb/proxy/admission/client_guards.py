@@ -212,13 +212,13 @@ class Guards:
             self.admit_connection(admission) and self.admit_request(admission, tunnel.cut)
         ):
             tunnel.cut()
-        elif isinstance(admission, Admission) and is_shared_label(tunnel.terms.rule):
+        elif isinstance(admission, Admission) and is_shared_label(tunnel.params.rule):
             pools = self.pools_for(admission)
             # The tunnel is in a room: its key is shared with clients that must use one backend.
             # `target` is its pool only if there is a `head`.
             own = (
                 admission.head and admission.target
-            ) or tunnel.terms.backend.configured_backend.pool
+            ) or tunnel.params.backend.configured_backend.pool
             if pools and own not in pools:
                 tunnel.reroute()
 

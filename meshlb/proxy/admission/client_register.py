@@ -337,7 +337,7 @@ class ClientRegister:
             if each.name == name:
                 # A drain creates Python objects for all clients in C anyway.
                 clients += each if each.draining else [*each.without_idle_in_c(), *each.owned]
-        return clients, self.tunnels.find(lambda terms: terms.host.name == name)
+        return clients, self.tunnels.find(lambda params: params.host.name == name)
 
     # The clients at some IP addresses of this machine
 

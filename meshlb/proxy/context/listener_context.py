@@ -43,7 +43,7 @@ from meshlb.tunnel.backend_closing import leads_to
 from meshlb.tunnel.opening import BACKEND_SENT, CLIENT_SENT
 from meshlb.tunnel.registry import RENEWALS_PER_TTL, Carrier, Tunnels
 from meshlb.tunnel.tally import TunnelTally
-from meshlb.tunnel.tunnel import TunnelState, TunnelTerms
+from meshlb.tunnel.tunnel import TunnelParams, TunnelState
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool, PoolNeeds
 
@@ -283,14 +283,14 @@ class ListenerContext:
 
     def adopt_tunnel(
         self,
-        terms: TunnelTerms,
+        params: TunnelParams,
         key: SessionKey | None,
         downstream: TunnelState,
         upstream: TunnelState,
         admission: Admission | None,
         packed_tally: Mapping[str, Any] | None,
     ) -> None:
-        """Take over a tunnel from another process. `terms.host` must be `self.clients`.
+        """Take over a tunnel from another process. `params.host` must be `self.clients`.
 
         That process may have had other access rules. `admission` is None if the tunnel comes from a
         release up to 0.2.0.dev0, which did not record it.
@@ -301,9 +301,9 @@ class ListenerContext:
         if packed_tally is not None:
             tally = TunnelTally.unpack(packed_tally, log.write)
         elif log.is_on and admission is not None:
-            tally = self._late_tally(terms, key, admission)
-        tunnel = self.clients.tunnels.adopt(terms, key, downstream, upstream, admission, tally)
-        if leads_to(tunnel, terms.backend.cut_off_at):
+            tally = self._late_tally(params, key, admission)
+        tunnel = self.clients.tunnels.adopt(params, key, downstream, upstream, admission, tally)
+        if leads_to(tunnel, params.backend.cut_off_at):
             tunnel.abort()
             return
         self.gate.guards.review_tunnel(tunnel)
@@ -312,21 +312,21 @@ class ListenerContext:
         """Arrange a log line for each tunnel that opened before the access log was turned on."""
         if not self.clients.tunnels_open:
             return
-        for tunnel in self.clients.tunnels.where(lambda terms: terms.host is self.clients):
+        for tunnel in self.clients.tunnels.where(lambda params: params.host is self.clients):
             if isinstance(tunnel.admission, Admission):
                 tunnel.tally = tunnel.tally or self._late_tally(
-                    tunnel.terms, tunnel.key, tunnel.admission
+                    tunnel.params, tunnel.key, tunnel.admission
                 )
 
     def _late_tally(
-        self, terms: TunnelTerms, key: SessionKey | None, admission: Admission
+        self, params: TunnelParams, key: SessionKey | None, admission: Admission
     ) -> TunnelTally:
         """Return a log record for an open tunnel, which counts its traffic only from now on."""
-        client, backend = admission.client.decode(), terms.backend.name
+        client, backend = admission.client.decode(), params.backend.name
         line = ConnectionLine("TCP", client, backend=backend, key=key, is_partial=True)
         if admission.head:
             method, target, _ = admission.head.split(b" ", 2)
-            protocol = protocol_after(method, is_websocket=terms.is_websocket)
+            protocol = protocol_after(method, is_websocket=params.is_websocket)
             line = line._replace(protocol=protocol, request=opening_request(b"", method, target))
             if self.settings.protocol != "forward":
                 line = line._replace(pool=admission.target or None)

@@ -76,7 +76,7 @@ async def drain_addresses(plane: DataPlane, hosts: Collection[str], *, timeout_s
     with trio.move_on_after(timeout_s):
         async with trio.open_nursery() as nursery:
             tunnels = await plane.clients.tunnels_at(hosts)
-            websockets = [each for each in tunnels if each.terms.is_websocket]
+            websockets = [each for each in tunnels if each.params.is_websocket]
             nursery.start_soon(
                 run_once, "draining", close_websockets, plane.tunnels, timeout_s, websockets
             )
@@ -89,7 +89,7 @@ async def drain_addresses(plane: DataPlane, hosts: Collection[str], *, timeout_s
                     if not await scan(new, _is_in_use):
                         break
                     # These were still opening. `close_websockets` reads the list at each sweep.
-                    websockets += [each for each in new if each.terms.is_websocket]
+                    websockets += [each for each in new if each.params.is_websocket]
                 await trio.sleep(POLL_S)
             nursery.cancel_scope.cancel()
 
@@ -98,7 +98,7 @@ def _is_in_use(tunnel: Tunnel) -> bool:
     """Return whether a new tunnel may be in an exchange, or has yet to get its Close frame."""
     if tunnel.closed:
         return False
-    if tunnel.terms.is_websocket or tunnel.awaits_answer():
+    if tunnel.params.is_websocket or tunnel.awaits_answer():
         return True
     if tunnel.carries_tls:  # Session tickets can follow a request, and look like its answer.
         return True

@@ -100,7 +100,7 @@ class CutOffs:
         self._reactor.catch_up()
         tunnels = self._clients.tunnels
         clients = self._clients.without_idle_in_c()
-        for tunnel in tunnels.where(lambda terms: terms.backend in server):
+        for tunnel in tunnels.where(lambda params: params.backend in server):
             try:
                 if leads_to(tunnel, server.ips):
                     tunnel.abort()

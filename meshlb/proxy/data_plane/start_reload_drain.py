@@ -403,7 +403,7 @@ class DataPlane:
         if change.only is None:  # Changes of single sites are too frequent for this.
             with Contained("reloads"):
                 self.tunnels.count_bytes()
-        self.tunnels.forget_terms()
+        self.tunnels.forget_params()
         with Contained("reloads"):
             self.samples.unmade.run()
         note_uses(change.settings, change.pools)

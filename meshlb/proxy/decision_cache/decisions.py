@@ -338,11 +338,13 @@ class Decisions:
             table_ahead_s: by how much table time is ahead of `now`, the reactor's clock.
             with_id: `key` is from `SessionFacts.template_with_ids`.
         """
-        terms = pool.chooser.cache_policy.validity(decision, now + table_ahead_s, with_id=with_id)
-        if terms is None or decision.key is None or len(key) > SESSION_BYTES_MAX:
+        validity = pool.chooser.cache_policy.validity(
+            decision, now + table_ahead_s, with_id=with_id
+        )
+        if validity is None or decision.key is None or len(key) > SESSION_BYTES_MAX:
             self.sessions.pop(key, None)
             return None
-        until, check_logins_from, moves = terms
+        until, check_logins_from, moves = validity
         if has_many_endpoints := backend.configured_backend.has_many_endpoints:
             until = min(until, pool.connector.endpoints.stays_until(decision, backend))
         rule, other_place = decision.rule, 0

@@ -1,7 +1,7 @@
 """Limits the request rate of each client of a route: the option `limit`.
 
 A client is identified by its address, a header or its session, and gets 429 beyond the limit.
-`core.load.rate_limits` counts the requests, under a *key* for each client. A limit's *terms* are
+`core.load.rate_limits` counts the requests, under a *key* for each client. A limit's parameters are
 its rate and burst.
 
 Requests that Python serves pass `admit`. The C fast path counts its requests itself, and `plan`
@@ -50,17 +50,17 @@ RETRY_AFTER_S_MAX: Final = 86_400
 class RateLimit(Filter):
     """Counts the requests that are on their way to a pool, and refuses those beyond `limit`."""
 
-    __slots__ = ("_header", "_route", "_terms", "limit")
+    __slots__ = ("_header", "_params", "_route", "limit")
 
     def __init__(self, limit: Limit, settings: RouteSettings) -> None:
         """Count with `limit`, for the route with these `settings`."""
         assert settings.limit is not None
         self.limit = limit
         self._route = settings
-        self._terms = settings.limit
+        self._params = settings.limit
         self._header: KeyRule | None = None
-        if self._terms.by == "header":
-            self._header = KeyRule(StickyBy.HEADER, self._terms.name or "", 0.0)
+        if self._params.by == "header":
+            self._header = KeyRule(StickyBy.HEADER, self._params.name or "", 0.0)
 
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
@@ -84,7 +84,7 @@ class RateLimit(Filter):
         if self._header is not None:
             value = request.field(self._header.token)
             key = _first_pool(target).chooser.hasher.hash(self._header, value) if value else None
-        elif self._terms.by == "session":
+        elif self._params.by == "session":
             key = _session_key(target, request, client, table_now)
         return key_of_address(client) if key is None else key
 
@@ -104,11 +104,11 @@ class RateLimit(Filter):
     ) -> list[Piece] | None:
         """Return the facts that `_key_of` reads; None if they are unknown, so nothing is cached."""
         address = Piece(Fact.ADDRESS)  # Every kind of key falls back to the address.
-        if self._terms.by == "client":
+        if self._params.by == "client":
             return [address]
         if self._header is not None:
             return [Piece(Fact.FIELD, self._header.token), address]
-        if self._terms.by != "session" or session_facts is None:
+        if self._params.by != "session" or session_facts is None:
             return None
         if not session_facts:
             return [address]
@@ -120,7 +120,7 @@ class RateLimit(Filter):
         """Return (expiry in the cache, the key under which a request is counted)."""
         client = asked.client.address
         key = self._key_of(target, asked.request, client, asked.table_now)
-        if self._terms.by != "session":
+        if self._params.by != "session":
             return ALWAYS, key
         pool = _first_pool(target)
         if pool.chooser.sessions.ids_in(asked.request):
@@ -143,9 +143,9 @@ class RateLimit(Filter):
         return min(response_until, key_until, retry_after_until), response
 
     def explain(self) -> str:
-        terms = self._terms
-        each = f"value of {terms.name}" if terms.by == "header" else terms.by
-        return f"limits each {each} to {terms.requests:,} requests in {terms.per_s:g} s"
+        params = self._params
+        each = f"value of {params.name}" if params.by == "header" else params.by
+        return f"limits each {each} to {params.requests:,} requests in {params.per_s:g} s"
 
 
 def _first_pool(target: Pool | Split[Pool]) -> Pool:
@@ -186,25 +186,25 @@ def counter_of(settings: RouteSettings, limits: Limits | LimitPlan) -> Limit:
     limit = settings.limit
     assert limit is not None
     coverage = _coverage_id(settings)
-    terms = _terms_of(limit)
+    params = _params_of(limit)
     # Equal routes at other nodes, or at other listeners of the same site, share one count. They
-    # still do while a reload has changed the terms at some nodes and not yet at others.
-    id_ = limit_id_of(coverage, terms) if coverage in limits.contested else coverage
-    requests_per_s, burst = terms
+    # still do while a reload has changed the parameters at some nodes and not yet at others.
+    id_ = limit_id_of(coverage, params) if coverage in limits.contested else coverage
+    requests_per_s, burst = params
     return limits.of(id_, requests_per_s=requests_per_s, burst=burst)
 
 
 def contested(listeners: Iterable[ListenerSettings]) -> frozenset[bytes]:
     """Return the ids of the limits whose rate or burst differs between listeners; see `Limits`."""
-    terms: dict[bytes, set[tuple[float, int]]] = {}
+    params: dict[bytes, set[tuple[float, int]]] = {}
     for listener in listeners:
         for route in listener.routes:
             if route.limit is not None:
-                terms.setdefault(_coverage_id(route), set()).add(_terms_of(route.limit))
-    return frozenset(coverage for coverage, several in terms.items() if len(several) > 1)
+                params.setdefault(_coverage_id(route), set()).add(_params_of(route.limit))
+    return frozenset(coverage for coverage, several in params.items() if len(several) > 1)
 
 
-def _terms_of(limit: LimitSettings) -> tuple[float, int]:
+def _params_of(limit: LimitSettings) -> tuple[float, int]:
     """Return the rate per second, and the burst."""
     return limit.requests / limit.per_s, limit.burst or limit.requests
 

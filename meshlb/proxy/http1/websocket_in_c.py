@@ -81,10 +81,10 @@ class WebSocketPlan(TunnelPlan):
         pool, tunnels = route.pool, context.clients.tunnels
         assert pool is not None
         idle_s, labels = context.tunnel_idle_s(pool), labels_of(pool, backend, route.name)
-        terms = tunnels.terms_of(
+        params = tunnels.params_of(
             backend.configured_backend, ttl_s, idle_s, True, context.clients, labels, rule
         )
-        super().__init__(tunnels.owned, terms, backend, context.recorder.access_log is not None)
+        super().__init__(tunnels.owned, params, backend, context.recorder.access_log is not None)
         self._context, self._pool_name = context, pool.name
         self.shared = tunnels.shared
         self._expects_proxy_header = context.settings.proxy_protocol

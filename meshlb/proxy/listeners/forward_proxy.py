@@ -248,8 +248,8 @@ class ForwardExchange(Exchange):
 
     def _is_within_limit(self, by: str) -> bool:
         """Apply `request_limit` if it counts by `by` ("client" or "user"); False: refused."""
-        terms, limit = self.context.settings.request_limit, self._routes.request_limit
-        if terms is None or limit is None or terms.by != by:
+        params, limit = self.context.settings.request_limit, self._routes.request_limit
+        if params is None or limit is None or params.by != by:
             return True
         user, now = self.state.user, self.context.reactor.now
         key = limit_id_of(user) if user else key_of_address(self.connection.client)

@@ -83,10 +83,10 @@ class TcpTunnelPlan(TunnelPlan):
         self._expects_proxy_header = context.settings.proxy_protocol
         tunnels = context.clients.tunnels
         idle_s, labels = context.settings.timeouts.tunnel_idle_s, labels_of(pool, backend)
-        terms = tunnels.terms_of(
+        params = tunnels.params_of(
             backend.configured_backend, ttl_s, idle_s, False, context.clients, labels, rule
         )
-        super().__init__(tunnels.owned, terms, backend, context.recorder.connections.is_on)
+        super().__init__(tunnels.owned, params, backend, context.recorder.connections.is_on)
         self.connect_s = pool.settings.connect_timeout_s / 2  # Python's attempt has the rest.
         if backend is not backend.configured_backend:
             self.connect_s = min(self.connect_s, ENDPOINT_S_MAX / 2)
@@ -127,7 +127,7 @@ class TcpTunnelPlan(TunnelPlan):
     ) -> None:
         client = socket_of(sock)
         try:
-            if self.backend is not self.backend.configured_backend and not self.terms.ttl_s:
+            if self.backend is not self.backend.configured_backend and not self.params.ttl_s:
                 # The task takes a turn.
                 self._pool.connector.endpoints.put_back(self.backend.configured_backend)
             if isinstance(attempt, ConnectAttempt):

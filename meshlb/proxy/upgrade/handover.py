@@ -45,7 +45,7 @@ from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.records import dataclass
 from meshlb.tunnel.inherited_sockmaps import Sockmap, name_to_send, original_name
-from meshlb.tunnel.tunnel import SockmapSlot, Tunnel, TunnelState, TunnelTerms
+from meshlb.tunnel.tunnel import SockmapSlot, Tunnel, TunnelParams, TunnelState
 from meshlb.tunnel.websocket_closing import WebSocketClosing
 from meshlb.upstream.backend import Backend
 
@@ -163,21 +163,21 @@ class HandoverLoad:
     def add_tunnel(self, tunnel: Tunnel, pool: PoolName) -> None:
         """Add a tunnel, whatever its state."""
         tunnel.detach()
-        terms = tunnel.terms
+        params = tunnel.params
         admission = tunnel.admission if isinstance(tunnel.admission, Admission) else None
         ends = tunnel.downstream.state_to_move(), tunnel.upstream.state_to_move()
         self.states.append(
             {
-                "listener": terms.host.name,
+                "listener": params.host.name,
                 "pool": pool,
-                "backend": terms.backend.name,
-                "address": _packed_address(terms.backend.address),
+                "backend": params.backend.name,
+                "address": _packed_address(params.backend.address),
                 "key": tunnel.key,
-                "rule": terms.rule,
-                "ttl_s": terms.ttl_s,
-                "renew_every_s": terms.renew_every_s,
-                "idle_s": terms.idle_s,
-                "is_websocket": terms.is_websocket,
+                "rule": params.rule,
+                "ttl_s": params.ttl_s,
+                "renew_every_s": params.renew_every_s,
+                "idle_s": params.idle_s,
+                "is_websocket": params.is_websocket,
                 "admission": None if admission is None else admission.pack(),
                 "tally": None if tunnel.tally is None else tunnel.tally.pack(),
                 "tunnel": [
@@ -204,7 +204,7 @@ def next_load(plane: DataPlane, size: int = MOVES_PER_MESSAGE_MAX) -> HandoverLo
         if len(load.states) == size:
             break
         if tunnel.may_move:
-            load.add_tunnel(tunnel, tunnel.terms.backend.pool)
+            load.add_tunnel(tunnel, tunnel.params.backend.pool)
     return load
 
 
@@ -276,7 +276,7 @@ def _adopt_tunnel(
             with sock, contextlib.suppress(OSError):
                 sock.setsockopt(SOL_SOCKET, SO_LINGER, RESET_ON_CLOSE)
         return
-    terms = TunnelTerms(
+    params = TunnelParams(
         _backend(plane, state),
         ttl_s=state["ttl_s"],
         renew_every_s=state["renew_every_s"],
@@ -290,7 +290,7 @@ def _adopt_tunnel(
     # If the tunnel's listener was removed, its stand-in's access rules must not apply to it.
     admission = Admission.unpack(shown) if shown and listener.name == state["listener"] else None
     tally = None if admission is None else state.get("tally")  # Releases up to 0.3.2 have none.
-    listener.context.adopt_tunnel(terms, key, down, up, admission, tally)
+    listener.context.adopt_tunnel(params, key, down, up, admission, tally)
 
 
 def _backend(plane: DataPlane, state: PackedState) -> Backend:

@@ -202,7 +202,9 @@ class StayingConnections:
 
     def sessions(self) -> dict[SessionKey, float]:
         """Return the keys of the pins that are in use, with their idle lifetimes in seconds."""
-        found = {each.key: each.terms.ttl_s for each in self._plane.tunnels if each.key is not None}
+        found = {
+            each.key: each.params.ttl_s for each in self._plane.tunnels if each.key is not None
+        }
         for exchange in filter(None, self._exchanges()):
             kept = exchange.kept
             decision = exchange.state.decision or (None if kept is None else kept.decision)

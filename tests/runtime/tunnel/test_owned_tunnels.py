@@ -18,6 +18,6 @@ async def test_plans_without_tunnels_are_dropped_even_if_nobody_reads_the_counte
         (used,) = owned.plans
         assert isinstance(used, TcpTunnelPlan)
         for _ in range(3 * SPARE_PLANS_MAX):
-            owned.plans[TunnelPlan(owned, used.terms, used.backend, False)] = None
+            owned.plans[TunnelPlan(owned, used.params, used.backend, False)] = None
         assert used in owned.plans
         assert len(owned.plans) <= SPARE_PLANS_MAX + 1

@@ -28,7 +28,10 @@ def a_tunnel(*, is_websocket: bool = True) -> Any:
     down, up = End(), End()
     down.peer, up.peer = up, down
     tunnel = SimpleNamespace(
-        downstream=down, upstream=up, closed=False, terms=SimpleNamespace(is_websocket=is_websocket)
+        downstream=down,
+        upstream=up,
+        closed=False,
+        params=SimpleNamespace(is_websocket=is_websocket),
     )
     return Wrapped(tunnel)
 

@@ -74,18 +74,18 @@ answer_request(FastPath *self, Passage *passage, PyObject *question, Count reaso
     return answer(self, passage->client, passage->facts, passage->outgoing, question, reason);
 }
 
-/* `terms` are the `Limit`, and the question for its refusal. */
+/* `params` are the `Limit`, and the question for its refusal. */
 static int
-limit_rate(FastPath *self, Passage *passage, PyObject *question, PyObject *terms)
+limit_rate(FastPath *self, Passage *passage, PyObject *question, PyObject *params)
 {
-    PyObject *key = decide(self, passage->facts, question), *limit = PyTuple_GET_ITEM(terms, 0);
+    PyObject *key = decide(self, passage->facts, question), *limit = PyTuple_GET_ITEM(params, 0);
     int is_beyond = 0, done = key == NULL ? -1 : admit(limit, key, self->now, &is_beyond);
     if (done == 0 && !is_beyond)
         done = call_limit(limit, ADMIT_OBJECT, key, self->now);
     if (done <= 0) {
         Py_XDECREF(key);
         return done < 0 ? -1
-                        : answer_request(self, passage, PyTuple_GET_ITEM(terms, 1), COUNT_LIMIT);
+                        : answer_request(self, passage, PyTuple_GET_ITEM(params, 1), COUNT_LIMIT);
     }
     passage->limit = limit;
     passage->limit_key = key;

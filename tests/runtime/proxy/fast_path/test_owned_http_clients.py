@@ -239,7 +239,9 @@ async def test_a_websocket_has_the_same_terms_whoever_has_opened_it(tmp_path, ha
                 assert rig.downstreams, "Python has found no client to take over"
             await backend.accept_upgrade(client, switching())
             (tunnel,) = rig.plane.tunnels
-            opened.append((tunnel.admission, tunnel.key, tunnel.terms.labels, tunnel.terms.idle_s))
+            opened.append(
+                (tunnel.admission, tunnel.key, tunnel.params.labels, tunnel.params.idle_s)
+            )
     assert opened[0] == opened[1]
 
 

@@ -33,7 +33,7 @@ async def pools_of(rig, clients: int, first: bytes = b"x") -> Counter[str]:
     for _ in range(clients):
         await rig.exchange(first)
     await eventually(lambda: len(rig.plane.tunnels) == before + clients)
-    return Counter(each.terms.backend.pool for each in [*rig.plane.tunnels][before:])
+    return Counter(each.params.backend.pool for each in [*rig.plane.tunnels][before:])
 
 
 def hello(name: str) -> bytes:

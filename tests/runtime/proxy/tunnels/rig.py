@@ -9,7 +9,7 @@ import trio
 from meshlb.config.schema import BackendSettings
 from meshlb.counters import ProxyCounters
 from meshlb.net.reactor import Reactor
-from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelTerms
+from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelParams
 from meshlb.upstream.backend import Backend
 from tests.runtime.proxy.patience import NEVER_S
 from tests.tasks import running_tasks
@@ -51,7 +51,7 @@ class TunnelRig:
         for stream in streams:
             stream.open(0)
 
-        terms = TunnelTerms(
+        params = TunnelParams(
             Backend(BackendSettings(name="s1", address="127.0.0.1:1")),
             ttl_s=60.0,
             renew_every_s=renew_every_s,
@@ -60,7 +60,7 @@ class TunnelRig:
             host=self,
         )
         down, up = [TunnelEnd.of(self.reactor, stream) for stream in streams]
-        tunnel = Tunnel(self, terms, key=None, downstream=down, upstream=up, reactor=self.reactor)
+        tunnel = Tunnel(self, params, key=None, downstream=down, upstream=up, reactor=self.reactor)
         self.tunnels.append(tunnel)
         tunnel.start()
         ends = trio.SocketStream(client), trio.SocketStream(backend)

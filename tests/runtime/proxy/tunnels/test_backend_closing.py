@@ -20,7 +20,7 @@ async def test_tunnels_close_in_the_order_of_their_keys(tmp_path, unhurried):
         late, early = [await tunnel(rig) for _ in range(2)]
         tunnels, pools = rig.plane.tunnels, rig.plane.pools.values()
         for each, first_byte in zip(tunnels, (b"\x80", b"\x7f"), strict=True):
-            each.key, backend = SessionKey(first_byte + bytes(15)), each.terms.backend
+            each.key, backend = SessionKey(first_byte + bytes(15)), each.params.backend
         await chat(*early)
         assert [*tunnels.counts(pools).values()] == [2]
         rig.plane.backend_closing.close(backend, POSITIONS // 2)
@@ -41,7 +41,7 @@ async def test_an_order_lapses_if_the_backend_does_not_pause(tmp_path, unhurried
         for number in range(round(1.2 * COMMAND_S / 0.02)):
             await backend.pass_to(client, b"x")
             if not number:
-                rig.plane.backend_closing.close(only.terms.backend, 1)
+                rig.plane.backend_closing.close(only.params.backend, 1)
             await trio.sleep(0.02)
         await trio.sleep(2 * QUIET_S)
         await chat(client, backend)
@@ -51,7 +51,7 @@ async def test_a_crowd_of_tunnels_is_closed_over_several_sweeps(nursery, autojum
     closed = []
 
     class Stream(Tunnel):
-        key, terms, owes_bytes = None, Mock(is_websocket=False), False
+        key, params, owes_bytes = None, Mock(is_websocket=False), False
         closed = False
 
         def __init__(self) -> None:

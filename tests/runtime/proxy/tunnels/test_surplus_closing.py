@@ -51,7 +51,7 @@ async def test_a_websocket_stays_if_its_client_would_lose_its_backend(tmp_path, 
     async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
         for each in rig.plane.tunnels:
-            each.terms.backend.set_admin_state(BackendState.MAINTENANCE)
+            each.params.backend.set_admin_state(BackendState.MAINTENANCE)
         with trio.move_on_after(1):
             await keep_ordering(rig)
         await chat(client, backend)

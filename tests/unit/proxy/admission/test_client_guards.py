@@ -34,7 +34,7 @@ def review(options: dict[str, Any], presented: dict[str, Any], rule: str) -> str
     done = []
     tunnel: Any = SimpleNamespace(
         admission=Admission(b"10.0.0.1", False, False, None)._replace(**presented),
-        terms=SimpleNamespace(
+        params=SimpleNamespace(
             rule=rule, backend=SimpleNamespace(configured_backend=SimpleNamespace(pool="app"))
         ),
         cut=lambda: done.append("cut"),
