@@ -86,7 +86,7 @@ class Registry(Protocol):
         params: TunnelParams,
         key: SessionKey | None,
         states: Sequence[TunnelState],
-        admission: Hashable,
+        credentials: Hashable,
         *,
         seen: int | None,
         renew_at: float,
@@ -252,10 +252,10 @@ class TunnelPlan:
                     (socks[1], up, down),
                 )
             ]
-            admission, tally = self.describe(history)
+            credentials, tally = self.describe(history)
             seen = history.seen if self.params.labels and not is_judged else None
             tunnel = registry.take_over(
-                self.params, history.key, states, admission, seen=seen, renew_at=renew_at
+                self.params, history.key, states, credentials, seen=seen, renew_at=renew_at
             )
         except Exception:
             if len(registry) == tunnels_before:  # A registered tunnel does this when it ends.

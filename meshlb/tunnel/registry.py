@@ -1,7 +1,7 @@
 """Holds all tunnels of one process: starts them, keeps their pins alive, counts and closes them.
 
 A tunnel is either a `Tunnel` object or a struct in the C fast path (`owned_tunnels`). Its
-`TunnelParams` are its backend and time-outs; its *admission* is what access rules know about its
+`TunnelParams` are its backend and time-outs; its `credentials` are what access rules know about its
 client.
 
 A `Tunnel` enters by `start` if it is new, by `adopt` from another process, or by `take_over` from
@@ -50,7 +50,7 @@ RENEWALS_PER_TTL = 4
 """How often an open tunnel, or a long response, renews its pin within the pin's idle lifetime."""
 
 PARAMS_MAX = 128
-"""How many `TunnelParams`, and how many admissions, are cached so that tunnels can share them."""
+"""How many `TunnelParams`, and how many credentials, are cached so that tunnels can share them."""
 
 
 def _itself(value: Hashable) -> Hashable:
@@ -107,7 +107,7 @@ class Tunnels:
         rooms: the tunnels and streams (SSE, gRPC) that must follow their pin; see `room_register`.
         owned: the tunnels that the C code owns.
         params_of, plan_of: cached constructors of `TunnelParams` and `TunnelPlan`.
-        shared: returns an admission, or an equal one of another tunnel, which saves memory.
+        shared: returns the credentials, or equal ones of another tunnel, which saves memory.
         carriers: for each tunnel in an HTTP/2 stream, its client's connection.
     """
 
@@ -230,7 +230,7 @@ class Tunnels:
         host: TunnelHost,
         labels: str = "",
         seen: int = 0,
-        admission: Hashable = None,
+        credentials: Hashable = None,
         tally: TunnelTally | None = None,
         needs_object: bool = True,
     ) -> Tunnel | None:
@@ -238,8 +238,8 @@ class Tunnels:
 
         The caller has called `backend.enter()`. The backend is recorded as working now, since no
         response will tell. At its end the tunnel calls `backend.leave()` and notifies `host`, the
-        listener, which uses `admission` to recheck access. For `labels`, see `TunnelParams`; `seen`
-        says who has sent bytes before the start, in bits of `opening`.
+        listener, which uses `credentials` to recheck access. For `labels`, see `TunnelParams`;
+        `seen` says who has sent bytes before the start, in bits of `opening`.
 
         Returns:
             None if the C code owns the tunnel, which `needs_object` rules out.
@@ -251,7 +251,7 @@ class Tunnels:
             backend.configured_backend, ttl_s, idle_s, is_websocket, host, labels, label
         )
         key = decision.key if rule is not None else None
-        kept = self.shared(admission)
+        kept = self.shared(credentials)
         fast_path = self._reactor.fast_path
         if fast_path and not needs_object and downstream.suits_c and upstream.suits_c:
             plan = self.plan_of(params, backend, tally is not None)
@@ -274,13 +274,13 @@ class Tunnels:
         key: SessionKey | None,
         downstream: TunnelState,
         upstream: TunnelState,
-        admission: Hashable = None,
+        credentials: Hashable = None,
         tally: TunnelTally | None = None,
     ) -> Tunnel:
         """Continue a tunnel that another process has sent."""
         params.backend.enter()
         down, up = map(self._end_of, (downstream, upstream))
-        tunnel = self._join(params, key, down, up, self.shared(admission))
+        tunnel = self._join(params, key, down, up, self.shared(credentials))
         tunnel.tally = tally
         tunnel.open_ends()
         return tunnel
@@ -290,14 +290,14 @@ class Tunnels:
         params: TunnelParams,
         key: SessionKey | None,
         states: Sequence[TunnelState],
-        admission: Hashable,
+        credentials: Hashable,
         *,
         seen: int | None,
         renew_at: float,
     ) -> Tunnel:
         """Register a tunnel from the C code, unopened; `seen` is None if its outcome is counted."""
         down, up = map(self._end_of, states)
-        tunnel = self._join(params, key, down, up, self.shared(admission), renew_at)
+        tunnel = self._join(params, key, down, up, self.shared(credentials), renew_at)
         self._open[tunnel] = seen
         params.host.tunnel_began()
         return tunnel
@@ -313,7 +313,7 @@ class Tunnels:
         key: SessionKey | None,
         down: TunnelEnd,
         up: TunnelEnd,
-        admission: Hashable,
+        credentials: Hashable,
         renew_at: float | None = None,
     ) -> Tunnel:
         tunnel = Tunnel(
@@ -325,7 +325,7 @@ class Tunnels:
             reactor=self._reactor,
             renew_at=renew_at,
         )
-        tunnel.admission = admission
+        tunnel.credentials = credentials
         if not self._open:
             self._emptied = trio.Event()
         self._open[tunnel] = None

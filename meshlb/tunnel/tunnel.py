@@ -526,7 +526,7 @@ class Tunnel:
     itself for their events. Access to `downstream` or `upstream` wakes it.
 
     Attributes:
-        admission: what access rules know about the client; only the listener uses it.
+        credentials: what access rules know about the client; only the listener uses it.
         began_at: when it began, or came from another process, on the reactor's clock.
         carries_tls: the backend has opened with a TLS handshake; None: that is not known yet.
         client_sent_last: the latest bytes that `count_bytes` has seen came from the client.
@@ -542,12 +542,12 @@ class Tunnel:
         "_renew_at",
         "_silent_since",
         "_upstream",
-        "admission",
         "began_at",
         "carries_tls",
         "client_sent_last",
         "closed",
         "closing",
+        "credentials",
         "key",
         "params",
         "tally",
@@ -575,7 +575,7 @@ class Tunnel:
         self._owner = owner
         self._reactor = reactor
         self._silent_since = 0.0
-        self.admission: Hashable = None
+        self.credentials: Hashable = None
         self.tally: TunnelTally | None = None
         self.began_at = reactor.now
         self.params = params

@@ -4,9 +4,9 @@ Suppose alice has a WebSocket open, and a reload removes her from the `users_fil
 checked only at the handshake, so she could stay for days. Hence the rule: **a connection stays only
 as long as its client would be admitted now.** For expiring certificates, see `recheck_at_expiry`.
 
-`Guards` are a listener's current access rules: addresses, client certificates and logins. An
-`Admission` records what a client presented: its address, certificates and request head. It is
-checked by the code that admits new clients, so a rule that is merely reworded refuses nobody.
+`Guards` are a listener's current access rules: addresses, client certificates and logins.
+`ClientCredentials` record what a client presented: its address, certificates and request head. They
+are checked by the code that admits new clients, so a rule that is merely reworded refuses nobody.
 
 A refused client loses its tunnels at once, and its connection after the response in progress, which
 may take `GRACE_S` (see `Http1Connection.review`). If only the request would be refused, the
@@ -55,7 +55,7 @@ BUSY_S: Final = 1.0
 _WEBSOCKET_LINES: Final = (
     b"Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n"
 )
-"""The fields of a WebSocket's head that releases up to 0.2.0.dev0 leave out of an admission."""
+"""The fields of a WebSocket's head that releases up to 0.2.0.dev0 leave out of credentials."""
 
 
 class GuardedListener(Protocol):
@@ -89,8 +89,8 @@ class RequestInHand(Protocol):
         """The proof of the client's login."""
 
 
-class Admission(NamedTuple):
-    """The facts about a client on which its admission depends."""
+class ClientCredentials(NamedTuple):
+    """What a client has presented, as far as access rules depend on it."""
 
     client: bytes
     """The client's address, which a PROXY header may have given."""
@@ -110,14 +110,14 @@ class Admission(NamedTuple):
     """The proof of the client's login, see `RouteLogin.proof_of`; empty if no login was needed."""
 
     def pack(self) -> list[Any]:
-        """Serialize the admission for another process; `unpack` is the inverse."""
+        """Serialize the credentials for another process; `unpack` is the inverse."""
         proof = self.tls
         tls = None if proof is None else [proof.version, sorted(proof.authorities), *proof[2:]]
         return [bytes(self.client), *self[1:3], tls, *self[4:]]
 
     @classmethod
-    def unpack(cls, packed: Sequence[Any]) -> "Admission":
-        """Return the admission that another process has packed."""
+    def unpack(cls, packed: Sequence[Any]) -> "ClientCredentials":
+        """Return the credentials that another process has packed."""
         client, expects_proxy_header, secure, tls, head, target, login = packed
         proof = None if tls is None else TlsProof(tls[0], frozenset(tls[1]), *tls[2:4])
         if field_value(head, b"sec-websocket-version") and not field_value(head, b"upgrade"):
@@ -125,29 +125,29 @@ class Admission(NamedTuple):
         return cls(client, expects_proxy_header, secure, proof, head, target, tuple(login))
 
 
-def admission_of(
+def credentials_of(
     context: GuardedListener,
     client: bytes,
     channel: SocketChannel | None,
     *,
     secure: bool,
     state: RequestInHand | None = None,
-) -> Admission:
+) -> ClientCredentials:
     """Return what a client of a listener has presented.
 
     Args:
         context: the listener's context.
         client: the address for which the connection is served.
         channel: the client's connection; None if the client has no connection of its own.
-        secure: see `Admission`.
+        secure: see `ClientCredentials`.
         state: the state of the current request; None if there is none.
     """
     proof = None if channel is None else proof_of(channel)
     expects_proxy_header = context.settings.proxy_protocol
     if state is None or state.request is None:
-        return Admission(client, expects_proxy_header, secure, proof)
+        return ClientCredentials(client, expects_proxy_header, secure, proof)
     is_forwarded = context.settings.protocol == "forward"
-    return Admission(
+    return ClientCredentials(
         client,
         expects_proxy_header,
         secure,
@@ -193,8 +193,8 @@ class Guards:
         )
         make_parser = ForwardRequestParser if settings.protocol == "forward" else RequestParser
         self._parser = make_parser(head_bytes_max=sys.maxsize)  # `max_head` is not a guard.
-        self._undecided: dict[tuple[Admission, Callable[[], None]], None] = {}
-        """The admissions that wait for a password check, each with its refusal callback."""
+        self._undecided: dict[tuple[ClientCredentials, Callable[[], None]], None] = {}
+        """The credentials that wait for a password check, each with its refusal callback."""
 
     @property
     def has_address_rules(self) -> bool:
@@ -207,39 +207,39 @@ class Guards:
 
     def review_tunnel(self, tunnel: Tunnel) -> None:
         """Close `tunnel` if the current rules refuse its client, or send its room elsewhere."""
-        admission = tunnel.admission
-        if isinstance(admission, Admission) and not (
-            self.admit_connection(admission) and self.admit_request(admission, tunnel.cut)
+        credentials = tunnel.credentials
+        if isinstance(credentials, ClientCredentials) and not (
+            self.admit_connection(credentials) and self.admit_request(credentials, tunnel.cut)
         ):
             tunnel.cut()
-        elif isinstance(admission, Admission) and is_shared_label(tunnel.params.rule):
-            pools = self.pools_for(admission)
+        elif isinstance(credentials, ClientCredentials) and is_shared_label(tunnel.params.rule):
+            pools = self.pools_for(credentials)
             # The tunnel is in a room: its key is shared with clients that must use one backend.
             # `target` is its pool only if there is a `head`.
             own = (
-                admission.head and admission.target
+                credentials.head and credentials.target
             ) or tunnel.params.backend.configured_backend.pool
             if pools and own not in pools:
                 tunnel.reroute()
 
-    def pools_for(self, admission: Admission) -> Sequence[str]:
+    def pools_for(self, credentials: ClientCredentials) -> Sequence[str]:
         """Return the names of the pools that the client would be sent to now."""
         settings = self._context.settings
-        if admission.head:
-            if settings.protocol != "http" or (found := self._request_of(admission)) is None:
+        if credentials.head:
+            if settings.protocol != "http" or (found := self._request_of(credentials)) is None:
                 return ()
             request, client = found
             routes = self._context.routes
             route = routes.answering(request, client=client.address, secure=client.secure)
             return [pool.name for pool in route.pools]
-        if admission.target and (passed := self._passes_through(admission.target)):
+        if credentials.target and (passed := self._passes_through(credentials.target)):
             return list(passed.configured) if isinstance(passed, Split) else [passed.name]
         if settings.split is not None:
             return list(settings.split.pools)
         return [settings.pool] if settings.pool else ()
 
     def review_request(
-        self, admission: Admission, state: RequestInHand, end: Callable[[], None]
+        self, credentials: ClientCredentials, state: RequestInHand, end: Callable[[], None]
     ) -> None:
         """Call `end` if the current rules refuse the request, unless it ends within `GRACE_S`."""
         asked_at = state.asked_at
@@ -248,54 +248,61 @@ class Guards:
             if state.asked_at == asked_at:  # `state` is reused for the client's next request.
                 Farewell(self._context.reactor, end, state)
 
-        if not self.admit_request(admission, refuse):
+        if not self.admit_request(credentials, refuse):
             refuse()
 
-    def admit_connection(self, admission: Admission) -> bool:
+    def admit_connection(self, credentials: ClientCredentials) -> bool:
         """Return whether the current rules let the client connect, whatever it requests."""
         settings = self._context.settings
-        if admission.expects_proxy_header != settings.proxy_protocol:
+        if credentials.expects_proxy_header != settings.proxy_protocol:
             return False  # `proxy_protocol` has changed, so the recorded address may be wrong.
-        if not self.has_place_for(admission.client):
+        if not self.has_place_for(credentials.client):
             return False
-        if self._tls is not None and admission.target and not admission.head:
+        if self._tls is not None and credentials.target and not credentials.head:
             # A TLS passthrough client stays only if its server name is still passed through.
-            return bool(self._passes_through(admission.target))
-        return self._tls is None or self._tls.accepts(admission.tls, partial(self._note, admission))
+            return bool(self._passes_through(credentials.target))
+        return self._tls is None or self._tls.accepts(
+            credentials.tls, partial(self._note, credentials)
+        )
 
-    def _note(self, admission: Admission, found: Verification) -> None:
+    def _note(self, credentials: ClientCredentials, found: Verification) -> None:
         """Plan the next check of a client's certificate, or log why it is refused."""
-        assert admission.tls is not None
+        assert credentials.tls is not None
         context = self._context
         if found.error:
-            client, certificate = admission.client.decode(), first_certificate(admission.tls.chain)
+            client, certificate = (
+                credentials.client.decode(),
+                first_certificate(credentials.tls.chain),
+            )
             context.failure_log.about_certificate(
                 found.reason, client, certificate, now=context.reactor.now
             )
         else:
             context.expiries.note_review(found.until)
 
-    def admit_request(self, admission: Admission, refuse_later: Callable[[], None]) -> bool:
+    def admit_request(
+        self, credentials: ClientCredentials, refuse_later: Callable[[], None]
+    ) -> bool:
         """Return whether the current rules admit the request in progress, if there is one.
 
         A password whose hash has changed takes a while to check. Its request is admitted meanwhile,
         and `refuse_later` is called if the password is wrong.
         """
-        decision = self._judge_request(admission)
+        decision = self._judge_request(credentials)
         if isinstance(decision, bool):
             return decision
         if not self._undecided:
             self._context.nursery.start_soon(keep_running, "access rules", self._check_passwords)
-        self._undecided[admission, refuse_later] = None
+        self._undecided[credentials, refuse_later] = None
         return True
 
     async def _check_passwords(self) -> None:
         """Check one password at a time, so that new clients can log in meanwhile."""
         while self._undecided:
-            admission, refuse = next(iter(self._undecided))
+            credentials, refuse = next(iter(self._undecided))
             await trio.lowlevel.checkpoint()
             with Contained("access rules") as check:
-                while isinstance(decision := self._judge_request(admission), PasswordCheck):
+                while isinstance(decision := self._judge_request(credentials), PasswordCheck):
                     try:
                         await decision.users.check(
                             decision.credentials, self._context.reactor.scheduler
@@ -307,41 +314,45 @@ class Guards:
                 with Contained("access rules") as refusal:
                     refuse()
                 if refusal.has_failed:  # Try the other clients first.
-                    self._undecided[admission, refuse] = self._undecided.pop((admission, refuse))
+                    self._undecided[credentials, refuse] = self._undecided.pop(
+                        (credentials, refuse)
+                    )
                     await trio.sleep(BUSY_S)
                     continue
-            del self._undecided[admission, refuse]
+            del self._undecided[credentials, refuse]
 
-    def _request_of(self, admission: Admission) -> tuple[RequestHead, ClientFacts] | None:
+    def _request_of(self, credentials: ClientCredentials) -> tuple[RequestHead, ClientFacts] | None:
         try:
-            request = self._parser.parse(admission.head)
+            request = self._parser.parse(credentials.head)
         except DownstreamError:
             return None  # The listener has become a forward proxy, or is no longer one.
         peer = (
-            admission.client if admission.tls is None else admission.tls.client_at(admission.client)
+            credentials.client
+            if credentials.tls is None
+            else credentials.tls.client_at(credentials.client)
         )
-        return request, self._context.forwarding.facts(peer, request, secure=admission.secure)
+        return request, self._context.forwarding.facts(peer, request, secure=credentials.secure)
 
-    def _judge_request(self, admission: Admission) -> bool | PasswordCheck:
+    def _judge_request(self, credentials: ClientCredentials) -> bool | PasswordCheck:
         context = self._context
-        if not (context.settings.speaks_http and admission.head):
+        if not (context.settings.speaks_http and credentials.head):
             return True
-        if (found := self._request_of(admission)) is None:
+        if (found := self._request_of(credentials)) is None:
             return False
         request, client = found
         return context.routes.admits(
             request,
             client=client.address,
             secure=client.secure,
-            target=admission.target,
-            login=admission.login,
+            target=credentials.target,
+            login=credentials.login,
         )
 
 
 class ClosedGuards(Guards):
     """Guards that refuse every connection."""
 
-    def admit_connection(self, admission: Admission) -> bool:
+    def admit_connection(self, credentials: ClientCredentials) -> bool:
         return False
 
 

@@ -22,7 +22,7 @@ from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.net.reactor import Reactor
 from meshlb.net.stream import ReactorStream
 from meshlb.net.tls.recheck_at_expiry import RecheckAtExpiry
-from meshlb.proxy.admission.client_guards import Admission
+from meshlb.proxy.admission.client_guards import ClientCredentials
 from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.admission.new_client_gate import NewClientGate
 from meshlb.proxy.admission.overload_queue import OverloadQueue
@@ -231,7 +231,7 @@ class ListenerContext:
         upstream: ReactorStream,
         backend: Backend,
         decision: Decision[Backend],
-        admission: Admission,
+        credentials: ClientCredentials,
         *,
         asked_at: float,
         pool: Pool | None,
@@ -245,7 +245,7 @@ class ListenerContext:
         """Hand `client` and `upstream` over to a new tunnel.
 
         Args:
-            admission: what the client has presented, for rechecking the access rules.
+            credentials: what the client has presented, for rechecking the access rules.
             asked_at: when the client asked for the tunnel.
             pool, route: where its outcome is counted.
             has_sent: the backend has already got bytes of the client.
@@ -255,7 +255,7 @@ class ListenerContext:
         """
         is_forward = self.settings.protocol == "forward"
         if is_forward and isinstance(backend.address, ResolvedAddress):
-            admission = admission._replace(target=backend.address.ip)
+            credentials = credentials._replace(target=backend.address.ip)
         tunnel = self.clients.tunnels.start(
             client,
             upstream,
@@ -266,7 +266,7 @@ class ListenerContext:
             host=self.clients,
             seen=CLIENT_SENT * has_sent | BACKEND_SENT * has_answered,
             labels="" if is_forward and not is_websocket else labels_of(pool, backend, route),
-            admission=admission,
+            credentials=credentials,
             tally=None if line is None else TunnelTally(line, self.recorder.connections.write),
             needs_object=carrier is not None or not self.may_leave_to_c(asked_at),
         )
@@ -287,22 +287,22 @@ class ListenerContext:
         key: SessionKey | None,
         downstream: TunnelState,
         upstream: TunnelState,
-        admission: Admission | None,
+        credentials: ClientCredentials | None,
         packed_tally: Mapping[str, Any] | None,
     ) -> None:
         """Take over a tunnel from another process. `params.host` must be `self.clients`.
 
-        That process may have had other access rules. `admission` is None if the tunnel comes from a
-        release up to 0.2.0.dev0, which did not record it.
+        That process may have had other access rules. There are no `credentials` if the tunnel comes
+        from a release up to 0.2.0.dev0, which did not record it.
         """
         self.clients.tunnel_began()
         self.clients.accept_credit = 0
         log, tally = self.recorder.connections, None
         if packed_tally is not None:
             tally = TunnelTally.unpack(packed_tally, log.write)
-        elif log.is_on and admission is not None:
-            tally = self._late_tally(params, key, admission)
-        tunnel = self.clients.tunnels.adopt(params, key, downstream, upstream, admission, tally)
+        elif log.is_on and credentials is not None:
+            tally = self._late_tally(params, key, credentials)
+        tunnel = self.clients.tunnels.adopt(params, key, downstream, upstream, credentials, tally)
         if leads_to(tunnel, params.backend.cut_off_at):
             tunnel.abort()
             return
@@ -313,29 +313,31 @@ class ListenerContext:
         if not self.clients.tunnels_open:
             return
         for tunnel in self.clients.tunnels.where(lambda params: params.host is self.clients):
-            if isinstance(tunnel.admission, Admission):
+            if isinstance(tunnel.credentials, ClientCredentials):
                 tunnel.tally = tunnel.tally or self._late_tally(
-                    tunnel.params, tunnel.key, tunnel.admission
+                    tunnel.params, tunnel.key, tunnel.credentials
                 )
 
     def _late_tally(
-        self, params: TunnelParams, key: SessionKey | None, admission: Admission
+        self, params: TunnelParams, key: SessionKey | None, credentials: ClientCredentials
     ) -> TunnelTally:
         """Return a log record for an open tunnel, which counts its traffic only from now on."""
-        client, backend = admission.client.decode(), params.backend.name
+        client, backend = credentials.client.decode(), params.backend.name
         line = ConnectionLine("TCP", client, backend=backend, key=key, is_partial=True)
-        if admission.head:
-            method, target, _ = admission.head.split(b" ", 2)
+        if credentials.head:
+            method, target, _ = credentials.head.split(b" ", 2)
             protocol = protocol_after(method, is_websocket=params.is_websocket)
             line = line._replace(protocol=protocol, request=opening_request(b"", method, target))
             if self.settings.protocol != "forward":
-                line = line._replace(pool=admission.target or None)
+                line = line._replace(pool=credentials.target or None)
             with suppress(DownstreamError):  # A reload may have lowered the limits of heads.
-                request = self.heads.parser.parse(admission.head)
-                facts = self.forwarding.facts(admission.client, request, secure=admission.secure)
+                request = self.heads.parser.parse(credentials.head)
+                facts = self.forwarding.facts(
+                    credentials.client, request, secure=credentials.secure
+                )
                 line = line._replace(
                     client=facts.address.decode(), host=host_of(request.host).decode("latin-1")
                 )
         else:
-            line = line._replace(host=admission.target)
+            line = line._replace(host=credentials.target)
         return TunnelTally(line, self.recorder.connections.write)

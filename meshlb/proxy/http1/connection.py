@@ -61,7 +61,7 @@ from meshlb.net.stream import (
     SocketChannel,
 )
 from meshlb.net.tls.to_clients import client_at
-from meshlb.proxy.admission.client_guards import Admission, Farewell, Guards, admission_of
+from meshlb.proxy.admission.client_guards import ClientCredentials, Farewell, Guards, credentials_of
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange import begun_in_c, reporting
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
@@ -317,13 +317,13 @@ class Http1Connection(ReactorStream, ClientConnection):
             release(upstream, UNUSED, reusable=False)
             return
         try:
-            admission, line = opened.describe(self._context, self._sock, self.client, self.secure)
+            credentials, line = opened.describe(self._context, self._sock, self.client, self.secure)
             self._context.tunnel(
                 self,
                 upstream,
                 upstream.backend,
                 opened.decision,
-                admission,
+                credentials,
                 asked_at=opened.asked_at,
                 pool=opened.route.pool,
                 route=opened.route.name,
@@ -458,7 +458,9 @@ class Http1Connection(ReactorStream, ClientConnection):
         context = self._context
         if not (self._is_new and context.settings.http2):
             return False
-        if context.gate.has_unchecked and not context.gate.guards.admit_connection(self._admission):
+        if context.gate.has_unchecked and not context.gate.guards.admit_connection(
+            self._credentials
+        ):
             self.close()  # The running recheck of access rules would miss the new object.
             return True
         self._reactor.unregister(self.fd)
@@ -749,7 +751,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             upstream,
             upstream.backend,
             decision,
-            self._admission,
+            self._credentials,
             asked_at=self.exchange.state.asked_at,
             pool=self.exchange.state.route.pool,
             route=self.exchange.state.route.name,
@@ -764,10 +766,12 @@ class Http1Connection(ReactorStream, ClientConnection):
     # Changes of the access rules
 
     @property
-    def _admission(self) -> Admission:
+    def _credentials(self) -> ClientCredentials:
         """The facts about the client and its current request that access rules check."""
         state = self.exchange.state if self.phase is EXCHANGE else None
-        return admission_of(self._context, self.client, self._sock, secure=self.secure, state=state)
+        return credentials_of(
+            self._context, self.client, self._sock, secure=self.secure, state=state
+        )
 
     @property
     def exchanges(self) -> list[Exchange]:
@@ -780,9 +784,9 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._leave_fast_path()
         if self.closed:
             return
-        admission = self._admission
+        credentials = self._credentials
         has_request = self.phase is EXCHANGE
-        if not guards.admit_connection(admission):
+        if not guards.admit_connection(credentials):
             self._keep_alive = False
             request = self.exchange.state.request if has_request else None
             may_switch = request is not None and (request.upgrade or request.method == b"CONNECT")
@@ -792,9 +796,9 @@ class Http1Connection(ReactorStream, ClientConnection):
             else:
                 self.close()
         elif has_request:
-            guards.review_request(admission, self.exchange.state, self.cut)
+            guards.review_request(credentials, self.exchange.state, self.cut)
             if self.exchange.is_in_room:
-                follow_route(self.exchange, guards.pools_for(admission))
+                follow_route(self.exchange, guards.pools_for(credentials))
 
     # The end of the connection
 

@@ -1,6 +1,6 @@
 """Lets the C fast path turn a WebSocket handshake that it has forwarded into a tunnel.
 
-A tunnel needs an *admission* (what the client presented, for rechecking access rules) and, for the
+A tunnel needs its client's credentials (for rechecking access rules) and, for the
 access log, a *tally*. C keeps only the raw material, the *origin*; this module builds both from it.
 """
 
@@ -12,7 +12,7 @@ from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.net.sockets.connecting import pack_sockaddr
 from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.to_clients import proof_of
-from meshlb.proxy.admission.client_guards import Admission
+from meshlb.proxy.admission.client_guards import ClientCredentials
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.request_state import RequestState
@@ -38,11 +38,11 @@ class OpenedWebSocket(NamedTuple):
 
     def describe(
         self, context: ListenerContext, sock: SocketChannel | None, client: bytes, secure: bool
-    ) -> tuple[Admission, ConnectionLine | None]:
-        """Return the tunnel's admission, and its access-log line if there is a log."""
+    ) -> tuple[ClientCredentials, ConnectionLine | None]:
+        """Return the client's credentials, and its access-log line if there is a log."""
         route = self.route
         assert route.pool is not None
-        admission = Admission(
+        credentials = ClientCredentials(
             client,
             context.settings.proxy_protocol,
             secure,
@@ -52,20 +52,20 @@ class OpenedWebSocket(NamedTuple):
             () if route.login is None else route.login.proof_of(self.user.decode()),
         )
         if context.recorder.access_log is None:
-            return admission, None
+            return credentials, None
         state = RequestState(context, client, secure=secure)
         request = context.heads.parser.parse(self.head)
         state.take_over(request, route, request_id=self.request_id, user=self.user)
         state.decision, state.asked_at = self.decision, self.asked_at
         state.sent_bytes = self.early_bytes
-        return admission, reporting.tunnel_line(state, self.backend, is_websocket=True)
+        return credentials, reporting.tunnel_line(state, self.backend, is_websocket=True)
 
 
 class WebSocketPlan(TunnelPlan):
     """How C connects one route's WebSockets to one backend, for clients that C owns.
 
     The origin of such a tunnel is its client's channel, address and scheme, and its request's head.
-    If there is a login or an access log, `describe_now` makes the admission at once.
+    If there is a login or an access log, `describe_now` records the credentials at once.
     """
 
     __slots__ = ("_context", "_expects_proxy_header", "_pool_name", "shared")
@@ -100,16 +100,16 @@ class WebSocketPlan(TunnelPlan):
         self, opened: OpenedWebSocket, channel: SocketChannel | None, client: bytes, secure: bool
     ) -> tuple[Hashable, TunnelTally | None]:
         """Return the origin and the tally now, because a reload may change what they depend on."""
-        admission, line = opened.describe(self._context, channel, client, secure)
+        credentials, line = opened.describe(self._context, channel, client, secure)
         write = self._context.recorder.connections.write
-        return self.shared(admission), None if line is None else TunnelTally(line, write)
+        return self.shared(credentials), None if line is None else TunnelTally(line, write)
 
     def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
-        """Make the admission from the tunnel's origin."""
-        if isinstance(history.origin, Admission):
+        """Make the credentials from the tunnel's origin."""
+        if isinstance(history.origin, ClientCredentials):
             return history.origin, history.tally
         channel, client, secure, head = history.origin
         proof = proof_of(channel)
-        return Admission(
+        return ClientCredentials(
             client, self._expects_proxy_header, secure, proof, head, self._pool_name
         ), None

@@ -35,7 +35,7 @@ from meshlb.net.deadlines import TICK_S
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import client_at
-from meshlb.proxy.admission.client_guards import Admission, Farewell, Guards, admission_of
+from meshlb.proxy.admission.client_guards import ClientCredentials, Farewell, Guards, credentials_of
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.exchange import Exchange
@@ -463,7 +463,7 @@ class Http2Connection(ReactorStream):
 
     def review(self, guards: Guards) -> None:
         """End the connection if `guards` refuse the client; open responses get time to finish."""
-        if guards.admit_connection(self.admission()):
+        if guards.admit_connection(self.credentials()):
             for stream in self.streams:
                 stream.review(guards)
             return
@@ -474,9 +474,11 @@ class Http2Connection(ReactorStream):
             stream.end_tunnel()
         Farewell(self._reactor, self.cut)
 
-    def admission(self, state: RequestState | None = None) -> Admission:
+    def credentials(self, state: RequestState | None = None) -> ClientCredentials:
         """Return the facts about the client, and a stream's request, that access rules check."""
-        return admission_of(self.context, self.client, self._sock, secure=self.secure, state=state)
+        return credentials_of(
+            self.context, self.client, self._sock, secure=self.secure, state=state
+        )
 
     # The end of the connection
 

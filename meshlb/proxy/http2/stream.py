@@ -30,7 +30,7 @@ from meshlb.core.protocols.http2.translation import (
 )
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
-from meshlb.proxy.admission.client_guards import Admission, Guards
+from meshlb.proxy.admission.client_guards import ClientCredentials, Guards
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange import begun_in_c, reporting, soap_header
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
@@ -81,7 +81,7 @@ class StreamOwner(Protocol):
     def check_by(self, at: float) -> None:
         """Check the time-outs of all streams by `at`."""
 
-    def admission(self, state: RequestState) -> Admission:
+    def credentials(self, state: RequestState) -> ClientCredentials:
         """Return the facts about the client and a request that access rules check."""
 
     def note_late_request(self, stream_id: int) -> bool:
@@ -522,7 +522,7 @@ class Http2Stream(RequestStream, ClientConnection):
             upstream,
             upstream.backend,
             decision,
-            self._connection.admission(state),
+            self._connection.credentials(state),
             asked_at=state.asked_at,
             pool=state.route.pool,
             route=state.route.name,
@@ -538,10 +538,10 @@ class Http2Stream(RequestStream, ClientConnection):
         """Limit the time of a request in progress that `guards` would refuse."""
         state = self.exchange.state
         if self._pipe is None:  # Tunnels are judged separately.
-            admission = self._connection.admission(state)
-            guards.review_request(admission, state, self.cut)
+            credentials = self._connection.credentials(state)
+            guards.review_request(credentials, state, self.cut)
             if self.exchange.is_in_room:
-                follow_route(self.exchange, guards.pools_for(admission))
+                follow_route(self.exchange, guards.pools_for(credentials))
 
     def end_tunnel(self) -> None:
         """Reset the stream if it is a tunnel."""

@@ -18,7 +18,7 @@ from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel, openssl_of_python
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.outcomes import Reason
-from meshlb.proxy.admission.client_guards import admission_of
+from meshlb.proxy.admission.client_guards import credentials_of
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.proxy.http2.connection import Http2Connection
@@ -166,7 +166,7 @@ class ProtocolChoice:
         """
         if began_at > self._context.gate.judged_at:
             return True
-        shown = admission_of(self._context, client.encode(), sock, secure=self._tls is not None)
+        shown = credentials_of(self._context, client.encode(), sock, secure=self._tls is not None)
         if not self._context.gate.guards.admit_connection(shown._replace(target=name)):
             self._turn_away(sock, client)
             return False
@@ -279,7 +279,7 @@ class ProtocolChoice:
         That process may have had other access rules, and the client speaks plain text.
         """
         self._context.clients.accept_credit = 0
-        shown = admission_of(self._context, client.encode(), sock, secure=False)
+        shown = credentials_of(self._context, client.encode(), sock, secure=False)
         if self._tls is not None or not self._context.gate.guards.admit_connection(shown):
             sock.close()
             return

@@ -27,7 +27,7 @@ from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import client_at
 from meshlb.outcomes import WAITED_S, Reason
-from meshlb.proxy.admission.client_guards import Guards, admission_of
+from meshlb.proxy.admission.client_guards import Guards, credentials_of
 from meshlb.proxy.listeners.handshakes import ServerNameResult
 from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once, route_to
 from meshlb.proxy.listeners.tcp_plan import ConnectAttempt, FailedAttempt, TcpPlan
@@ -44,10 +44,10 @@ class TcpClient(ReactorStream):
 
     __slots__ = (
         "_address_pair",
-        "_admission",
         "_asked_at",
         "_client",
         "_context",
+        "_credentials",
         "_decision",
         "_decisions",
         "_early",
@@ -89,8 +89,8 @@ class TcpClient(ReactorStream):
         self._pool = target if isinstance(target, Pool) else None
         self._early = hello.early
         self._client = client_at(sock, client)
-        shown = admission_of(context, self._client, sock, secure=not self.is_plain)
-        self._admission = shown._replace(target=hello.name) if hello.name else shown
+        shown = credentials_of(context, self._client, sock, secure=not self.is_plain)
+        self._credentials = shown._replace(target=hello.name) if hello.name else shown
         self._asked_at = self.progress_at
         self._context = context
         self._plan, self._decisions, self._waited_s = plan, context.cache.decisions, 0.0
@@ -152,7 +152,7 @@ class TcpClient(ReactorStream):
         )
         attempt = ConnectAttempt(header + early, bool(early), self._take_back)
         self._context.clients.forget(self)
-        origin = self._admission, len(early)
+        origin = self._credentials, len(early)
         fast_path.connect(plan, self.leave_to_c(0), decision.key, origin, attempt, self._asked_at)
         return True
 
@@ -188,13 +188,13 @@ class TcpClient(ReactorStream):
             upstream.send(self._early)
         self._upstream = upstream
         decision = dispatch.decision
-        admission, asked_at = self._admission, self._asked_at
+        credentials, asked_at = self._credentials, self._asked_at
         context.tunnel(
             self,
             upstream,
             upstream.backend,
             decision,
-            admission,
+            credentials,
             asked_at=asked_at,
             pool=self._pool,
             has_sent=bool(self._early),
@@ -215,7 +215,7 @@ class TcpClient(ReactorStream):
             pool=None if self._pool is None else self._pool.name,
             backend=None if backend is None else backend.name,
             key=key,
-            host=self._admission.target,
+            host=self._credentials.target,
             wait_s=wait_s,
             tried=tuple(name for name, _ in groupby(tried)) if self._failed else (),
         )
@@ -240,9 +240,9 @@ class TcpClient(ReactorStream):
     def _current_target(self) -> Pool | Split[Pool] | None:
         """Return where the current settings send the client; None if they refuse it."""
         gate = self._context.gate
-        if self._asked_at <= gate.judged_at and not gate.guards.admit_connection(self._admission):
+        if self._asked_at <= gate.judged_at and not gate.guards.admit_connection(self._credentials):
             return None
-        return self._plan.find_target(self._admission.target)
+        return self._plan.find_target(self._credentials.target)
 
     def _current_route(self) -> CurrentRoute[Pool]:
         return route_to(self._current_target(), earlier=self._target)
@@ -275,7 +275,7 @@ class TcpClient(ReactorStream):
 
     def review(self, guards: Guards) -> None:
         """Disconnect the client if the access rules in `guards` refuse it."""
-        if not guards.admit_connection(self._admission):
+        if not guards.admit_connection(self._credentials):
             self._failure = Reason.DENIED
             self.close()
 

@@ -22,7 +22,7 @@ from meshlb.native import c_struct
 from meshlb.net.sockets.connecting import pack_sockaddr
 from meshlb.net.stream import SocketChannel
 from meshlb.outcomes import Reason
-from meshlb.proxy.admission.client_guards import Admission
+from meshlb.proxy.admission.client_guards import ClientCredentials
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.records import dataclass
@@ -70,7 +70,7 @@ class TcpTunnelPlan(TunnelPlan):
     """The plan for one backend.
 
     A tunnel's *origin*, which C keeps for `describe`, is the client's address. For a client that
-    began in Python, it is the pair (`Admission`, number of bytes already read).
+    began in Python, it is the pair (`ClientCredentials`, number of bytes already read).
     """
 
     __slots__ = ("_context", "_expects_proxy_header", "_pool", "_retry")
@@ -95,27 +95,27 @@ class TcpTunnelPlan(TunnelPlan):
         self.take_back = self._take_back
 
     def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
-        """Build the tunnel's admission and its tally for the access log from its origin."""
+        """Build the client's credentials, and the tally for the access log, from the origin."""
         origin = history.origin
-        admission, early_bytes = (
-            (Admission(origin, self._expects_proxy_header, False, None), 0)
+        credentials, early_bytes = (
+            (ClientCredentials(origin, self._expects_proxy_header, False, None), 0)
             if isinstance(origin, bytes)
             else origin
         )
         if not self.is_logged:
-            return admission, None
+            return credentials, None
         line = ConnectionLine(
             "TCP",
-            admission.client.decode(),
+            credentials.client.decode(),
             duration_s=trio.current_time() - history.began_at,
             received_bytes=early_bytes,
             pool=self._pool.name,
             backend=self.backend.name,
             key=history.key,
-            host=admission.target,
+            host=credentials.target,
             wait_s=history.wait_s,
         )
-        return admission, TunnelTally(line, self._context.recorder.connections.write)
+        return credentials, TunnelTally(line, self._context.recorder.connections.write)
 
     def _take_back(
         self,

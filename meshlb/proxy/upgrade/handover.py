@@ -40,7 +40,7 @@ from meshlb.errors import HandOverError
 from meshlb.model import Address, BackendName, PoolName, SessionKey, UnixAddress
 from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.net.sockets.tcp import RESET_ON_CLOSE
-from meshlb.proxy.admission.client_guards import Admission
+from meshlb.proxy.admission.client_guards import ClientCredentials
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.records import dataclass
@@ -145,7 +145,7 @@ class HandoverLoad:
     def add_client(
         self, client: Http1Connection, listener: str, *, expects_proxy_header: bool
     ) -> None:
-        """Add a client that is between two requests; for the flag, see `Admission`."""
+        """Add a client that is between two requests; for the flag, see `ClientCredentials`."""
         client.detach()
         self.states.append(
             {
@@ -164,7 +164,9 @@ class HandoverLoad:
         """Add a tunnel, whatever its state."""
         tunnel.detach()
         params = tunnel.params
-        admission = tunnel.admission if isinstance(tunnel.admission, Admission) else None
+        credentials = (
+            tunnel.credentials if isinstance(tunnel.credentials, ClientCredentials) else None
+        )
         ends = tunnel.downstream.state_to_move(), tunnel.upstream.state_to_move()
         self.states.append(
             {
@@ -178,7 +180,7 @@ class HandoverLoad:
                 "renew_every_s": params.renew_every_s,
                 "idle_s": params.idle_s,
                 "is_websocket": params.is_websocket,
-                "admission": None if admission is None else admission.pack(),
+                "admission": None if credentials is None else credentials.pack(),
                 "tally": None if tunnel.tally is None else tunnel.tally.pack(),
                 "tunnel": [
                     [end.backlog, end.ended, end.shut, end.silent_s, _packed_slot(end.slot)]
@@ -288,9 +290,11 @@ def _adopt_tunnel(
     key = None if state["key"] is None else SessionKey(state["key"])
     shown = state.get("admission")  # Releases up to 0.2.0.dev0 do not record it.
     # If the tunnel's listener was removed, its stand-in's access rules must not apply to it.
-    admission = Admission.unpack(shown) if shown and listener.name == state["listener"] else None
-    tally = None if admission is None else state.get("tally")  # Releases up to 0.3.2 have none.
-    listener.context.adopt_tunnel(params, key, down, up, admission, tally)
+    credentials = (
+        ClientCredentials.unpack(shown) if shown and listener.name == state["listener"] else None
+    )
+    tally = None if credentials is None else state.get("tally")  # Releases up to 0.3.2 have none.
+    listener.context.adopt_tunnel(params, key, down, up, credentials, tally)
 
 
 def _backend(plane: DataPlane, state: PackedState) -> Backend:

@@ -19,7 +19,7 @@ from meshlb.config.schema import ListenerSettings
 from meshlb.config.schema.sites import Sites
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.net.sockets.tcp import is_receive_queue_empty
-from meshlb.proxy.admission.client_guards import Admission, Guards
+from meshlb.proxy.admission.client_guards import ClientCredentials, Guards
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.http1.connection import Http1Connection
@@ -32,7 +32,7 @@ ARRIVING_S: Final = 0.5
 """A client that has been silent for longer is not about to send a request."""
 
 QUERIES_MAX: Final = 256
-"""The most admissions, each with a request head, sent to the new process at a time."""
+"""The most credentials, each with a request head, sent to the new process at a time."""
 
 
 class BackendRef(NamedTuple):
@@ -84,7 +84,7 @@ def _fingerprint_of(settings: ListenerSettings) -> bytes:
     """Return a digest of a listener's settings; empty for a forward proxy or a `users_file`."""
     if settings.protocol == "forward" or any(route.users_file for route in settings.routes):
         return b""
-    # Defaults are left out, as another release has other options. Admissions cover TLS.
+    # Defaults are left out, as another release has other options. Credentials cover TLS.
     options = settings.model_dump(exclude_defaults=True, exclude={"tls"}, warnings=False)
     return hashlib.sha256(repr(options).encode()).digest()
 
@@ -95,37 +95,39 @@ class DelegatedGuards(Guards):
     A client is admitted until that process has judged it.
 
     Attributes:
-        queries: the admissions that have to be judged.
-        access_decisions: the result of `judge` for each admission.
+        queries: the credentials that have to be judged.
+        access_decisions: the result of `judge` for each client's credentials.
     """
 
     def __init__(self, listener: StreamListener) -> None:
         super().__init__(listener.context, listener.tls)
-        self.queries: set[Admission] = set()
-        self.access_decisions: dict[Admission, Sequence[Any]] = {}
+        self.queries: set[ClientCredentials] = set()
+        self.access_decisions: dict[ClientCredentials, Sequence[Any]] = {}
 
-    def admit_connection(self, admission: Admission) -> bool:
+    def admit_connection(self, credentials: ClientCredentials) -> bool:
         """Return the new process's decision on the connection; True until there is one."""
-        return bool(self._access_decision(admission)[0])
+        return bool(self._access_decision(credentials)[0])
 
-    def admit_request(self, admission: Admission, refuse_later: Callable[[], None]) -> bool:
+    def admit_request(
+        self, credentials: ClientCredentials, refuse_later: Callable[[], None]
+    ) -> bool:
         """Return the new process's decision on the request; True until there is one."""
-        return bool(self._access_decision(admission)[1])
+        return bool(self._access_decision(credentials)[1])
 
-    def pools_for(self, admission: Admission) -> Sequence[str]:
+    def pools_for(self, credentials: ClientCredentials) -> Sequence[str]:
         """Return the pools that the new process has named; releases up to 0.6.1 name none."""
-        access_decision = self._access_decision(admission)
+        access_decision = self._access_decision(credentials)
         return list(access_decision[2]) if len(access_decision) > 2 else ()
 
-    def _access_decision(self, admission: Admission) -> Sequence[Any]:
-        access_decision = self.access_decisions.get(admission)
+    def _access_decision(self, credentials: ClientCredentials) -> Sequence[Any]:
+        access_decision = self.access_decisions.get(credentials)
         if access_decision is None:
-            self.queries.add(admission)
+            self.queries.add(credentials)
         return access_decision or (True, True)
 
 
 def judge(
-    plane: DataPlane, listener: str, admission: Admission, revoke: Callable[[], None]
+    plane: DataPlane, listener: str, credentials: ClientCredentials, revoke: Callable[[], None]
 ) -> tuple[bool, bool, Sequence[str]]:
     """Return the decision of `plane` for `DelegatedGuards`; a removed listener refuses nobody.
 
@@ -134,8 +136,8 @@ def judge(
     for each in plane.stream_listeners:
         if each.name == listener:
             guards = each.guards
-            admits = guards.admit_connection(admission), guards.admit_request(admission, revoke)
-            return *admits, guards.pools_for(admission)
+            admits = guards.admit_connection(credentials), guards.admit_request(credentials, revoke)
+            return *admits, guards.pools_for(credentials)
     return True, True, ()
 
 
@@ -247,18 +249,18 @@ class StayingConnections:
         """Disconnect the clients that are known to be refused, and note those not yet judged."""
         self._plane.access_review.review_clients(self._guards)
 
-    def take_queries(self) -> list[tuple[str, Admission]]:
-        """Return some admissions that have to be judged, with the names of their listeners."""
+    def take_queries(self) -> list[tuple[str, ClientCredentials]]:
+        """Return some credentials that have to be judged, with the names of their listeners."""
         every = ((name, each) for name, guards in self._guards.items() for each in guards.queries)
         taken = list(islice(every, QUERIES_MAX))
-        for name, admission in taken:
-            self._guards[name].queries.remove(admission)
+        for name, credentials in taken:
+            self._guards[name].queries.remove(credentials)
         return taken
 
     def note_access_decision(
-        self, listener: str, admission: Admission, access_decision: Sequence[Any]
+        self, listener: str, credentials: ClientCredentials, access_decision: Sequence[Any]
     ) -> None:
         """Store the answer to a query; `review` acts on it."""
         guards = self._guards[listener]
-        guards.access_decisions[admission] = access_decision
-        guards.queries.discard(admission)
+        guards.access_decisions[credentials] = access_decision
+        guards.queries.discard(credentials)

@@ -20,7 +20,7 @@ From the earlier process:
     sessions   keys                   [key, ttl_s] … of pins that are in use
     rooms      is_first, rows,        a `RoomReport`; missing up to 0.5.1,
                writing                and without `writing` up to 0.6.1
-    judge      admissions             [listener, packed `Admission`] …
+    judge      admissions             [listener, packed `ClientCredentials`] …
     answer     number, is_busy        to `long` or `leave`
                lasting                address: tunnels and long requests; missing up to 0.7.1
     bug        part, error, frames, times    see `logs.bugs`; missing up to 0.6.0

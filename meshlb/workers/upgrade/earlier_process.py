@@ -6,8 +6,8 @@ to the node's current process, and asks that for pins and access decisions (`con
 reports begin when it stops accepting clients, while the upgrade may still fail.
 
 `pause` starts `run`, which reports during the handover. Then the caller either calls `give_up`, or
-`linger`, after which `_serve_rest` runs until the last connection has ended. An *admission* is what
-access rules know about a client.
+`linger`, after which `_serve_rest` runs until the last connection has ended. A client's credentials
+are what access rules know about a client.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -30,7 +30,7 @@ from meshlb.logs.bugs import bugs
 from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.fd_passing import FdMessage
 from meshlb.net.memory import give_back
-from meshlb.proxy.admission.client_guards import Admission
+from meshlb.proxy.admission.client_guards import ClientCredentials
 from meshlb.proxy.data_plane import address_draining
 from meshlb.proxy.data_plane.cutting_off import CutOffServer
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
@@ -112,8 +112,8 @@ class EarlierProcess:
         """The last report of open connections; None forces a new one."""
         self._is_reviewed = False
         self._renew_at = -math.inf
-        self._asked: deque[list[tuple[str, Admission]]] = deque()
-        """The batches of (listener, admission) that wait for decisions."""
+        self._asked: deque[list[tuple[str, ClientCredentials]]] = deque()
+        """The batches of (listener, credentials) that wait for decisions."""
         self._has_refusals = False
         self._scope = trio.CancelScope()
         self._stops = trio.Event()
@@ -344,10 +344,10 @@ class EarlierProcess:
         self._plane.cut_offs.reset_connections(CutOffServer(ref.pool, name, ref.address, ips))
 
     def _note_access_decisions(self, access_decisions: Sequence[Sequence[Any]]) -> None:
-        for (listener, admission), access_decision in zip(
+        for (listener, credentials), access_decision in zip(
             self._asked.popleft(), access_decisions, strict=True
         ):
-            self._lingering.note_access_decision(listener, admission, access_decision)
+            self._lingering.note_access_decision(listener, credentials, access_decision)
             # A decision begins with (connection admitted, request admitted).
             self._has_refusals = self._has_refusals or not all(access_decision[:2])
         if self._plane.tunnels.rooms.backend_of:  # Their routes may lead to other pools now.

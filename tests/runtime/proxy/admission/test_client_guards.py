@@ -20,7 +20,7 @@ from meshlb.config.loader import load
 from meshlb.core.protocols.http2.frames import PREFACE
 from meshlb.net.reactor import ENDS_MAX
 from meshlb.net.scheduler import Stage
-from meshlb.proxy.admission.client_guards import GRACE_S, Admission
+from meshlb.proxy.admission.client_guards import GRACE_S, ClientCredentials
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade.staying_connections import judge
 from tests.runtime.proxy.fast_path.traffic import WEBSOCKET, switching
@@ -444,18 +444,20 @@ async def test_clients_of_an_earlier_process_are_judged_by_the_guards_of_their_l
     tmp_path, listener, is_announced, path, verdict
 ):
     guards = 'routes = [{ path = "/closed", refuse = 403 }]'
-    admission = Admission(b"127.0.0.1", is_announced, False, None, get(path), "app")
+    credentials = ClientCredentials(b"127.0.0.1", is_announced, False, None, get(path), "app")
     async with scripted(tmp_path, listener=guards) as rig:
-        *admits, pools = judge(rig.plane, listener, admission, pytest.fail)
+        *admits, pools = judge(rig.plane, listener, credentials, pytest.fail)
         assert (tuple(admits), list(pools)) == (verdict, ["app"] * (path == b"/open"))
 
 
 async def test_a_websocket_of_a_release_that_does_not_record_upgrade_is_known_as_one(tmp_path):
     head = b"GET /chat HTTP/1.1\r\nHost: shop\r\nSec-WebSocket-Version: 13\r\n\r\n"
-    admission = Admission.unpack([b"127.0.0.1", False, False, ["TLSv1.3", []], head, "app", []])
+    credentials = ClientCredentials.unpack(
+        [b"127.0.0.1", False, False, ["TLSv1.3", []], head, "app", []]
+    )
     route = ELSE_REFUSED.format('header = { Upgrade = "websocket" }')
     async with scripted(tmp_path, listener=route) as rig:
-        assert rig.plane.stream_listeners[0].guards.admit_request(admission, pytest.fail)
+        assert rig.plane.stream_listeners[0].guards.admit_request(credentials, pytest.fail)
 
 
 async def test_connections_from_a_release_without_admissions_stay_open(tmp_path):

@@ -240,7 +240,7 @@ async def test_a_websocket_has_the_same_terms_whoever_has_opened_it(tmp_path, ha
             await backend.accept_upgrade(client, switching())
             (tunnel,) = rig.plane.tunnels
             opened.append(
-                (tunnel.admission, tunnel.key, tunnel.params.labels, tunnel.params.idle_s)
+                (tunnel.credentials, tunnel.key, tunnel.params.labels, tunnel.params.idle_s)
             )
     assert opened[0] == opened[1]
 

@@ -81,8 +81,8 @@ async def test_it_reports_what_it_holds_and_obeys_a_verdict(tmp_path):
         assert ttl_s == 4
         await node.send(FdMessage("of a later release", {"unknown": 1}))
         await node.send(FdMessage("review", {"unknown": 1}))
-        ((listener, admission),) = (await heard(node, "judge"))["admissions"]
-        assert (listener, admission[0]) == ("web", b"127.0.0.1")
+        ((listener, credentials),) = (await heard(node, "judge"))["admissions"]
+        assert (listener, credentials[0]) == ("web", b"127.0.0.1")
         await client.pass_to(backend, b"still here")
         await node.send(FdMessage("verdicts", {"verdicts": [[True, False]]}))
         await client.gone()

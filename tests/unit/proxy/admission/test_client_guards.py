@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.net.tls.to_clients import TlsProof
-from meshlb.proxy.admission.client_guards import GRACE_S, Admission, Farewell, Guards
+from meshlb.proxy.admission.client_guards import GRACE_S, ClientCredentials, Farewell, Guards
 
 HEAD = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 WEBSOCKET = HEAD[:-2] + b"Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\r\n"
@@ -22,8 +22,8 @@ SHARED_RULE = "query room 1"
 
 @pytest.mark.parametrize("head", [b"", HEAD, WEBSOCKET])
 def test_an_admission_reaches_another_process_unchanged(head):
-    admission = Admission(b"10.0.0.1", False, True, PROOF, head, "app", ("ann", b"hash"))
-    assert Admission.unpack(admission.pack()) == admission
+    credentials = ClientCredentials(b"10.0.0.1", False, True, PROOF, head, "app", ("ann", b"hash"))
+    assert ClientCredentials.unpack(credentials.pack()) == credentials
 
 
 def review(options: dict[str, Any], presented: dict[str, Any], rule: str) -> str:
@@ -33,7 +33,7 @@ def review(options: dict[str, Any], presented: dict[str, Any], rule: str) -> str
     assert guards.has_address_rules == ("from_" in options or "not_from" in options)
     done = []
     tunnel: Any = SimpleNamespace(
-        admission=Admission(b"10.0.0.1", False, False, None)._replace(**presented),
+        credentials=ClientCredentials(b"10.0.0.1", False, False, None)._replace(**presented),
         params=SimpleNamespace(
             rule=rule, backend=SimpleNamespace(configured_backend=SimpleNamespace(pool="app"))
         ),
