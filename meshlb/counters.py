@@ -125,7 +125,7 @@ class ListenerCounters:
     waits: Histogram = field(default_factory=Histogram)
     """How long such clients have waited, whether they were served or not."""
     shed: Counter[str] = field(default_factory=Counter)
-    """Such clients that were not served, by one of `newcomers.SHED_REASONS`."""
+    """Such clients that were not served, by one of `overload_queue.SHED_REASONS`."""
     unserved: int = 0
     """Connections of a `tcp` listener for which no backend was available."""
     proxy_headers_refused: int = 0

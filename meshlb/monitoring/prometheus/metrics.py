@@ -318,7 +318,7 @@ def _numbers(own: StatusSources, cluster_findings: ClusterFindings) -> dict[str,
         ],
         **_of_requests(counted.proxy),
         **_of_listeners(counted.proxy),
-        **_of_newcomers(counted.proxy),
+        **_of_overload_queue(counted.proxy),
         **_of_certificates(own.config),
         **_of_backends(own.serving, counted),
         **_of_values(None if own.ports.values is None else own.ports.values.shared),
@@ -445,7 +445,7 @@ def _of_listeners(proxy: ProxyCounters) -> dict[str, Numbers]:
     }
 
 
-def _of_newcomers(proxy: ProxyCounters) -> dict[str, Numbers]:
+def _of_overload_queue(proxy: ProxyCounters) -> dict[str, Numbers]:
     listeners = proxy.listeners
     return {
         "meshlb_clients_waiting": {name: each.waiting for name, each in listeners.items()},

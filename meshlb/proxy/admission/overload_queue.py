@@ -22,7 +22,7 @@ LEFT, NO_ROOM, TOO_LONG = SHED_REASONS = ("left", "no-room", "waited-too-long")
 """The reasons why a client is shed. Only processes of 0.3.1 or earlier count the last one."""
 
 
-class Newcomer(Abortable, Protocol):
+class QueuedClient(Abortable, Protocol):
     """A client that waits. It has to call `OverloadQueue.leave` when it closes."""
 
     fd: int
@@ -50,14 +50,14 @@ class OverloadQueue:
         self._reactor = reactor
         self._scheduler = reactor.scheduler
         self._counters = counters
-        self._queue: AdaptiveQueue[Newcomer] = AdaptiveQueue()
+        self._queue: AdaptiveQueue[QueuedClient] = AdaptiveQueue()
         self._gone_on_arrival: set[int] = set()
         self._is_enqueued = False
 
     def __len__(self) -> int:
         return self._queue.size
 
-    def join(self, client: Newcomer, resumes: bool) -> None:
+    def join(self, client: QueuedClient, resumes: bool) -> None:
         """Add a client, whose descriptor is not in the reactor.
 
         Args:
@@ -71,7 +71,7 @@ class OverloadQueue:
         if not self._is_enqueued:
             self._ask_for_turn()
 
-    def leave(self, client: Newcomer) -> float:
+    def leave(self, client: QueuedClient) -> float:
         """Remove a client if it waits, and return how long it has waited."""
         since = self._queue.leave(client)
         if since is None:
@@ -83,12 +83,12 @@ class OverloadQueue:
         self._counters.waits.add_one(waited_s)
         return waited_s
 
-    def note_loss(self, waiting: Newcomer | None = None) -> None:
+    def note_loss(self, waiting: QueuedClient | None = None) -> None:
         """Record that a client gave up: `waiting`, or if None, one that just left the queue."""
         if waiting is None or waiting.fd not in self._gone_on_arrival:
             self._queue.note_loss()
 
-    def shed(self, client: Newcomer, reason: str) -> None:
+    def shed(self, client: QueuedClient, reason: str) -> None:
         """Disconnect a client that waits; `reason` is one of `SHED_REASONS`."""
         self._counters.shed[reason] += 1
         if reason == LEFT:

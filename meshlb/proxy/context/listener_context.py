@@ -61,7 +61,7 @@ class ListenerContext:
 
     Attributes:
         gate: admits new clients.
-        newcomers: the new clients that wait for their turn.
+        overload_queue: the new clients that wait for their turn.
         clients: has the admitted clients, and drains them.
         heads: parses the heads of requests and responses.
         routes: choose the pool that answers a request, by the current settings.
@@ -91,8 +91,8 @@ class ListenerContext:
         "has_tls",
         "heads",
         "listener_counters",
-        "newcomers",
         "nursery",
+        "overload_queue",
         "reactor",
         "recheck_s",
         "recorder",
@@ -130,7 +130,7 @@ class ListenerContext:
         self.listener_counters = own = counters.listeners.setdefault(name, ListenerCounters())
         self.failure_log = FailureLog(name)
         self.clients = ListenerClients(name, reactor, own, tunnels)
-        self.newcomers = OverloadQueue(reactor, own)
+        self.overload_queue = OverloadQueue(reactor, own)
         self.expiries = RecheckAtExpiry(reactor)
         self.heads = HeadParsers()
         self.recorder = RequestRecorder(

@@ -7,7 +7,7 @@ descriptors, it stops accepting for a moment and leaves new clients in the kerne
 is better for a client than being refused, and better than a node that crashes.
 
 The kernel's queue is strictly first in, first out, and keeps clients that have left. So a process
-that is *behind* (overloaded) moves new clients to its own `OverloadQueue`, `context.newcomers`.
+that is *behind* (overloaded) moves new clients to its own `OverloadQueue`.
 Clients with TLS join that queue once their ClientHello has arrived.
 
 Without overload, the C code gets a *credit*: a number of clients that it may accept on its own.
@@ -186,7 +186,7 @@ class Acceptor:
     def _watch(self, interest: int) -> None:
         if self.sock is not None and self._accepting:
             try:
-                self._reactor.register(self.sock.fileno(), self._on_newcomers, interest)
+                self._reactor.register(self.sock.fileno(), self._on_new_clients, interest)
             except Exception:
                 end_failed(self)
 
@@ -220,12 +220,12 @@ class Acceptor:
         except Exception:
             end_failed(self)
 
-    def _on_newcomers(self, event: int) -> None:
+    def _on_new_clients(self, event: int) -> None:
         turn, sock = self._turn, self.sock
         if turn is not None and sock is not None and turn.yields():
             self._reactor.watch(sock.fileno(), 0)
             turn.later(partial(self._resume, sock))
-        elif self._is_late or self._context.newcomers or self._reactor.scheduler.is_behind:
+        elif self._is_late or self._context.overload_queue or self._reactor.scheduler.is_behind:
             self._accept(ACCEPTS_BEHIND_MAX, is_behind=True)
         else:
             self._accept(self._accepts_max)
@@ -261,7 +261,7 @@ class Acceptor:
             if not is_behind:
                 credit = free_slots
             elif context.has_tls:  # The overload queue may use up to half the descriptors.
-                credit = last_fd // 2 - len(context.newcomers)
+                credit = last_fd // 2 - len(context.overload_queue)
             else:
                 credit = 0  # Python has to put each plain-text client into the overload queue.
             taken = self._accept_in_c(self.sock, min(count, free_slots, credit))
@@ -278,7 +278,7 @@ class Acceptor:
                 self._pause("the connection limit is reached")
                 return False
             # Clients that get their turn need descriptors for their backends.
-            if is_behind and 2 * len(context.newcomers) >= last_fd and not self._make_room():
+            if is_behind and 2 * len(context.overload_queue) >= last_fd and not self._make_room():
                 return False
             try:
                 sock, peer = accept(self.sock)
@@ -321,7 +321,7 @@ class Acceptor:
     def _make_room(self) -> bool:
         """Shed a waiting client in favour of one in the kernel's queue; return whether one was."""
         assert self.sock is not None
-        return not is_silent(self.sock.fileno()) and self._context.newcomers.make_room()
+        return not is_silent(self.sock.fileno()) and self._context.overload_queue.make_room()
 
     def _pause_after(self, error: OSError) -> None:
         if error.errno in OUT_OF_RESOURCES:
@@ -382,7 +382,7 @@ class Acceptor:
         self._paused, self._clients.accept_credit = False, 0
         if self.sock is not None and self._accepting:
             self.sock.listen(BACKLOG_CONNECTIONS)  # `ss --kill`, for one, ends the listening.
-            self._reactor.register(self.sock.fileno(), self._on_newcomers)
+            self._reactor.register(self.sock.fileno(), self._on_new_clients)
         self._report_full(by_limit=False, by_descriptors=False)
 
     def stop_accepting(self) -> None:

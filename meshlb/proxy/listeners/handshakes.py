@@ -9,7 +9,7 @@ A client has `timeouts.idle` for each step. Only the client's own time counts: t
 the node has not read what the client has sent, because thousands may arrive at once.
 
 Under load, a client waits for its *turn*: the scheduler's call of `take_turn`. Before its first
-turn it is a *newcomer* in the listener's `OverloadQueue`, which may *shed* (reset) it. For TLS,
+turn it waits in the listener's `OverloadQueue`, which may *shed* (reset) it. For TLS,
 `_read` asks for a turn, and `advance` runs OpenSSL until that needs the client again. This repeats
 until `_agreed` or `fail`. The C fast path may begin a handshake, and pass it on (`BegunHandshake`).
 """
@@ -48,7 +48,7 @@ from meshlb.net.tls.client_chains import admitted_until, take_refused
 from meshlb.net.tls.failures import reason_with_client
 from meshlb.net.tls.to_clients import ServerTls, late_refusal
 from meshlb.outcomes import Reason
-from meshlb.proxy.admission.overload_queue import LEFT, Newcomer
+from meshlb.proxy.admission.overload_queue import LEFT, QueuedClient
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.fast_path.loading import speed_up_tls
 from meshlb.records import dataclass
@@ -196,7 +196,7 @@ class WaitingClient(ReactorStream):
         self._context = context
         self._done = done
         try:
-            context.newcomers.join(self, resumes=self._has_session())
+            context.overload_queue.join(self, resumes=self._has_session())
             context.clients.enter(self)
         except Exception:
             end_failed(self)
@@ -234,9 +234,9 @@ class WaitingClient(ReactorStream):
         """Close, unless the client may have closed only its own side and wants an answer."""
         context, settings = self._context, self._context.settings
         if event & BROKEN or settings.sni or (settings.speaks_http and settings.abort_on_close):
-            context.newcomers.shed(self, LEFT)
+            context.overload_queue.shed(self, LEFT)
         else:
-            context.newcomers.note_loss(self)
+            context.overload_queue.note_loss(self)
             self._reactor.scheduler.forget_hang_up(self.fd)
 
     def shed(self) -> None:
@@ -247,7 +247,7 @@ class WaitingClient(ReactorStream):
     def spend(self) -> None:
         """Give up the socket, which is handed on or closed, and leave the queue."""
         super().spend()
-        self._context.newcomers.leave(self)
+        self._context.overload_queue.leave(self)
 
     def close(self) -> None:
         """Close the connection, and remove it from the listener's clients."""
@@ -373,7 +373,7 @@ class BegunHandshake(NamedTuple):
     channel: TlsChannel | None
     progress_at: float
     due_at: float
-    waiting: Newcomer | None
+    waiting: QueuedClient | None
     """The client's C struct, if it is queued. It stays queued, and passes its turn to Python."""
     has_waited: bool
     """Whether it has been in the overload queue, and so is known to begin with a TLS record."""
@@ -388,10 +388,10 @@ def count_handshake(context: ListenerContext, tls: ServerTls, channel: TlsChanne
     counters.handshakes_resumed += bool(channel.tls.session_reused)
 
 
-def shed_departed(context: ListenerContext, client: Newcomer) -> None:
+def shed_departed(context: ListenerContext, client: QueuedClient) -> None:
     """Shed a waiting client that has stopped sending, and so cannot finish its handshake."""
     context.listener_counters.handshakes_failed[BROKEN_OFF] += 1
-    context.newcomers.shed(client, LEFT)
+    context.overload_queue.shed(client, LEFT)
 
 
 class TlsHandshake(Handshake[TlsResult]):
@@ -435,7 +435,7 @@ class TlsHandshake(Handshake[TlsResult]):
         self._peeked_bytes = 0
         """The size of an incomplete ClientHello that was peeked at, and is still in the socket."""
         self._tls = tls
-        self._waits_as: Newcomer | None = None
+        self._waits_as: QueuedClient | None = None
         """The C struct that represents this handshake in the overload queue, if any."""
         others.enter(self)
         if begun is not None:
@@ -445,7 +445,7 @@ class TlsHandshake(Handshake[TlsResult]):
             if not self._is_waiting:
                 self.open()
         # Under load the ClientHello has usually arrived, so queue the client without an event.
-        elif self._reactor.scheduler.is_idle or not self._join_newcomers():
+        elif self._reactor.scheduler.is_idle or not self._join_overload_queue():
             self.open()
 
     @property
@@ -490,7 +490,7 @@ class TlsHandshake(Handshake[TlsResult]):
         if reason != REFUSED:  # `_refuse` has recorded a more specific reason.
             self._record_failure(self._client, _outcome_of(reason), reason)
         if self._has_waited and reason == BROKEN_OFF:
-            self._context.newcomers.note_loss()
+            self._context.overload_queue.note_loss()
         self.close()
 
     def check_deadline(self, now: float) -> float | None:
@@ -509,10 +509,10 @@ class TlsHandshake(Handshake[TlsResult]):
         if not is_new:
             self._begin_waiting()
             scheduler.enqueue(self.take_turn, Stage.BEGUN)
-        elif not self._join_newcomers():
+        elif not self._join_overload_queue():
             self.advance()  # There is no ClientHello, so this is cheap and needs no turn.
 
-    def _join_newcomers(self) -> bool:
+    def _join_overload_queue(self) -> bool:
         """Wait for the first turn if a ClientHello has arrived; return whether one has."""
         try:
             hello = self._plain.recv(PEEKED_BYTES, socket.MSG_PEEK)
@@ -522,7 +522,7 @@ class TlsHandshake(Handshake[TlsResult]):
             return False
         self._begin_waiting()
         self._has_waited = True
-        self._context.newcomers.join(self, resumes=offers_ticket(hello))
+        self._context.overload_queue.join(self, resumes=offers_ticket(hello))
         return True
 
     def _begin_waiting(self) -> None:
@@ -663,7 +663,7 @@ class TlsHandshake(Handshake[TlsResult]):
         super().spend()
         self._others.leave(self)
         if self._is_waiting:
-            self._context.newcomers.leave(self._waits_as or self)
+            self._context.overload_queue.leave(self._waits_as or self)
             self._waits_as = None
 
 

@@ -22,7 +22,7 @@ from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel
 from meshlb.net.tls.to_clients import ServerTls, client_at
 from meshlb.outcomes import Reason
-from meshlb.proxy.admission.overload_queue import Newcomer, OverloadQueue
+from meshlb.proxy.admission.overload_queue import OverloadQueue, QueuedClient
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.fast_path.loading import speed_up_tls
 from meshlb.proxy.http1.connection import Http1Connection
@@ -84,7 +84,7 @@ class HttpOpening:
     context: ListenerContext
     owned: Sequence[OwnedClient]
     scheduler: Scheduler
-    newcomers: OverloadQueue
+    overload_queue: OverloadQueue
     has_tls: bool
     idle_s: float
     recheck_s: float
@@ -93,7 +93,7 @@ class HttpOpening:
 
     __slots__ = (
         *("_is_for_http", "_steps", "_tls", "brief_s", "context", "handshakes", "has_tls"),
-        *("_websocket_plans", "idle_s", "newcomers", "owned", "scheduler", "recheck_s"),
+        *("_websocket_plans", "idle_s", "overload_queue", "owned", "scheduler", "recheck_s"),
     )
 
     def __init__(self, context: ListenerContext, tls: ServerTls | None, steps: FirstSteps) -> None:
@@ -102,7 +102,7 @@ class HttpOpening:
         self.has_tls = tls is not None
         self.idle_s, self.recheck_s = context.settings.timeouts.idle_s, context.recheck_s
         self.brief_s = min(STALLED_S, self.idle_s) / 2
-        self.newcomers, self.handshakes = context.newcomers, 0
+        self.overload_queue, self.handshakes = context.overload_queue, 0
         self._websocket_plans: dict[Hashable, WebSocketPlan] = {}
         self._is_for_http = context.settings.protocol == "http"
 
@@ -112,7 +112,7 @@ class HttpOpening:
 
     # The handshake
 
-    def on_left(self, client: Newcomer) -> None:
+    def on_left(self, client: QueuedClient) -> None:
         """Do as `TlsHandshake.on_left`."""
         shed_departed(self.context, client)
 
@@ -187,7 +187,7 @@ class HttpOpening:
         address_pair: AddressPair | None,
         progress_at: float,
         check_at: float,
-        waiting: Newcomer | None,
+        waiting: QueuedClient | None,
         has_waited: bool,
     ) -> TlsHandshake:
         """Return a `TlsHandshake` that takes over a client from C."""

@@ -87,7 +87,7 @@ await_turn(FastPath *self, HttpClient *client)
 
 /* Lets a new client wait for its first turn, and returns 1; 0 if no ClientHello has arrived. */
 static int
-join_newcomers(FastPath *self, HttpClient *client)
+join_overload_queue(FastPath *self, HttpClient *client)
 {
     char *hello = self->in; /* No request is being read while a client connects. */
     ssize_t size = recv(client->fd, hello, Py_MIN(PEEKED_BYTES, READ_BYTES), MSG_PEEK);
@@ -97,7 +97,7 @@ join_newcomers(FastPath *self, HttpClient *client)
     PyObject *resumes = boolean(offers_ticket((Span){hello, size}));
     int failed =
         await_turn(self, client) < 0 || sync_reactor(self) < 0 ||
-        succeeded(call_method(client->opening->newcomers, "join", "OO", client, resumes)) < 0;
+        succeeded(call_method(client->opening->overload_queue, "join", "OO", client, resumes)) < 0;
     return failed ? -1 : 1;
 }
 
@@ -121,7 +121,7 @@ continue_handshake(FastPath *self, HttpClient *client)
     Py_DECREF(is_done);
     if (client->channel != NULL)
         return await_turn(self, client) < 0 ? -1 : succeeded(ask_scheduler(client, "enqueue"));
-    int waits = join_newcomers(self, client);
+    int waits = join_overload_queue(self, client);
     return waits ? Py_MIN(waits, 0) : take_handshake_step(self, client);
 }
 
@@ -173,7 +173,7 @@ enter_http_client(FastPath *self, HttpClient *client)
         return -1;
     client->is_secure = (char)is_secure;
     /* In a crowd, the ClientHello is here already, and the reactor would only report that. */
-    int waits = is_calm ? 0 : join_newcomers(self, client);
+    int waits = is_calm ? 0 : join_overload_queue(self, client);
     return waits ? Py_MIN(waits, 0) : watch_owned(self, &client->owned, client->fd, EPOLLIN);
 }
 
@@ -205,7 +205,8 @@ begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer,
     return failed ? -1 : 1;
 }
 
-/* The client as Python sees it: a `Newcomer` ----------------------------------------------------*/
+/* The client as Python sees it: a `QueuedClient`
+ * ----------------------------------------------------*/
 
 static int
 end_wait(FastPath *self, HttpClient *client)

@@ -8,7 +8,7 @@
     F(object, context) \
     F(object, owned) \
     F(object, scheduler) \
-    F(object, newcomers) \
+    F(object, overload_queue) \
     F(bool, has_tls) \
     F(float, idle_s) \
     F(float, recheck_s) \

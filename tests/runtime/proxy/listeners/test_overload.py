@@ -71,7 +71,7 @@ async def test_a_plain_client_with_the_cookie_of_a_session_goes_first(tmp_path, 
             client = rig.connect_now()
             client.stream.socket._sock.sendall(get(path, b"Cookie: " + sent))
         await eventually(lambda: rig.tally.waiting == 2)
-        rig.plane.stream_listeners[0].context.newcomers._serve_next()
+        rig.plane.stream_listeners[0].context.overload_queue._serve_next()
         backend = await rig.accept()
         await backend.hear(b"GET /known")
 
