@@ -1,7 +1,7 @@
 """The server of the admin API: Hypercorn, as a task in the node's nursery.
 
-Anybody who reaches the port could use up the node's descriptors. So a connection counts as a
-*stranger's* unless it has a request in progress that only operators may make. Strangers'
+Anybody who reaches the port could use up the node's descriptors. So a connection counts as
+unauthenticated unless it has a request in progress that only operators may make. Such
 connections are limited in number and in duration.
 """
 
@@ -37,12 +37,12 @@ from meshlb.net.sockets.strangers import Strangers
 if TYPE_CHECKING:
     from meshlb.net.admin_port.tls import AdminTls, TlsStream
 
-STRANGERS_MAX: Final = 512
+UNAUTHENTICATED_MAX: Final = 512
 """The most connections without an operator's request in progress; a further one replaces the one
 that has been quiet for the longest time. A script may ask for hundreds of backends at once."""
 
-STRANGER_S: Final = 10.0
-"""How long a stranger's connection stays open after its last allowed request.
+UNAUTHENTICATED_S: Final = 10.0
+"""How long an unauthenticated connection stays open after its last allowed request.
 
 Hypercorn's own time-out misses some connections, such as those with only an HTTP/2 preface.
 """
@@ -56,7 +56,7 @@ replace_api_if_needed()  # Releases up to 0.3.1 import this module just before t
 
 
 class _AdminConnection:
-    """A connection that counts as a stranger's, except while an operator's request is in progress.
+    """A connection that counts as unauthenticated, except during an operator's request.
 
     Attributes:
         scope: cancelled when the connection has to end.
@@ -66,11 +66,12 @@ class _AdminConnection:
         self,
         stream: trio.SocketStream,
         app: ASGIApp,
-        strangers: Strangers,
+        unauthenticated: Strangers,
         token: Callable[[], str | None],
         scope: "own_time.Timeout",
     ) -> None:
-        self._stream, self._app, self._strangers, self._token = stream, app, strangers, token
+        self._stream, self._app, self._token = stream, app, token
+        self._unauthenticated = unauthenticated
         self._operator_requests = 0
         self._places: list[Callable[[], None]] = [self.close]
         """The connection's entries in `Strangers`, one per descriptor; TLS needs a second one."""
@@ -116,21 +117,21 @@ class _AdminConnection:
             self._renew()
 
     def _renew(self) -> None:
-        self._leave_strangers()
+        self._leave_unauthenticated()
         if self._operator_requests:
             self.scope.deadline = math.inf
         elif not self.scope.cancel_called:
-            self.scope.deadline = own_time.current_time() + STRANGER_S
+            self.scope.deadline = own_time.current_time() + UNAUTHENTICATED_S
             for place in self._places:
-                self._strangers.add(place)
+                self._unauthenticated.add(place)
 
-    def _leave_strangers(self) -> None:
+    def _leave_unauthenticated(self) -> None:
         for place in self._places:
-            self._strangers.discard(place)
+            self._unauthenticated.discard(place)
 
     def close(self) -> None:
         """End the connection at once; cancelling is not enough, as Hypercorn shields its writes."""
-        self._leave_strangers()
+        self._leave_unauthenticated()
         self.scope.cancel()
         (self._secure or self._stream.socket).close()
 
@@ -169,7 +170,7 @@ async def serve(
     config, context = Config(), WorkerContext(None)
     config.errorlog = None
     config.include_server_header = False
-    strangers, throttle = Strangers(STRANGERS_MAX), LogThrottle(LOG_EVERY_S)
+    unauthenticated, throttle = Strangers(UNAUTHENTICATED_MAX), LogThrottle(LOG_EVERY_S)
 
     async def answer(stream: trio.SocketStream, connection: _AdminConnection) -> None:
         guarded = Guard(
@@ -189,8 +190,8 @@ async def serve(
         CONNECTION.set(stream.socket)
         try:
             with (
-                own_time.move_on_after(STRANGER_S) as scope,
-                closing(_AdminConnection(stream, app, strangers, token, scope)) as connection,
+                own_time.move_on_after(UNAUTHENTICATED_S) as scope,
+                closing(_AdminConnection(stream, app, unauthenticated, token, scope)) as connection,
             ):
                 await answer(stream, connection)
         except Exception as error:

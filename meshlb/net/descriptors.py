@@ -74,7 +74,7 @@ def left_to_all_flows() -> int:
     return allowed() // 2
 
 
-def left_to_strangers() -> int:
+def left_to_unauthenticated() -> int:
     """Return how many descriptors unauthenticated peers may hold at each of the node's own ports.
 
     There are four such ports, so a flood at all of them takes half of the descriptors.

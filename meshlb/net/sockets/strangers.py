@@ -6,14 +6,14 @@ new connection evicts the oldest: a legitimate peer authenticates within millise
 
 from collections.abc import Callable
 
-from meshlb.net.descriptors import left_to_strangers
+from meshlb.net.descriptors import left_to_unauthenticated
 
 Disconnect = Callable[[], None]
 """Closes one connection, and also serves as its key."""
 
 
 class Strangers:
-    """The connections of strangers at one port."""
+    """The unauthenticated connections at one port."""
 
     def __init__(self, connections_max: int) -> None:
         """Allow this many, or fewer if the process has few descriptors."""
@@ -27,7 +27,7 @@ class Strangers:
     def add(self, disconnect: Disconnect) -> bool:
         """Add or refresh a connection; return whether that has evicted the oldest one."""
         self.discard(disconnect)
-        is_full = len(self) >= min(self._connections_max, left_to_strangers())
+        is_full = len(self) >= min(self._connections_max, left_to_unauthenticated())
         if is_full:
             oldest = next(iter(self._oldest_first))
             self.discard(oldest)
@@ -36,5 +36,5 @@ class Strangers:
         return is_full
 
     def discard(self, disconnect: Disconnect) -> None:
-        """Forget a connection that has ended, or whose peer is no longer a stranger."""
+        """Forget a connection that has ended, or whose peer has authenticated."""
         self._oldest_first.pop(disconnect, None)

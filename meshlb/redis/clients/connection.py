@@ -171,7 +171,7 @@ class Connection:
         reactor: Reactor,
         counters: RedisCounters,
         pulse: StallDetector,
-        strangers: Strangers,
+        unauthenticated: Strangers,
         address: str,
         number: int,
         password: str | None,
@@ -179,7 +179,7 @@ class Connection:
         self._stream = stream
         self._reactor = reactor
         self._counters = counters
-        self._unauthenticated = strangers
+        self._unauthenticated = unauthenticated
         self._prepare_socket(pulse)
         self.client = ClientState(
             hub,

@@ -5,7 +5,7 @@ in an upgrade. The listening socket belongs to the node: it can outlive this ser
 another process.
 
 A new client passes `_refusal` (limits and access rules) and `_open` (TLS), and then gets a
-`Connection`. Until it has authenticated it is a *stranger*. Each graceful disconnect goes through
+`Connection`. Each graceful disconnect goes through
 `send_away`, whose `way` says where the client can continue; see `ClientExit`.
 
 In an upgrade, the old process calls `rest`, which *parks* clients: it stops serving them, and keeps
@@ -57,7 +57,7 @@ PART: Final = "Redis server"
 CLIENTS_MAX: Final = 10_000
 """The most clients, as in Redis, if there are enough descriptors; further ones are refused."""
 
-STRANGERS_MAX: Final = 4_096
+UNAUTHENTICATED_MAX: Final = 4_096
 """The most clients that have yet to finish their TLS handshake or to give the password.
 
 A further one replaces the oldest. A pool of connections may open all of them before it logs in on
@@ -150,7 +150,7 @@ class RedisServer:
         """Set once no further client is accepted."""
         self.counters = RedisCounters()
         self._pulse = StallDetector()
-        self._strangers = Strangers(STRANGERS_MAX)
+        self._unauthenticated = Strangers(UNAUTHENTICATED_MAX)
         self._tls: RedisTls | None = None
         self._handshakes = 0
         self._arrivals = Arrivals()
@@ -506,10 +506,10 @@ class RedisServer:
         stream, refused = None, partial(self._note_refusal, address)
         with trio.CancelScope() as scope:
             self._handshakes += 1
-            # A handshake takes two descriptors, so it counts as two distinct strangers.
+            # A handshake takes two descriptors, so it counts as two unauthenticated connections.
             places = scope.cancel, partial(scope.cancel)
             for place in places:
-                self._strangers.add(place)
+                self._unauthenticated.add(place)
             try:
                 stream = await self._tls.accept(
                     plain, self._reactor.scheduler, self._arrivals, refused
@@ -517,7 +517,7 @@ class RedisServer:
             finally:
                 self._handshakes -= 1
                 for place in places:
-                    self._strangers.discard(place)
+                    self._unauthenticated.discard(place)
                 if stream is not plain:
                     plain.socket.close()
         return stream
@@ -549,7 +549,7 @@ class RedisServer:
                 reactor=self._reactor,
                 counters=self.counters,
                 pulse=self._pulse,
-                strangers=self._strangers,
+                unauthenticated=self._unauthenticated,
                 address=address,
                 number=number,
                 password=self._password,

@@ -249,7 +249,7 @@ async def test_much_may_follow_a_password_in_the_same_breath() -> None:
 async def test_clients_without_the_password_replace_each_other_but_no_other_client(
     monkeypatch: pytest.MonkeyPatch, mock_clock: trio.testing.MockClock
 ) -> None:
-    monkeypatch.setattr(server, "STRANGERS_MAX", 1)
+    monkeypatch.setattr(server, "UNAUTHENTICATED_MAX", 1)
     async with serving(password="x") as address, connected(address) as known:
         assert await known.ask("AUTH", "x") == b"+OK\r\n"
         async with connected(address) as older, connected(address) as newer:

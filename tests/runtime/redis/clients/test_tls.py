@@ -27,7 +27,7 @@ async def test_stalled_handshakes_make_room_and_time_out(
 ) -> None:
     # A client in its handshake takes two places, one for each of its descriptors. So there is room
     # for two clients, and the third evicts the oldest.
-    monkeypatch.setattr(server, "STRANGERS_MAX", 4)
+    monkeypatch.setattr(server, "UNAUTHENTICATED_MAX", 4)
     made_files(tmp_path)
     table = 'redis = { bind = "127.0.0.1:0", tls = { issuer_file = "issuer.pem" } }'
     (tmp_path / "node.toml").write_text(NODE + table)

@@ -14,14 +14,14 @@ from click.testing import CliRunner, Result
 from trio.testing import wait_all_tasks_blocked
 
 from meshlb.admin.api import build_app
-from meshlb.admin.serve import STRANGERS_MAX, serve
+from meshlb.admin.serve import UNAUTHENTICATED_MAX, serve
 from meshlb.cli import own_node
 from meshlb.cli.commands import main
 from meshlb.config import load
 from meshlb.model import Address
 from meshlb.net.admin_port.listening import AdminSocket
 from meshlb.net.admin_port.tls import AdminTls
-from meshlb.net.descriptors import left_to_strangers
+from meshlb.net.descriptors import left_to_unauthenticated
 from tests.fakes.certificates import Authority
 from tests.fakes.node import FakeNode
 from tests.tasks import running_tasks
@@ -37,7 +37,10 @@ def _no_own_socket(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_stalled_handshakes_hold_few_descriptors_and_keep_nobody_out(tmp_path: Path) -> None:
     made_files(tmp_path)
     (tmp_path / "node.toml").write_text(f'{NODE}admin.tls.issuer_file = "issuer.pem"')
-    settings, limit = load(tmp_path / "node.toml"), min(STRANGERS_MAX, left_to_strangers())
+    settings, limit = (
+        load(tmp_path / "node.toml"),
+        min(UNAUTHENTICATED_MAX, left_to_unauthenticated()),
+    )
     tls, trust = AdminTls.read(settings), ssl.create_default_context(cafile=tmp_path / "ca.pem")
     with closing(AdminSocket(Address("127.0.0.1", 0))) as door, ExitStack() as stalled:
         server = partial(serve, door=door, token=lambda: None, tls=lambda: tls)
