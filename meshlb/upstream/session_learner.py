@@ -2,7 +2,7 @@
 
 Suppose web2 responds with `Set-Cookie: JSESSIONID=abc`. The client's next request may reach any
 node, so the response is held until the cluster has agreed that this key belongs to web2. If the id
-is in the body, as with Socket.IO, an `Envelope` searches the start of the body first.
+is in the body, as with Socket.IO, a `BodyScanner` searches the start of the body first.
 
 `IssuedKeys` says which keys a response issues, and `SessionLearner` claims their pins. In the other
 direction, `inquire` fetches the pin of an id that another node has learned.
@@ -23,10 +23,10 @@ from meshlb.core.affinity.json_ids import CREATING_STATUSES, IdOutcome, JsonIdRe
 from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.pins.pin import INQUIRED, Pin, Proposal, inquiry_key
-from meshlb.core.protocols.http.envelope import Envelope, is_searchable
+from meshlb.core.protocols.http.body_scanner import BodyScanner, is_searchable
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
-from meshlb.core.protocols.http.soap import open_envelope
+from meshlb.core.protocols.http.soap import soap_scanner
 from meshlb.errors import NoQuorumError, UpstreamError
 from meshlb.logs.throttle import LogThrottle
 from meshlb.model import PoolName
@@ -111,26 +111,26 @@ class SessionLearner:
             response.is_without_id = response.body.length >= 0
             return False
         if keys.soap_names:
-            envelope = open_envelope(response, keys.soap_names)
-            if envelope is not None:
-                upstream.hold_for(envelope)
+            scanner = soap_scanner(response, keys.soap_names)
+            if scanner is not None:
+                upstream.hold_for(scanner)
                 return True
-        if keys.learning_rules and request and (body := self.json_envelope(request, response)):
+        if keys.learning_rules and request and (body := self.json_scanner(request, response)):
             if response.body.length >= 0:
                 upstream.hold_for(body)
                 return True
             upstream.watch_for(response, body)  # A stream must not wait for an id that it lacks.
         return self.learn(response.forward, upstream.backend, upstream, location_ids)
 
-    def json_envelope(self, request: RequestHead, response: ResponseHead) -> Envelope | None:
-        """Return an envelope that reads the ids of rules with `learn`; None if there are none."""
+    def json_scanner(self, request: RequestHead, response: ResponseHead) -> BodyScanner | None:
+        """Return a scanner that reads the ids of rules with `learn`; None if there are none."""
         if request.method != b"POST" or response.status not in CREATING_STATUSES:
             return None
         rules = self._chooser.sessions.rules_to_learn(request, self._table_now())
         if rules and is_searchable(response):
             is_stream = (response.field(b"content-type") or b"").lower().startswith(EVENT_STREAM)
             reader = JsonIdReader(rules, self._meter.count_id, is_stream=is_stream)
-            return Envelope(response, reader)
+            return BodyScanner(response, reader)
         for _ in rules:
             self._meter.count_id(IdOutcome.UNREADABLE if response.body.length else IdOutcome.ABSENT)
         return None

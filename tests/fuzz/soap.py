@@ -11,7 +11,7 @@ import quopri
 from collections.abc import Iterator
 
 from meshlb.core.protocols.http.request import RequestParser
-from meshlb.core.protocols.http.soap import ROUNDS_MAX, SoapHeaderReader, open_envelope
+from meshlb.core.protocols.http.soap import ROUNDS_MAX, SoapHeaderReader, soap_scanner
 from meshlb.errors import DownstreamError
 from tests.fakes.soap import CLIENT_ID, SOAP_12, dime, element, envelope, part, reply_to
 from tests.native.building import hook
@@ -79,7 +79,7 @@ def read(
         b"POST / HTTP/1.1\r\nHost: a\r\nContent-Type: %b\r\nContent-Encoding: %b\r\n"
         b"Content-Length: %d\r\n\r\n" % (content_type, encoding, len(body))
     )
-    if (opened := open_envelope(request, [CLIENT_ID])) is None:
+    if (opened := soap_scanner(request, [CLIENT_ID])) is None:
         return None, 0
     for at in range(0, len(body), size):
         if opened.feed(body[at : at + size]):

@@ -20,7 +20,7 @@ from codecs import BOM_UTF8
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from meshlb.core.protocols.http.envelope import Envelope, is_searchable
+from meshlb.core.protocols.http.body_scanner import BodyScanner, is_searchable
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead, ResponseParser
 from meshlb.model import StickyBy
@@ -212,19 +212,19 @@ def may_ask_for_id(request: RequestHead) -> bool:
     return _has_hint(request.target) is not None
 
 
-def begins_session(request: RequestHead, response: ResponseHead) -> Envelope | None:
-    """Return an envelope that looks for an id in the body of `response`, or None if it has none."""
+def begins_session(request: RequestHead, response: ResponseHead) -> BodyScanner | None:
+    """Return a scanner that looks for an id in the body of `response`, or None if it has none."""
     if not (may_ask_for_id(request) and _has_readable_body(response)):
         return None
     asked = b"%b %b" % (request.method, request.target)
     for protocol in PROTOCOLS:
         if protocol.begins.match(asked) is not None:
-            return Envelope(response, NameReader(protocol))
+            return BodyScanner(response, NameReader(protocol))
     return None
 
 
-def begins_event_stream(request: RequestHead, response: ResponseHead) -> Envelope | None:
-    """Return an envelope that looks for an id in the first event, or None if no events follow.
+def begins_event_stream(request: RequestHead, response: ResponseHead) -> BodyScanner | None:
+    """Return a scanner that looks for an id in the first event, or None if no events follow.
 
     Most streams have no id, and their first event may come much later than their head.
     """
@@ -232,7 +232,7 @@ def begins_event_stream(request: RequestHead, response: ResponseHead) -> Envelop
         return None
     kind = (response.field(b"content-type") or b"").lower()
     if kind.startswith(EVENT_STREAM) and _has_readable_body(response):
-        return Envelope(response, EndpointReader())
+        return BodyScanner(response, EndpointReader())
     return None
 
 
@@ -247,14 +247,14 @@ def may_issue_id(chunks: bytes) -> bool | None:
     False: the whole stream issues none. None: its first event has not begun yet.
     """
     reader = EndpointReader()
-    if Envelope(_CHUNKED, reader).feed(chunks):
+    if BodyScanner(_CHUNKED, reader).feed(chunks):
         return bool(reader.found)
     return None if reader.is_between_events else True
 
 
-def rest_of_event_stream() -> tuple[ResponseHead, Envelope]:
-    """Return a head and an envelope for a chunked stream whose first event has not begun yet."""
-    return _CHUNKED, Envelope(_CHUNKED, EndpointReader())
+def rest_of_event_stream() -> tuple[ResponseHead, BodyScanner]:
+    """Return a head and a scanner for a chunked stream whose first event has not begun yet."""
+    return _CHUNKED, BodyScanner(_CHUNKED, EndpointReader())
 
 
 def _has_readable_body(response: ResponseHead) -> bool:

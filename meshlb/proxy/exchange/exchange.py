@@ -63,7 +63,7 @@ from meshlb.core.affinity.dispatch import (
 )
 from meshlb.core.affinity.issued_session_ids import has_id_place, rule_out_id
 from meshlb.core.affinity.session_key import NO_IDS
-from meshlb.core.protocols.http.envelope import Envelope
+from meshlb.core.protocols.http.body_scanner import BodyScanner
 from meshlb.core.protocols.http.request import REPEATABLE_METHODS, RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.core.protocols.http.websocket import agreed_protocols
@@ -521,10 +521,10 @@ class Exchange(ResponseReceiver):
         ConnectionSearch(self).connect_in_task(fresh=False, delay_s=delay_s)
         return True
 
-    def learn_from(self, response: ResponseHead, envelope: Envelope, upstream: Upstream) -> bool:
-        """Like `learn`, for session ids found in the start of the body (`envelope`)."""
-        self.state.note_issued(envelope.found)
-        new_ids = {**envelope.found, **self._keys_in_location(response, upstream)}
+    def learn_from(self, response: ResponseHead, scanner: BodyScanner, upstream: Upstream) -> bool:
+        """Like `learn`, for session ids found in the start of the body (`scanner`)."""
+        self.state.note_issued(scanner.found)
+        new_ids = {**scanner.found, **self._keys_in_location(response, upstream)}
         return self.state.connector.learner.learn(
             response.forward, upstream.backend, upstream, new_ids
         )

@@ -3,17 +3,17 @@
 The Header is at the start of the body, but the key is needed before a backend can be chosen.
 """
 
-from meshlb.core.protocols.http.envelope import Envelope
+from meshlb.core.protocols.http.body_scanner import BodyScanner
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.core.protocols.http.soap import open_envelope, with_soap_header
+from meshlb.core.protocols.http.soap import soap_scanner, with_soap_header
 from meshlb.proxy.exchange.request_state import RequestState
 
 
-def needed_envelope(state: RequestState, request: RequestHead) -> Envelope | None:
+def needed_scanner(state: RequestState, request: RequestHead) -> BodyScanner | None:
     """Return a reader for the body's SOAP Header, if that may contain the session key."""
     for pool in state.find_route(request).pools:
         if pool.chooser.sessions.needs_body(request, state.peer, state.context.table_now):
-            return open_envelope(request, pool.chooser.issued_keys.soap_names)
+            return soap_scanner(request, pool.chooser.issued_keys.soap_names)
     return None
 
 
@@ -26,12 +26,12 @@ class HeldSoapRequest:
         head_bytes: the size of the head, with which that buffer begins.
     """
 
-    __slots__ = ("_envelope", "_request", "head_bytes")
+    __slots__ = ("_request", "_scanner", "head_bytes")
 
-    def __init__(self, request: RequestHead, envelope: Envelope, *, head_bytes: int) -> None:
-        """Hold `request` until `envelope`, from `needed_envelope`, has read its Header."""
+    def __init__(self, request: RequestHead, scanner: BodyScanner, *, head_bytes: int) -> None:
+        """Hold `request` until `scanner`, from `needed_scanner`, has read its Header."""
         self._request = request
-        self._envelope = envelope
+        self._scanner = scanner
         self.head_bytes = head_bytes
 
     def feed(self, piece: bytes) -> RequestHead | None:
@@ -39,6 +39,6 @@ class HeldSoapRequest:
 
         Once the search has ended, return the request with the keys that its Header has.
         """
-        if not self._envelope.feed(piece):
+        if not self._scanner.feed(piece):
             return None
-        return with_soap_header(self._request, self._envelope.found)
+        return with_soap_header(self._request, self._scanner.found)

@@ -14,7 +14,7 @@ from meshlb.core.affinity.issued_session_ids import begins_session, may_ask_for_
 from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.protocols.http.fields import field_value
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
-from meshlb.core.protocols.http.soap import is_plain_xml, open_envelope
+from meshlb.core.protocols.http.soap import is_plain_xml, soap_scanner
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.proxy.exchange.claims_in_c import AfterClaim, AwaitedClaim
@@ -73,8 +73,8 @@ def soap_elements(
     for pool in route.pools:
         if pool.chooser.sessions.needs_body(request, peer, context.table_now):
             names = pool.chooser.issued_keys.soap_names
-            if (envelope := open_envelope(request, names)) is not None:
-                return pack_elements(names, envelope.found) if envelope.feed(body) else None
+            if (scanner := soap_scanner(request, names)) is not None:
+                return pack_elements(names, scanner.found) if scanner.feed(body) else None
     return b""
 
 
@@ -221,21 +221,21 @@ def claim_for_response(
         context.heads.response_parser.parse, received[:head_bytes], method=request.method
     )
     lines = received[received.index(b"\n") + 1 : head_bytes - len(b"\r\n")]
-    envelope = None
+    scanner = None
     if keys.has_protocol_ids and may_ask_for_id(request):
-        envelope = begins_session(request, parse())
-    if envelope is not None and not is_over:
+        scanner = begins_session(request, parse())
+    if scanner is not None and not is_over:
         return False  # The id has to be kept alive for as long as the response lasts.
-    if envelope is None and keys.soap_names:
-        envelope = open_envelope(parse(), keys.soap_names)
-    if envelope is None and keys.learning_rules and request.method == b"POST":
+    if scanner is None and keys.soap_names:
+        scanner = soap_scanner(parse(), keys.soap_names)
+    if scanner is None and keys.learning_rules and request.method == b"POST":
         if after is not None and is_over:
-            envelope = learner.json_envelope(request, parse())
+            scanner = learner.json_scanner(request, parse())
         elif chooser.sessions.rules_to_learn(request, context.table_now):
             return False
-    if envelope is not None and not envelope.feed(body):
+    if scanner is not None and not scanner.feed(body):
         return False
-    new_ids = NO_IDS if envelope is None else envelope.found
+    new_ids = NO_IDS if scanner is None else scanner.found
     if keys.reads_locations and field_value(received[:head_bytes], b"location"):
         response = parse()
         if (prefix := route.filters.find(Prefix)) is not None:

@@ -69,7 +69,7 @@ from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnsw
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.request_state import AWAITING_UPLOAD, DECIDING
 from meshlb.proxy.exchange.room_streams import follow_route
-from meshlb.proxy.exchange.soap_header import HeldSoapRequest, needed_envelope
+from meshlb.proxy.exchange.soap_header import HeldSoapRequest, needed_scanner
 from meshlb.proxy.exchange.timeouts import client_left, due_at, keep_up, time_out
 from meshlb.proxy.exchange.unread_body_limits import PARTING_S, UnreadBodyLimits
 from meshlb.proxy.http1.websocket_in_c import OpenedWebSocket
@@ -481,11 +481,11 @@ class Http1Connection(ReactorStream, ClientConnection):
         Args:
             received: all received bytes, from the start of this request's head.
         """
-        envelope = needed_envelope(self.exchange.state, request)
-        if envelope is None:
+        scanner = needed_scanner(self.exchange.state, request)
+        if scanner is None:
             return False
         body = self._buffer
-        self._held_soap = HeldSoapRequest(request, envelope, head_bytes=len(received) - len(body))
+        self._held_soap = HeldSoapRequest(request, scanner, head_bytes=len(received) - len(body))
         self._buffer = received
         if request.expect_continue and not body:
             self.send(GO_ON)  # No backend can ask for the body before the Header has been read.

@@ -14,7 +14,7 @@ passes it to the session as far as flow control allows.
 from typing import Final, Protocol
 
 from meshlb.core.affinity.decision import Decision
-from meshlb.core.protocols.http.envelope import Envelope
+from meshlb.core.protocols.http.body_scanner import BodyScanner
 from meshlb.core.protocols.http.fields import filter_fields
 from meshlb.core.protocols.http.framing import CHUNKED, NONE
 from meshlb.core.protocols.http.request import RequestHead
@@ -102,10 +102,10 @@ class Http2Stream(RequestStream, ClientConnection):
     __slots__ = (
         "_block",
         "_connection",
-        "_enveloped",
         "_flowing",
         "_held",
         "_held_bytes",
+        "_held_soap",
         "_is_answered",
         "_is_chunked",
         "_is_complete",
@@ -157,7 +157,7 @@ class Http2Stream(RequestStream, ClientConnection):
 
     def _expect_body(self) -> None:
         """Forget the body of an earlier request."""
-        self._enveloped: tuple[RequestHead, Envelope, float] | None = None
+        self._held_soap: tuple[RequestHead, BodyScanner, float] | None = None
         """A request with its deadline, until the SOAP Header in its body is complete."""
         self._leftover: UnreadBodyLimits | None = None
         """The limits on discarding the rest of the body; None while the body is wanted."""
@@ -206,32 +206,32 @@ class Http2Stream(RequestStream, ClientConnection):
             self._is_chunked = request.body.kind is CHUNKED
             if not self._is_chunked and not request.upgrade:
                 self.stated_bytes = request.body.length
-            if context.heads.reads_soap and self._waits_for_envelope(request):
+            if context.heads.reads_soap and self._waits_for_soap_header(request):
                 return
         connection.asking.append((self, request))
 
-    def _waits_for_envelope(self, request: RequestHead) -> bool:
+    def _waits_for_soap_header(self, request: RequestHead) -> bool:
         """Read the SOAP Header first if it may have the session key; return whether it may."""
-        envelope = soap_header.needed_envelope(self.exchange.state, request)
-        if envelope is None:
+        scanner = soap_header.needed_scanner(self.exchange.state, request)
+        if scanner is None:
             return False
         connection = self._connection
         deadline = self.progress_at + connection.context.settings.timeouts.head_s
-        self._enveloped = request, envelope, deadline
+        self._held_soap = request, scanner, deadline
         connection.check_by(deadline)
         if request.expect_continue:
             connection.session.send_fields(self, encode([(b":status", b"100")]), ended=False)
         return True
 
-    def _read_envelope(self, piece: bytes, *, ended: bool = False) -> None:
+    def _scan_body(self, piece: bytes, *, ended: bool = False) -> None:
         """Read a piece of the held body, and begin once the SOAP Header is complete."""
-        assert self._enveloped is not None
-        request, envelope, _ = self._enveloped
+        assert self._held_soap is not None
+        request, scanner, _ = self._held_soap
         if ended:
-            envelope.end()
-        if ended or envelope.feed(piece):
-            self._enveloped = None
-            self._connection.asking.append((self, with_soap_header(request, envelope.found)))
+            scanner.end()
+        if ended or scanner.feed(piece):
+            self._held_soap = None
+            self._connection.asking.append((self, with_soap_header(request, scanner.found)))
         else:  # The rest of the Header may not fit into the window.
             size_bytes, self._held_bytes = self._held_bytes, 0
             self.acknowledge(size_bytes)
@@ -268,8 +268,8 @@ class Http2Stream(RequestStream, ClientConnection):
             self._held_bytes += size_bytes
             if self._flowing:
                 self.read_body()
-            elif self._enveloped is not None:
-                self._read_envelope(content)
+            elif self._held_soap is not None:
+                self._scan_body(content)
 
     def on_headers(self, fields: list[Field]) -> None:
         """Handle the trailers after the body."""
@@ -285,8 +285,8 @@ class Http2Stream(RequestStream, ClientConnection):
         """Handle the end of the request."""
         if self._pipe is not None:
             self._pipe.end()
-        elif self._enveloped is not None:
-            self._read_envelope(b"", ended=True)
+        elif self._held_soap is not None:
+            self._scan_body(b"", ended=True)
         elif self._leftover is None:
             if self._flowing:
                 self.read_body()
@@ -349,7 +349,7 @@ class Http2Stream(RequestStream, ClientConnection):
     def give_up_body(self) -> None:
         """Discard the rest of the request's body."""
         self._leftover = UnreadBodyLimits(self._connection.context.reactor.now, is_missing=True)
-        self._enveloped = None
+        self._held_soap = None
         self._held.clear()
         size_bytes, self._held_bytes = self._held_bytes, 0
         self.acknowledge(size_bytes)
@@ -483,7 +483,7 @@ class Http2Stream(RequestStream, ClientConnection):
             return self._leftover.due_at(self.progress_at)
         if self._is_complete:  # The exchange is over, but the client has not taken all of it.
             return self.progress_at + self._connection.context.settings.timeouts.idle_s
-        return due_at(self.exchange) if self._enveloped is None else self._enveloped[2]
+        return due_at(self.exchange) if self._held_soap is None else self._held_soap[2]
 
     def time_out(self) -> None:
         """End the request, because the time from `due_at` has come."""
@@ -491,7 +491,7 @@ class Http2Stream(RequestStream, ClientConnection):
             self._reset(ErrorCode.NO_ERROR)
         elif self._is_complete:
             self.abort()
-        elif self._enveloped is not None:
+        elif self._held_soap is not None:
             self.exchange.reject_head(DownstreamError(408, "the SOAP Header took too long"))
         else:
             time_out(self.exchange)

@@ -29,7 +29,7 @@ from meshlb.core.affinity.dispatch import (
     LOGIN_CHECK,
     Dispatch,
 )
-from meshlb.core.protocols.http.envelope import Envelope
+from meshlb.core.protocols.http.body_scanner import BodyScanner
 from meshlb.core.protocols.http.fields import filter_fields, hyphenated, without_fields
 from meshlb.core.protocols.http.forwarded import with_client_address
 from meshlb.core.protocols.http.paths import readings
@@ -438,7 +438,7 @@ class AuthRequest(ResponseReceiver):
         """Return whether to hold the response until the session that it begins is pinned."""
         return self.pool.connector.learner.learn(response.forward, upstream.backend, upstream)
 
-    def learn_from(self, response: ResponseHead, envelope: Envelope, upstream: Upstream) -> bool:
+    def learn_from(self, response: ResponseHead, scanner: BodyScanner, upstream: Upstream) -> bool:
         """Return False, because no response is held for its body."""
         return False
 

@@ -36,7 +36,7 @@
     LIMIT(long, PEEKED_BYTES, "proxy.listeners.handshakes") \
     LIMIT(long, FIELDS_MAX, "core.protocols.http.fields") \
     LIMIT(long, SESSION_BYTES_MAX, "proxy.decision_cache.decisions") \
-    LIMIT(long, ENVELOPE_BYTES_MAX, "core.protocols.http.envelope") \
+    LIMIT(long, SCANNED_BYTES_MAX, "core.protocols.http.body_scanner") \
     LIMIT(long, WORK_MAX, "proxy.routing.regex_budget") \
     LIMIT(long, REQUEST_ID_BYTES, "proxy.rewriting.headers") \
     LIMIT(long, SAMPLED, "core.protocols.http.trace_context") \

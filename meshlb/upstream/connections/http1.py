@@ -18,10 +18,11 @@ a session that the next node does not know. If a SOAP Header in the body may beg
 head is held until that has been read. The head of an event stream goes out at once, and only an
 event that begins a session is held.
 
-Finding such a session is called *learning*, and the cluster's agreement is a *claim*. An `Envelope`
-searches the start of a body. For a response that sets a session cookie, `received` leads to
-`_pass_head`, and `client.learn` returns True. The response then waits in `_held` until `claimed`.
-From there, `_answer` chooses the framing and `_pass_body` forwards the body, as for any response.
+Finding such a session is called *learning*, and the cluster's agreement is a *claim*. A
+`BodyScanner` searches the start of a body. For a response that sets a session cookie, `received`
+leads to `_pass_head`, and `client.learn` returns True. The response then waits in `_held` until
+`claimed`. From there, `_answer` chooses the framing and `_pass_body` forwards the body, as for any
+response.
 """
 
 import math
@@ -31,7 +32,7 @@ from typing import ClassVar, Final, NamedTuple
 
 from meshlb.bounded import MEMO_KEY_BYTES_MAX
 from meshlb.core.affinity.issued_session_ids import EVENT_STREAM
-from meshlb.core.protocols.http.envelope import Envelope
+from meshlb.core.protocols.http.body_scanner import BodyScanner
 from meshlb.core.protocols.http.fields import find_response_end
 from meshlb.core.protocols.http.framing import (
     CHUNKED,
@@ -139,8 +140,10 @@ class ResponseReceiver(ABC):
         """
 
     @abstractmethod
-    def learn_from(self, response: ResponseHead, envelope: Envelope, upstream: "Upstream") -> bool:
-        """Do the same as `learn`, once the `envelope` in the body has been read."""
+    def learn_from(
+        self, response: ResponseHead, scanner: BodyScanner, upstream: "Upstream"
+    ) -> bool:
+        """Do the same as `learn`, once `scanner` has searched the start of the body."""
 
     @abstractmethod
     def on_response_head(self, response: ResponseHead, body: bytes) -> bool:
@@ -202,7 +205,6 @@ class Upstream(ReactorStream):
         "_begun_in",
         "_buffer",
         "_chunks",
-        "_envelope",
         "_held",
         "_interim_count",
         "_is_events",
@@ -213,6 +215,7 @@ class Upstream(ReactorStream):
         "_may_have_more",
         "_parser",
         "_reusable",
+        "_scanner",
         "_watched",
         "answering",
         "backend",
@@ -262,11 +265,11 @@ class Upstream(ReactorStream):
         self._latest: ResponseHead | None = None
         self._buffer = b""
         self._chunks: ChunkedReader | None = None
-        self._envelope: Envelope | None = None
+        self._scanner: BodyScanner | None = None
         self._is_events = False
         self._held: tuple[ResponseHead, bytes] | None = None
-        """The head and the body bytes that wait for a claim, or for `_envelope`."""
-        self._watched: tuple[ResponseHead, Envelope] | None = None
+        """The head and the body bytes that wait for a claim, or for `_scanner`."""
+        self._watched: tuple[ResponseHead, BodyScanner] | None = None
         """The head of a response that is searched while it is forwarded; see `watch_for`."""
         self._kind = NONE
         self._left_bytes = 0
@@ -483,10 +486,10 @@ class Upstream(ReactorStream):
 
     def _end(self, client: ResponseReceiver) -> None:
         """Handle the end of the backend's stream."""
-        if self._envelope is not None:
+        if self._scanner is not None:
             # Pass on the part that is held; epoll reports the end of the connection again.
-            self._envelope.end()
-            self._read_envelope(client, b"")
+            self._scanner.end()
+            self._scan_body(client, b"")
         elif self.answering and self._held is not None:
             self.watch_reading(False)
         elif self.answering and self._kind is CLOSE and not was_cut(self._sock):
@@ -521,8 +524,8 @@ class Upstream(ReactorStream):
     def _collect_head(self, client: ResponseReceiver, chunk: bytes) -> None:
         scanned = len(self._buffer)
         if scanned:
-            if self._envelope is not None:
-                self._read_envelope(client, chunk)
+            if self._scanner is not None:
+                self._scan_body(client, chunk)
                 return
             chunk = self._buffer + chunk
         interim_count = 0
@@ -554,54 +557,54 @@ class Upstream(ReactorStream):
             self._answer(client, response, rest)
         elif self.client is not client:
             return  # It has discarded the response.
-        elif self._envelope is None:
+        elif self._scanner is None:
             self._held = response, rest
             self.watch_reading(False)
         else:
             self._held = response, b""
             self._buffer = response.head  # This keeps the body from being taken for another head.
-            self._read_envelope(client, rest)
+            self._scan_body(client, rest)
 
     def hold_until_claimed(self, response: ResponseHead, rest: bytes) -> None:
         """Hold a response that the fast path has read, after `resume`."""
         self._held = response, rest
         self.watch_reading(False)
 
-    def hold_for(self, envelope: Envelope) -> None:
-        """Hold the response until `envelope` has looked for a session key in its body."""
-        self._envelope = envelope
+    def hold_for(self, scanner: BodyScanner) -> None:
+        """Hold the response until `scanner` has looked for a session key in its body."""
+        self._scanner = scanner
 
-    def _read_envelope(self, client: ResponseReceiver, piece: bytes) -> None:
-        """Hold `piece` of the body as well, until the envelope has been read."""
-        envelope, held = self._envelope, self._held
-        assert envelope is not None
+    def _scan_body(self, client: ResponseReceiver, piece: bytes) -> None:
+        """Hold `piece` of the body as well, until the scanner has finished."""
+        scanner, held = self._scanner, self._held
+        assert scanner is not None
         assert held is not None
         response, rest = held[0], held[1] + piece
         self._held = response, rest
-        if not envelope.feed(piece):
+        if not scanner.feed(piece):
             return
-        self._envelope = None
+        self._scanner = None
         self._buffer = b""
-        if client.learn_from(response, envelope, self):
+        if client.learn_from(response, scanner, self):
             self.watch_reading(False)
         else:
             self._held = None
             self._answer(client, response, rest)
 
-    def watch_for(self, response: ResponseHead, envelope: Envelope) -> None:
-        """Pass the body on as it arrives, but hold a piece in which `envelope` finds a session."""
-        self._watched = response, envelope
+    def watch_for(self, response: ResponseHead, scanner: BodyScanner) -> None:
+        """Pass the body on as it arrives, but hold a piece in which `scanner` finds a session."""
+        self._watched = response, scanner
 
     def _pass_watched(self, client: ResponseReceiver, piece: bytes) -> None:
         """Forward a piece of a watched body, or hold it if it begins a session."""
         assert self._watched is not None
-        response, envelope = self._watched
+        response, scanner = self._watched
         if self._held is not None:  # Reading has resumed because the client has taken its backlog.
             piece = self._held[1] + piece
-        elif not envelope.feed(piece):
+        elif not scanner.feed(piece):
             self._pass_body(client, piece)
             return
-        elif not (envelope.found and client.learn_from(response, envelope, self)):
+        elif not (scanner.found and client.learn_from(response, scanner, self)):
             self._watched = None
             self._pass_body(client, piece)
             return

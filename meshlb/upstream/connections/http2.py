@@ -264,7 +264,7 @@ class Http2Upstream(Upstream):
         self.shared.stalled.discard(self)
         self.client = None
         self.backlog = None
-        self._chunks = self._envelope = self._held = self._watched = None
+        self._chunks = self._scanner = self._held = self._watched = None
         self.is_private = self.logs_in = self.answering = False
         self.backend.leave(outcome)
         if self.closed or not self.shared.takes_streams or self.shared.is_crowded:

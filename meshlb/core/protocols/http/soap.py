@@ -18,7 +18,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 from xml.parsers import expat
 
-from meshlb.core.protocols.http.envelope import Envelope, is_searchable
+from meshlb.core.protocols.http.body_scanner import BodyScanner, is_searchable
 from meshlb.core.protocols.http.request import RequestHead, without_expectation
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.core.protocols.http.soap_attachments import DimeReader, RootPartReader, parameters_of
@@ -192,7 +192,7 @@ def _media_type(content_type: bytes) -> bytes:
     return content_type.partition(b";")[0].strip().lower()
 
 
-def open_envelope(head: RequestHead | ResponseHead, names: Iterable[str]) -> Envelope | None:
+def soap_scanner(head: RequestHead | ResponseHead, names: Iterable[str]) -> BodyScanner | None:
     """Return the body that follows `head`, to be searched for the elements with `names`.
 
     Return None if it cannot be a SOAP message, or cannot be unpacked.
@@ -207,11 +207,11 @@ def open_envelope(head: RequestHead | ResponseHead, names: Iterable[str]) -> Env
     content_type = head.field(b"content-type") or b""
     media_type = _media_type(content_type)
     if media_type in MEDIA_TYPES:
-        return Envelope(head, open_xml(content_type))
+        return BodyScanner(head, open_xml(content_type))
     if media_type == _MULTIPART:
-        return Envelope(head, RootPartReader(content_type, open_xml))
+        return BodyScanner(head, RootPartReader(content_type, open_xml))
     if media_type == _DIME:
-        return Envelope(head, DimeReader(open_xml(content_type)))
+        return BodyScanner(head, DimeReader(open_xml(content_type)))
     return None
 
 

@@ -2,7 +2,7 @@
 
 MTOM and SOAP with Attachments are `multipart/related` (RFC 2387); older stacks send DIME
 (draft-nielsen-dime-02). The readers take a message in pieces and do not wait for its attachments,
-which the parsers of Python's `email` would. `Envelope` limits how much they get.
+which the parsers of Python's `email` would. `BodyScanner` limits how much they get.
 """
 
 import binascii
@@ -11,7 +11,7 @@ import struct
 from collections.abc import Callable
 from typing import Final
 
-from meshlb.core.protocols.http.envelope import BodyReader
+from meshlb.core.protocols.http.body_scanner import BodyReader
 
 _PARAMETER: Final = re.compile(rb';\s*+([\w-]++)\s*+=\s*+(?:"((?:[^"\\]|\\.)*)"?|([^\s;]*+))')
 _FIELD: Final = re.compile(rb"\n([\w-]++):(.*+(?:\n[ \t].*+)*)")

@@ -25,7 +25,7 @@ find_xml(Scratch *scratch, Span head, Span body, Rest rest, Span *xml)
         return 1;
     if (!is_readable || has_content_encoding(head))
         return 0;
-    *xml = (Span){body.at, Py_MIN(body.size, (size_t)ENVELOPE_BYTES_MAX)};
+    *xml = (Span){body.at, Py_MIN(body.size, (size_t)SCANNED_BYTES_MAX)};
     if (!rest.is_chunked)
         return 1;
     Writer content = writer_of(scratch->value);

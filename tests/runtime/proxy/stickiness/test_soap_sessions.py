@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from meshlb.core.protocols.http.envelope import ENVELOPE_BYTES_MAX
+from meshlb.core.protocols.http.body_scanner import SCANNED_BYTES_MAX
 from tests.fakes.soap import CLIENT_ID, GROUP_ID, element, envelope, reply_to
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post, post_chunked
@@ -140,7 +140,7 @@ async def test_a_body_that_can_have_no_header_is_not_waited_for(tmp_path, fields
 
 @pytest.mark.parametrize("framing", ["length", "chunked"])
 async def test_a_header_without_an_end_is_waited_for_up_to_the_limit(tmp_path, framing):
-    body = ASKED.replace(b"<p:", b" " * 2 * ENVELOPE_BYTES_MAX + b"<p:", 1)
+    body = ASKED.replace(b"<p:", b" " * 2 * SCANNED_BYTES_MAX + b"<p:", 1)
     async with scripted(tmp_path, sticky=BY_CLIENT) as rig:
         message = post(body, XML) if framing == "length" else post_xml_chunked(body[:9], body[9:])
         client = await rig.client()
@@ -301,7 +301,7 @@ async def test_a_client_of_http2_is_asked_for_its_body_and_reaches_its_backend(t
             assert (await client.answer(stream)).body == b"thanks"
 
 
-@pytest.mark.parametrize("size", [0, ENVELOPE_BYTES_MAX + 9])
+@pytest.mark.parametrize("size", [0, SCANNED_BYTES_MAX + 9])
 async def test_an_unfinished_header_of_http2_is_forwarded_whole(tmp_path, size):
     async with scripted(tmp_path, sticky=BY_CLIENT, listener="http2 = true") as rig:
         client, body = await Http2Client.at(rig), ASKED[:50] + b" " * size

@@ -25,13 +25,13 @@ def found(
     """What is read of a body that comes in pieces; None where it is not looked into."""
     fields = b"".join(line + b"\r\n" for line in lines or [b"Content-Length: %d" % len(body)])
     response = ResponseParser().parse(b"HTTP/1.1 200 OK\r\n%b\r\n" % fields, method=b"GET")
-    envelope = begins_session(request(target, method), response)
-    if envelope is None:
+    scanner = begins_session(request(target, method), response)
+    if scanner is None:
         return None
     for at in range(0, len(body), step):
-        if envelope.feed(body[at : at + step]):
+        if scanner.feed(body[at : at + step]):
             break
-    return next(iter(envelope.found.values()), b"")
+    return next(iter(scanner.found.values()), b"")
 
 
 @pytest.mark.parametrize(
@@ -92,11 +92,11 @@ def test_a_connection_of_signalr_is_found_by_its_token(method: bytes, body: byte
 
 def test_a_response_without_an_id_is_not_held_after_its_connection_has_closed() -> None:
     response = ResponseParser().parse(b"HTTP/1.1 200 OK\r\n\r\n", method=b"GET")
-    envelope = begins_session(request(b"/negotiate"), response)
-    assert envelope is not None
-    assert not envelope.feed(b"{}")
-    envelope.end()
-    assert envelope.feed(b"")
+    scanner = begins_session(request(b"/negotiate"), response)
+    assert scanner is not None
+    assert not scanner.feed(b"{}")
+    scanner.end()
+    assert scanner.feed(b"")
 
 
 def in_events(stream: bytes, step: int) -> dict[str, bytes] | None:

@@ -5,7 +5,11 @@ import zlib
 
 import pytest
 
-from meshlb.core.protocols.http.envelope import ENVELOPE_BYTES_MAX, EXPANSION_MAX, SMALL_BODY_BYTES
+from meshlb.core.protocols.http.body_scanner import (
+    EXPANSION_MAX,
+    SCANNED_BYTES_MAX,
+    SMALL_BODY_BYTES,
+)
 from tests.fakes.soap import CLIENT_ID, element, envelope
 from tests.fuzz.soap import XML, read
 
@@ -21,7 +25,7 @@ def test_a_compressed_body_gives_its_key(encoding, wbits, level):
 
 
 def test_no_more_than_the_limit_is_unpacked():
-    body = zlib.compress(b" " * 40 * ENVELOPE_BYTES_MAX + XML)
+    body = zlib.compress(b" " * 40 * SCANNED_BYTES_MAX + XML)
     assert read(b"text/xml", body, 200, b"deflate") == (None, 2000)
 
 

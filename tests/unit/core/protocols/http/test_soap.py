@@ -7,14 +7,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.core.protocols.http.envelope import ENVELOPE_BYTES_MAX, Envelope
+from meshlb.core.protocols.http.body_scanner import SCANNED_BYTES_MAX, BodyScanner
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.core.protocols.http.response import ResponseParser
 from meshlb.core.protocols.http.soap import (
     DEPTH_MAX,
     ROUNDS_MAX,
     SoapHeaderReader,
-    open_envelope,
+    soap_scanner,
     with_soap_header,
 )
 from tests.fakes.soap import CLIENT_ID, GROUP_ID, SOAP_11, SOAP_12, element, envelope, reply_to
@@ -153,12 +153,12 @@ BODY = envelope(KEY).encode()
 CHUNKED = b"Transfer-Encoding: chunked"
 
 
-def find_envelope(*fields: bytes) -> Envelope | None:
+def find_envelope(*fields: bytes) -> BodyScanner | None:
     request = RequestParser().parse(head(b"POST / HTTP/1.1", b"Host: shop", *fields))
-    return open_envelope(request, [CLIENT_ID])
+    return soap_scanner(request, [CLIENT_ID])
 
 
-def opened(*fields: bytes) -> Envelope:
+def opened(*fields: bytes) -> BodyScanner:
     found = find_envelope(*fields)
     assert found is not None
     return found
@@ -186,7 +186,7 @@ def test_a_body_that_is_xml_is_looked_into(content_type: bytes, is_chunked: bool
 def test_a_response_is_looked_into_also_where_its_chunk_sizes_are_padded() -> None:
     lines = head(b"HTTP/1.1 200 OK", b"Content-Type: text/xml", CHUNKED)
     response = ResponseParser().parse(lines, method=b"POST")
-    found = open_envelope(response, [CLIENT_ID])
+    found = soap_scanner(response, [CLIENT_ID])
     assert found is not None
     assert found.feed(b"%x  \r\n%b\r\n" % (len(BODY), BODY))
     assert found.found == {CLIENT_ID: b"k-1"}
@@ -218,7 +218,7 @@ def test_a_header_beyond_the_size_limit_yields_no_key(framing: bytes) -> None:
         found = opened(b"Content-Type: text/xml", framing)
         start = b"1ffff\r\n" if framing is CHUNKED else b""
         begun = start + BODY[: BODY.index(KEY.encode()) + len(KEY)]
-        padding = b" " * (ENVELOPE_BYTES_MAX + 1 - short - len(begun))
+        padding = b" " * (SCANNED_BYTES_MAX + 1 - short - len(begun))
         body = begun.replace(b"<s:Header>", b"<s:Header>" + padding)
         assert not found.feed(body[:-2])
         assert found.feed(body[-2:])

@@ -4,7 +4,7 @@ import base64
 
 import pytest
 
-from meshlb.core.protocols.http.envelope import ENVELOPE_BYTES_MAX
+from meshlb.core.protocols.http.body_scanner import SCANNED_BYTES_MAX
 from meshlb.core.protocols.http.soap_attachments import BOUNDARY_BYTES_MAX
 from tests.fakes.soap import part
 from tests.fuzz.soap import ENCODED, FILE, MESSAGES, RELATED, ROOT, XML, read
@@ -32,12 +32,12 @@ def test_only_the_root_part_gives_a_key(body):
 
 
 def test_an_envelope_behind_a_large_attachment_is_not_waited_for():
-    body = part(bytes(2 * ENVELOPE_BYTES_MAX)) + part(XML, ROOT)
-    assert read(NAMED, body, 1024) == (None, ENVELOPE_BYTES_MAX)
+    body = part(bytes(2 * SCANNED_BYTES_MAX)) + part(XML, ROOT)
+    assert read(NAMED, body, 1024) == (None, SCANNED_BYTES_MAX)
 
 
 def test_the_start_of_a_large_envelope_in_base64_is_read():
-    body = part(base64.encodebytes(XML + b" " * ENVELOPE_BYTES_MAX), ENCODED + b"base64")
+    body = part(base64.encodebytes(XML + b" " * SCANNED_BYTES_MAX), ENCODED + b"base64")
     assert read(RELATED, body, 1024)[0] == KEY
 
 

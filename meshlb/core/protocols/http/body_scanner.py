@@ -1,7 +1,7 @@
 """The start of a body, which is searched for a session key before its message is passed on.
 
-A SOAP request, for example, may have its session id in a chunked, gzipped body. `Envelope` decodes
-up to 64 KiB of it for a `BodyReader`, which finds the key. The body is forwarded unchanged.
+A SOAP request, for example, may have its session id in a chunked, gzipped body. `BodyScanner`
+decodes up to 64 KiB of it for a `BodyReader`, which finds the key. The body is forwarded unchanged.
 """
 
 import zlib
@@ -11,7 +11,7 @@ from meshlb.core.protocols.http.framing import BodyError, BodyKind, ChunkedReade
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 
-ENVELOPE_BYTES_MAX: Final = 64 << 10
+SCANNED_BYTES_MAX: Final = 64 << 10
 """How many bytes at the start of a body are searched, both before and after decompression."""
 
 EXPANSION_MAX: Final = 32
@@ -41,7 +41,7 @@ class BodyReader(Protocol):
 
 
 def is_searchable(head: RequestHead | ResponseHead) -> bool:
-    """Return whether a body follows `head`, in an encoding that `Envelope` can unpack."""
+    """Return whether a body follows `head`, in an encoding that `BodyScanner` can unpack."""
     return head.body.kind is not BodyKind.NONE and _encoding(head) in (b"identity", *_COMPRESSED)
 
 
@@ -54,7 +54,7 @@ class _Decompressor:
 
     def __init__(self) -> None:
         self._stream: zlib._Decompress | None = None
-        self._left_bytes = ENVELOPE_BYTES_MAX
+        self._left_bytes = SCANNED_BYTES_MAX
         self._allowed_bytes = SMALL_BODY_BYTES
 
     def unpack(self, piece: bytes) -> tuple[bytes, bool]:
@@ -75,7 +75,7 @@ class _Decompressor:
         return content, self._stream.eof or not self._left_bytes
 
 
-class Envelope:
+class BodyScanner:
     """The start of a request's or response's body, which may contain a session key.
 
     Removes the framing and the compression for its `BodyReader`.
@@ -84,13 +84,13 @@ class Envelope:
     def __init__(self, head: RequestHead | ResponseHead, reader: BodyReader) -> None:
         self._reader = reader
         self._decompressor = _Decompressor() if _encoding(head) in _COMPRESSED else None
-        self._left_bytes = ENVELOPE_BYTES_MAX
+        self._left_bytes = SCANNED_BYTES_MAX
         self._chunks: ChunkedReader | None = None
         if head.body.kind is BodyKind.CHUNKED:
             is_response = isinstance(head, ResponseHead)
             self._chunks = ChunkedReader(decode=True, is_response=is_response)
         elif head.body.kind is BodyKind.LENGTH:
-            self._left_bytes = min(head.body.length, ENVELOPE_BYTES_MAX)
+            self._left_bytes = min(head.body.length, SCANNED_BYTES_MAX)
 
     @property
     def found(self) -> dict[str, bytes]:
