@@ -156,8 +156,8 @@ class Backend:
 
     Attributes for passive health checks:
         failures: how many uses in a row have failed, not counting those without a `HealthSignal`.
-        patience: `on_failure` is called after this many failures in a row, and after each further
-            multiple of it; 0: never.
+        failure_threshold: `on_failure` is called after this many failures in a row, and after each
+            further multiple of it; 0: never.
         outage: the time in which the backend refuses connections, for instance while it restarts.
         udp_port: the replies and refusals that datagrams have got.
 
@@ -167,7 +167,7 @@ class Backend:
         on_update: called with this backend after each probe and each change of its state.
         on_state: like `on_update`, for its pool.
         on_failure: called with this backend, or one of its endpoints, when that has refused a
-            connection, or has failed `patience` times in a row.
+            connection, or has failed `failure_threshold` times in a row.
     """
 
     # The C code reads these slots; see `proxy/native/slots.h`.
@@ -201,6 +201,7 @@ class Backend:
         "drained_at",
         "elsewhere",
         "endpoints",
+        "failure_threshold",
         "failures",
         "has_many_endpoints",
         "health",
@@ -215,7 +216,6 @@ class Backend:
         "on_state",
         "on_update",
         "outage",
-        "patience",
         "pool",
         "precedence",
         "presence",
@@ -284,7 +284,7 @@ class Backend:
         self.idle = []
         self.reserved = {}
         # Passive health checks
-        self.failures = self.patience = 0
+        self.failures = self.failure_threshold = 0
         self.outage = Outage()
         self.udp_port = UdpPort()
         # Callbacks; `on_change` is set last, so that it is not called for the initial state.
@@ -557,9 +557,11 @@ class Backend:
 
     @property
     def is_exhausting(self) -> bool:
-        """Whether the consecutive failures have just reached a multiple of `patience`."""
-        patience = self.configured_backend.patience
-        return patience > 0 and self.failures > 0 and self.failures % patience == 0
+        """Whether the consecutive failures have just reached a multiple of `failure_threshold`."""
+        failure_threshold = self.configured_backend.failure_threshold
+        return (
+            failure_threshold > 0 and self.failures > 0 and self.failures % failure_threshold == 0
+        )
 
     def close_idle(self, *, since: float = math.inf) -> None:
         """Close the idle connections; with `since`, those without a byte since that time.

@@ -270,7 +270,7 @@ class Pool:
             backend.pool, backend.on_state = self.name, self._note_state
             backend.on_failure = self._on_failure
             # This many failures in a row trigger `on_failure`; 0 turns that off.
-            backend.patience = self.settings.health.failures or 0
+            backend.failure_threshold = self.settings.health.failures or 0
             backend.set_capacity(
                 self.settings.max_connections,
                 wait_s=self.settings.queue_timeout_s,

@@ -62,7 +62,7 @@ def test_each_connect_failure_is_reported_to_the_health_checks() -> None:
 
 def test_other_failures_are_reported_each_time_the_threshold_is_reached() -> None:
     scene = ObservedBackend()
-    scene.backend.patience = 3
+    scene.backend.failure_threshold = 3
     scene.visit(*[FAILED] * 7)
     assert scene.reported == [scene.backend] * 2
 
@@ -70,7 +70,7 @@ def test_other_failures_are_reported_each_time_the_threshold_is_reached() -> Non
 def test_failures_are_counted_per_endpoint_and_connections_per_backend() -> None:
     scene = ObservedBackend("app.internal:1")
     one, other = (Endpoint(scene.backend, f"127.0.0.{number}", 0) for number in (1, 2))
-    scene.backend.patience = 2
+    scene.backend.failure_threshold = 2
     for endpoint in (one, other, one):
         endpoint.enter()
         endpoint.leave(FAILED)
