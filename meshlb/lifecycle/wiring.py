@@ -450,7 +450,7 @@ class Node:
             serving=self.serving,
             redis=self.redis,
             folder=self.parts.directory.path,
-            patience_s=self._patience_s,
+            leave_timeout_s=self._leave_timeout_s,
             is_taking_over=lambda: self.is_taking_over,
         )
         self.redis.floating = addresses.addresses.keys()
@@ -472,7 +472,7 @@ class Node:
             self.mesh, self.serving, self.addresses, self.voting, self.parts.kubernetes, self.absent
         )
 
-    def _patience_s(self) -> float:
+    def _leave_timeout_s(self) -> float:
         """Return how long an address that moves on purpose may wait for long requests."""
         if why_unfit(self.mesh, Duty.ADDRESS):
             return 0.0

@@ -41,16 +41,19 @@ NESTED = {
     ),
     "a claim outlasts its latest hedge": (
         CLAIM_S,
-        slots.PATIENCE_BUSY_S + primary.MAKING_TIMEOUT_S + TRAVEL_S,
+        slots.BUSY_TIMEOUT_S + primary.MAKING_TIMEOUT_S + TRAVEL_S,
     ),
-    "a busy primary gets more time than a silent one": (slots.PATIENCE_BUSY_S, slots.PATIENCE_S),
+    "a busy primary gets more time than a silent one": (
+        slots.BUSY_TIMEOUT_S,
+        slots.SILENT_TIMEOUT_S,
+    ),
     "a primary gives up on a backup without a stream before the claimer hedges": (
-        slots.PATIENCE_S,
-        slots.PATIENCE_SUSPECTED_S + TRAVEL_S,
+        slots.SILENT_TIMEOUT_S,
+        slots.SUSPECTED_TIMEOUT_S + TRAVEL_S,
     ),
     "a claim is repeated while its pin is being made": (
         primary.MAKING_TIMEOUT_S,
-        slots.PATIENCE_BUSY_S + claimer.REPEAT_S + TRAVEL_S,
+        slots.BUSY_TIMEOUT_S + claimer.REPEAT_S + TRAVEL_S,
     ),
     "a pin is held until its primary has announced it": (
         backup.HELD_S,

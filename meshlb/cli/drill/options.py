@@ -260,6 +260,6 @@ class DrillOptions:
         return self.sessions / self.rate
 
     @property
-    def patience_s(self) -> float:
+    def settle_timeout_s(self) -> float:
         """How long to wait for the nodes to agree or to recover."""
         return self.settle_s + self.timeout_s

@@ -120,8 +120,8 @@ class Drill:
             reports = []
             if self._began_at is not None:
                 self._phase = trio.CancelScope()
-                patience_s = max(group.plan.patience_s for group in self._groups)
-                with self._phase, trio.move_on_after(patience_s):
+                settle_timeout_s = max(group.plan.settle_timeout_s for group in self._groups)
+                with self._phase, trio.move_on_after(settle_timeout_s):
                     await until(lambda: all(each.is_settled(ended_at) for each in self._groups))
                 reports = [self._final_report(group) for group in self._groups]
             nursery.cancel_scope.cancel()

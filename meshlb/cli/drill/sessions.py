@@ -264,7 +264,7 @@ class SessionGroup:
             NodeRefusedError: that takes too long.
         """
         # With meshlb's own cookie, a session is pinned only at its second request.
-        with trio.move_on_after(2 * self.plan.round_s + self.plan.patience_s):
+        with trio.move_on_after(2 * self.plan.round_s + self.plan.settle_timeout_s):
             await until(lambda: all(record.pin for record in self._records.values()))
             return
         failed = "".join(f"; {kind}" for kind, _ in self._errors.most_common(1))
@@ -292,7 +292,7 @@ class SessionGroup:
             choices = [[USER], [ADDRESS]]
         elif self._key_place:
             choices = [[self._key_place]]
-        with trio.move_on_after(plan.patience_s):
+        with trio.move_on_after(plan.settle_timeout_s):
             for places in cycle(choices):
                 known = {
                     key: place

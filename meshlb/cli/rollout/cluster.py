@@ -28,11 +28,11 @@ class RolloutCluster:
     ) -> None:
         self.client, self._clients = clients[0], clients
         self._narrator, self._ignored = narrator, set(ignored)
-        self._patience_s = 0.0  # A wrong address fails at once.
+        self._retry_for_s = 0.0  # A wrong address fails at once.
 
     def send(self, method: str, path: str, **more: Any) -> Any:
         """Send a request; while it gets no answer, retry at each node in turn."""
-        deadline = time.monotonic() + self._patience_s
+        deadline = time.monotonic() + self._retry_for_s
         while True:
             for client in dict.fromkeys((self.client, *self._clients)):
                 try:
@@ -42,10 +42,10 @@ class RolloutCluster:
                         raise
                     failure = refusal
                 else:
-                    self.client, self._patience_s = client, ABSENCE_S_MAX
+                    self.client, self._retry_for_s = client, ABSENCE_S_MAX
                     return answer
             if time.monotonic() >= deadline:
-                self._patience_s = 0.0
+                self._retry_for_s = 0.0
                 raise failure
             time.sleep(POLL_S)
 

@@ -117,8 +117,8 @@ IN_SYNC: Final = SyncDecision("")
 
 def judge(now: SyncSituation) -> SyncDecision:
     """Return the next step towards holding the whole table, by the rule above."""
-    patience_s = LINKS_S_MAX if now.is_accepted and not now.linked else DISCOVERY_S_MAX
-    if now.untried and now.age_s < patience_s:
+    wait_s = LINKS_S_MAX if now.is_accepted and not now.linked else DISCOVERY_S_MAX
+    if now.untried and now.age_s < wait_s:
         return SyncDecision("looking for members")
     if not now.linked and now.exclusions:
         return SyncDecision(_excluded(now))

@@ -194,12 +194,12 @@ class NetworkVote:
         self._named_since = {a: self._named_since.get(a, now) for a in named}
         yielded = []
         for address, to_first in named.items():
-            patience_s = YIELD_S if to_first else OUTLAST_S
+            wait_s = YIELD_S if to_first else OUTLAST_S
             if address in self._agreed_at:
-                patience_s = INSIST_S if self.has_clients(address) else 0.0
+                wait_s = INSIST_S if self.has_clients(address) else 0.0
             if address in self._unfounded:
-                patience_s = 0.0
-            if now >= self._named_since[address] + patience_s:
+                wait_s = 0.0
+            if now >= self._named_since[address] + wait_s:
                 yielded.append(address)
         return yielded
 

@@ -198,7 +198,7 @@ class Electorate:
         """Whether it has had the majority since its start or its last pause."""
         self._streams_until = 0.0
         """Until when `has_majority` may still date from before this process was paused."""
-        self._is_patience_over = False
+        self._is_wait_over = False
         """Whether this member has been without the majority for longer than a start takes."""
         self._has_given_up = False
         """Whether this member was without the majority so long that it would join any cluster."""
@@ -496,14 +496,14 @@ class Electorate:
         self._asked_at = now
         if self._members.has_majority:
             self._few_since, self._had_enough = None, now >= self._streams_until
-            self._is_patience_over = self._has_given_up = False
+            self._is_wait_over = self._has_given_up = False
             return False
         if self._few_since is None:
             self._few_since = now
         self._has_given_up = now >= self._few_since + GIVES_UP_AFTER_S
-        patience_s = ALONE_AFTER_S if self._had_enough else ALONE_AT_START_S
-        self._is_patience_over = now >= self._few_since + patience_s
-        return self._is_patience_over
+        wait_s = ALONE_AFTER_S if self._had_enough else ALONE_AT_START_S
+        self._is_wait_over = now >= self._few_since + wait_s
+        return self._is_wait_over
 
     @property
     def voting_peers(self) -> frozenset[NodeName]:
@@ -542,7 +542,7 @@ class Electorate:
 
     def postpone(self, for_s: float) -> None:
         """Wait `for_s` longer for the majority, because this member's own event loop has lagged."""
-        if self._few_since is not None and not self._is_patience_over:
+        if self._few_since is not None and not self._is_wait_over:
             self._few_since += for_s
 
     def join_another(self) -> bool:
@@ -752,7 +752,7 @@ class Electorate:
         Their store is 0 if they no longer have the records from that time. If the voter itself is
         there too, the other member merely has a copy of its directory.
         """
-        if not self._is_patience_over:
+        if not self._is_wait_over:
             return {}
         told = self._under_this_list()
         names = {voter.store: voter.name for voter in self._member.state.voters}

@@ -90,10 +90,10 @@ It may have dropped the request because it could not write to its disk. But if i
 asking again gives it more to do. A new stream starts with all open requests.
 """
 
-PATIENCE_S: Final = 0.02
+STRAGGLER_TIMEOUT_S: Final = 0.02
 """How long to wait for the remaining voters once the others have answered, but differently."""
 
-LOOK_PATIENCE_S: Final = 0.1
+LOOK_TIMEOUT_S: Final = 0.1
 """How long a read waits for the few voters that it has asked before it asks the others as well."""
 
 FAR_S: Final = 0.002
@@ -493,15 +493,15 @@ class Proposer:
         attempt.answers, attempt.leased_until, attempt.may_lease = {}, {}, True
         names = attempt.quorum.names
         is_asked = self._name in names and self._acceptor.votes_on(attempt.key)
-        attempt.asked, patience_s = (), LOOK_PATIENCE_S
+        attempt.asked, wait_s = (), LOOK_TIMEOUT_S
         if phase is LOOK and attempt.key not in REGISTERS and not self._asks_all:
             is_slow = self._name in self._member.unfit  # Its own answer may wait for its disk.
             few = attempt.quorum.needed - (is_asked and not is_slow)
             attempt.asked = self._nearest(few, now)
         elif phase is PREPARE and is_asked and attempt.known is NOTHING:
             attempt.asked = self._promisers(attempt, now)
-            patience_s = min(patience_s, PATIENCE_S + 2 * self._accepted_after_s)
-        attempt.resend_at = now + (patience_s if attempt.asked else RESEND_S)
+            wait_s = min(wait_s, STRAGGLER_TIMEOUT_S + 2 * self._accepted_after_s)
+        attempt.resend_at = now + (wait_s if attempt.asked else RESEND_S)
         self.timers.set(attempt.key, min(attempt.resend_at, attempt.waiting[0].deadline))
         for name in attempt.asked or names:
             if name != self._name:
@@ -621,7 +621,7 @@ class Proposer:
         elif len(attempt.answers) - len(done) > len(quorum.names) - quorum.needed:
             self._back_off(attempt, now)
         elif answer.vote is Vote.OUTBID:  # The others may stay silent.
-            self.timers.expedite(attempt.key, now + PATIENCE_S)
+            self.timers.expedite(attempt.key, now + STRAGGLER_TIMEOUT_S)
 
     def _is_last_needed(self, attempt: _Attempt, done: int) -> bool:
         """Return whether this member's vote completes the majority that accepts a value."""
@@ -661,10 +661,12 @@ class Proposer:
         elif attempt.asked:
             # The few that were asked first disagree, but the others may complete a majority.
             self._resend(attempt, now)
-            self.timers.expedite(attempt.key, now + PATIENCE_S)
+            self.timers.expedite(attempt.key, now + STRAGGLER_TIMEOUT_S)
         elif len(done) == quorum.needed:
             # The first majority disagrees. The rest may be down, so wait for them only briefly.
-            self.timers.set(attempt.key, min(now + PATIENCE_S, attempt.waiting[0].deadline))
+            self.timers.set(
+                attempt.key, min(now + STRAGGLER_TIMEOUT_S, attempt.waiting[0].deadline)
+            )
 
     def _found(self, attempt: _Attempt, record: Record, now: float) -> None:
         """Answer with `record`, which a majority has accepted; nothing else is under way."""
@@ -1054,10 +1056,10 @@ class Proposer:
             elif now >= attempt.resend_at:
                 self._resend(attempt, now)
             elif attempt.phase is LOOK:
-                # The answers differ, and the other voters were silent for `PATIENCE_S`.
+                # The answers differ, and the other voters were silent for `STRAGGLER_TIMEOUT_S`.
                 self._look_again(attempt, now)
             else:
-                # Outbid at one voter, and no majority has formed within `PATIENCE_S`.
+                # Outbid at one voter, and no majority has formed within `STRAGGLER_TIMEOUT_S`.
                 self._back_off(attempt, now)
 
     def _failure(self, change: ChangeAsked) -> ValuesError:

@@ -6,7 +6,7 @@ is one attempt per key, however many clients wait for it.
 
     asked ── a pin ─────────────────────────▶ done
       │ ╲─── FENCED, NOT_READY ── RETRY_S ──▶ asked
-      │ silence for PATIENCE_S, PATIENCE_SUSPECTED_S; no answer for PATIENCE_BUSY_S
+      │ silence for SILENT_TIMEOUT_S, SUSPECTED_TIMEOUT_S; no answer for BUSY_TIMEOUT_S
       ▼
     hedged ─ a pin ─────────────────────────▶ done
       │ silence for REPEAT_S ───────────────▶ asked
@@ -35,7 +35,7 @@ from meshlb.core.pins.pin import (
     pin_from_record,
 )
 from meshlb.core.pins.replica import Fallback, Replica
-from meshlb.core.pins.slots import PATIENCE_BUSY_S, RETRY_S, LocalNode
+from meshlb.core.pins.slots import BUSY_TIMEOUT_S, RETRY_S, LocalNode
 from meshlb.model import NodeName, SessionKey
 from meshlb.records import dataclass
 from meshlb.wire.messages import Claim, ClaimAnswer, Rank, Verdict
@@ -131,7 +131,7 @@ class Claimer:
             wait_s = REPEAT_S
             if backup is not None:
                 attempt.step = _Step.HEDGE
-                wait_s = self._node.patience_s(primary)
+                wait_s = self._node.silence_timeout_s(primary)
         self.timers.set(attempt.proposal.key, min(now + wait_s, attempt.deadline))
 
     def _busy_until(self, attempt: _Attempt) -> float:
@@ -139,7 +139,9 @@ class Claimer:
         assert attempt.primary is not None
         heard_at = self._node.heard_at.get(attempt.primary, -math.inf)
         began_at = attempt.deadline - CLAIM_TIMEOUT_S
-        return min(heard_at + self._node.patience_s(attempt.primary), began_at + PATIENCE_BUSY_S)
+        return min(
+            heard_at + self._node.silence_timeout_s(attempt.primary), began_at + BUSY_TIMEOUT_S
+        )
 
     def _hedge(self, attempt: _Attempt, now: float) -> None:
         _, backup = self._node.slots.holders(attempt.proposal.key)
@@ -196,7 +198,7 @@ class Claimer:
         for key, attempt in self._attempts.items():
             primary = attempt.primary
             if primary is not None and primary in peers and attempt.step is _Step.HEDGE:
-                self.timers.expedite(key, now + self._node.patience_s(primary))
+                self.timers.expedite(key, now + self._node.silence_timeout_s(primary))
 
     def peer_caught_up(self, peer: NodeName, now: float) -> None:
         """Send the claims to `peer` again, because those on an earlier stream may be lost."""

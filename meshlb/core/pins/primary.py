@@ -300,7 +300,7 @@ class Primary:
         # A backup that is slow but has a stream may be answering hedged claims at the same time. An
         # answer without it could give one key two backends.
         if not self._node.is_linked(backup):
-            self._pending.expedite(pending, now + self._node.patience_s(backup))
+            self._pending.expedite(pending, now + self._node.silence_timeout_s(backup))
 
     def _replicate(self, pending: PendingPin, now: float) -> None:
         """Send the pending pin to the backup, under a new request number."""
@@ -431,7 +431,7 @@ class Primary:
                 pending.pin is None and self._node.slots.holders(pending.key)[0] == peer
             )
             if pending.backup == peer or awaits_primary:
-                self._pending.expedite(pending, now + self._node.patience_s(peer))
+                self._pending.expedite(pending, now + self._node.silence_timeout_s(peer))
 
     def peer_caught_up(self, peer: NodeName, now: float) -> None:
         """Send the proposals to `peer` again, because those on an earlier stream may be lost."""

@@ -190,14 +190,14 @@ class Barrier:
             self._missing.add(peer)
 
 
-PATIENCE_S = 0.1
+SILENT_TIMEOUT_S = 0.1
 """How long a peer may be silent before a claim continues without it."""
 
-PATIENCE_BUSY_S = 0.2
+BUSY_TIMEOUT_S = 0.2
 """How long a claim waits for a peer that does not answer it but sends other messages. Such a peer
 is busy, and asking the next one as well would only add to the load."""
 
-PATIENCE_SUSPECTED_S = 0.02
+SUSPECTED_TIMEOUT_S = 0.02
 """How long a claim waits for a peer that has no stream, which is enough to replace the stream, or
 for a suspected peer, which is enough for an answer if the suspicion is wrong."""
 
@@ -272,9 +272,9 @@ class LocalNode:
         """Whether a primary may agree with its backup on pins in the current view."""
         return not self.is_strict or (self.quorate and not self.may_lose_tie())
 
-    def patience_s(self, peer: NodeName) -> float:
+    def silence_timeout_s(self, peer: NodeName) -> float:
         is_suspected = peer in self.suspects or not self.is_linked(peer)
-        return PATIENCE_SUSPECTED_S if is_suspected else PATIENCE_S
+        return SUSPECTED_TIMEOUT_S if is_suspected else SILENT_TIMEOUT_S
 
     def is_linked(self, peer: NodeName) -> bool:
         """Return whether a message to `peer` can arrive."""

@@ -69,14 +69,15 @@ def floating_addresses(
     serving: Serving,
     redis: RedisService,
     folder: Path,
-    patience_s: Callable[[], float],
+    leave_timeout_s: Callable[[], float],
     is_taking_over: Callable[[], bool],
 ) -> FloatingAddresses:
     """Return this node's part in the floating addresses; a voter has one even without addresses.
 
-    `folder` holds the leases that an earlier process of this node granted as a voter. `patience_s`
-    returns how long an address that moves on purpose may wait for long downloads and uploads.
-    `is_taking_over` returns whether connections may still arrive from the previous process.
+    `folder` holds the leases that an earlier process of this node granted as a voter.
+    `leave_timeout_s` returns how long an address that moves on purpose may wait for long downloads
+    and uploads. `is_taking_over` returns whether connections may still arrive from the previous
+    process.
     """
     is_strict = cluster is not None and cluster.mode == "strict"
 
@@ -98,7 +99,7 @@ def floating_addresses(
         lacks=_lacks(),
         voters=voters,
         may_serve=may_serve,
-        clients=_NodeClients(serving, redis, patience_s, is_taking_over),
+        clients=_NodeClients(serving, redis, leave_timeout_s, is_taking_over),
         will=AddressCleanup(mesh, folder),
         sites=SiteReports(mesh, folder, refuses, time.monotonic()),
         permanent=PermanentAddresses(mesh, addresses, interfaces, folder),
@@ -125,7 +126,7 @@ class _NodeClients:
 
     serving: Serving
     redis: RedisService
-    patience_s: Callable[[], float]
+    leave_timeout_s: Callable[[], float]
     is_taking_over: Callable[[], bool]
 
     @property
@@ -140,7 +141,7 @@ class _NodeClients:
         return min(hosts, key=lambda host: (cuts[host], flows[host]))
 
     async def wait_for_long_requests(self, hosts: Collection[str]) -> None:
-        long_s = max(0.0, self.patience_s() - LAST_REQUESTS_S - UNDER_WAY_S - DELIVERY_S)
+        long_s = max(0.0, self.leave_timeout_s() - LAST_REQUESTS_S - UNDER_WAY_S - DELIVERY_S)
         await self.serving.address_drain.wait_for_long_requests(hosts, timeout_s=long_s)
 
     @asynccontextmanager

@@ -66,14 +66,14 @@ any.
 
 BACKLOG_CONNECTIONS: Final = 128
 
-PATIENCE_S: Final = 0.5
+GRACE_S: Final = 0.5
 """How long clients that cannot reconnect here may stay, to leave on their own.
 
 A client that connects for a single web request, as PHP does, disconnects within this time.
 """
 
-PATIENCE_FRACTION_MAX: Final = 0.3
-"""Maximum of `PATIENCE_S` as a fraction of the time limit."""
+GRACE_FRACTION_MAX: Final = 0.3
+"""Maximum of `GRACE_S` as a fraction of the time limit."""
 
 HELD_UP_S_MAX: Final = 0.2
 """How long an upgrade waits for a client that has to read or send first, before cutting it off."""
@@ -223,7 +223,7 @@ class RedisServer:
     async def _wait_for_handshakes(self, timeout_s: float) -> None:
         """Let the clients that were accepted in time get as far as their first command."""
         if self._tls is not None:
-            with trio.move_on_after(min(HANDSHAKES_S_MAX, timeout_s * PATIENCE_FRACTION_MAX)):
+            with trio.move_on_after(min(HANDSHAKES_S_MAX, timeout_s * GRACE_FRACTION_MAX)):
                 while True:
                     await trio.sleep(POLL_CLIENTS_S)
                     if not self._handshakes:
@@ -292,9 +292,9 @@ class RedisServer:
             connections = (each for each in open_ones if not each.is_finished)
             return [each for each in connections if hosts is None or each.host in hosts]
 
-        patience_s = 0.0
+        grace_s = 0.0
         if way is ClientExit.ELSEWHERE:  # Clients that serve a page leave on their own.
-            patience_s = min(PATIENCE_S, timeout_s * PATIENCE_FRACTION_MAX)
+            grace_s = min(GRACE_S, timeout_s * GRACE_FRACTION_MAX)
         await trio.lowlevel.checkpoint()  # This lets clients start that were just accepted.
         began_at = trio.current_time()
         with trio.move_on_after(timeout_s):
@@ -303,7 +303,7 @@ class RedisServer:
                 for number, each in enumerate(connections, 1):
                     try:
                         each.drain.ask_to_go(way).note_time(passed_s / timeout_s)
-                        if passed_s >= patience_s:
+                        if passed_s >= grace_s:
                             each.drain.go_at_pause()
                     except Exception:
                         end_failed(each)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.core.consensus.proposer import LOOK_PATIENCE_S, LOOKS_ALL_EVERY_S
+from meshlb.core.consensus.proposer import LOOK_TIMEOUT_S, LOOKS_ALL_EVERY_S
 from meshlb.model import NodeName
 from meshlb.wire.values import LeaseAsk, Look, Prepare, ValuesMessage
 from tests.sim.values.lease_scenes import a_cluster_with_a_lease
@@ -26,7 +26,7 @@ def test_a_read_asks_one_of_three_and_the_others_where_that_one_is_silent() -> N
     began_at = cluster.world.now
     assert cluster.get(0, b"k") == b"v"
     assert asked == ["n0", "n1", "n1", "n2"]
-    assert cluster.world.now > began_at + LOOK_PATIENCE_S
+    assert cluster.world.now > began_at + LOOK_TIMEOUT_S
     assert cluster.get(0, b"k") == b"v"
     assert asked[4:] == ["n2"], "the next read asks another one first"
 
@@ -91,7 +91,7 @@ def test_one_other_voter_promises_a_new_key_and_only_one_key_waits_if_it_fails(f
     began_at = cluster.world.now
     for number in range(5):
         assert cluster.put(0, b"%d" % number, b"v") is True
-    assert cluster.world.now < began_at + LOOK_PATIENCE_S
+    assert cluster.world.now < began_at + LOOK_TIMEOUT_S
 
 
 def test_a_member_whose_disk_fails_drops_its_leases() -> None:

@@ -32,7 +32,12 @@ from meshlb.core.consensus.events import (
     WallClock,
 )
 from meshlb.core.consensus.leases import LEASE_S, RENEW_S
-from meshlb.core.consensus.proposer import BACKOFF_S, CHANGE_TIMEOUT_S, PATIENCE_S, RESEND_S
+from meshlb.core.consensus.proposer import (
+    BACKOFF_S,
+    CHANGE_TIMEOUT_S,
+    RESEND_S,
+    STRAGGLER_TIMEOUT_S,
+)
 from meshlb.core.consensus.restores import OTHERS_AWAITED_S
 from meshlb.core.consensus.state import LocalMember, VoteState
 from meshlb.core.consensus.upkeep import FORGET_AFTER_S, STEP_S
@@ -138,8 +143,8 @@ def test_a_proposer_that_is_outbid_backs_off_before_it_bids_higher() -> None:
     asked = member.receive(ChangeAsked(1, b"k", lambda old: (Value(b"1"), old)), now)
     cluster.deaf = "c"
     cluster.carry(A, asked)
-    assert bids(member.handle_timer(now + PATIENCE_S)) == []
-    again = bids(member.handle_timer(now + PATIENCE_S + BACKOFF_S))
+    assert bids(member.handle_timer(now + STRAGGLER_TIMEOUT_S)) == []
+    again = bids(member.handle_timer(now + STRAGGLER_TIMEOUT_S + BACKOFF_S))
     assert [ballot > higher for ballot in again] == [True, True], f"expected two above {higher}"
 
 

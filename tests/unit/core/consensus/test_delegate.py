@@ -7,7 +7,7 @@ import pytest
 from meshlb.core.consensus.acceptor import LIST_KEY
 from meshlb.core.consensus.ballots import ZERO
 from meshlb.core.consensus.events import OwnVote, PeerConnected, PeerMessages, Send
-from meshlb.core.consensus.proposer import BACKOFF_S, CHANGE_TIMEOUT_S, PATIENCE_S
+from meshlb.core.consensus.proposer import BACKOFF_S, CHANGE_TIMEOUT_S, STRAGGLER_TIMEOUT_S
 from meshlb.core.consensus.value import KEY_BYTES_MAX, Ballot, Value
 from meshlb.model import NodeName
 from meshlb.wire.values import (
@@ -113,7 +113,7 @@ def test_a_majority_shows_that_a_proposal_has_lost() -> None:
     member = overtaken_delegate()
     request = member.sent(Accept)[-1].request
     member.hear(B, RecordAnswer(request, Vote.OUTBID, ballot_of(C, 101), ZERO, None, ()))
-    member.run(PATIENCE_S + BACKOFF_S)
+    member.run(STRAGGLER_TIMEOUT_S + BACKOFF_S)
     member.promise(B)
     member.hear(B, Agreed((member.sent(Accept)[-1].request,)))
     assert results(member) == [DelegateResult.CHANGED]

@@ -25,12 +25,12 @@ from meshlb.core.consensus.proposer import (
     BACKOFF_S_MAX,
     CHANGE_TIMEOUT_S,
     FAR_S,
-    LOOK_PATIENCE_S,
+    LOOK_TIMEOUT_S,
     LOOKS_ALL_EVERY_S,
-    PATIENCE_S,
     PREPARES_ALL_S,
     RESEND_S,
     STAMP_RANDOM_BITS,
+    STRAGGLER_TIMEOUT_S,
     WAITING_PER_KEY_MAX,
 )
 from meshlb.core.consensus.state import NOTHING, StrayState
@@ -101,9 +101,9 @@ def test_a_read_asks_one_other_voter_and_the_rest_only_if_that_one_is_silent(
 ) -> None:
     cluster.deaf = "c"
     token = cluster.begin("b", b"k", look)
-    cluster.run(0.9 * LOOK_PATIENCE_S, step_s=0.01)
+    cluster.run(0.9 * LOOK_TIMEOUT_S, step_s=0.01)
     assert (cluster.answer(token), len(cluster.all(Look))) == (PENDING, 1)
-    cluster.run(0.2 * LOOK_PATIENCE_S, step_s=0.01)
+    cluster.run(0.2 * LOOK_TIMEOUT_S, step_s=0.01)
     assert cluster.answer(token) == ONE
     assert cluster.read("b", b"k") == ONE, "the next read begins with the voter that has answered"
 
@@ -131,7 +131,7 @@ def test_a_read_behind_an_abandoned_change_ends_soon(cluster: Cluster, deaf: str
     promise(cluster, "bc")
     cluster.deaf = deaf
     token = cluster.begin("a", b"k", look)
-    cluster.run(LOOK_PATIENCE_S, step_s=0.001)
+    cluster.run(LOOK_TIMEOUT_S, step_s=0.001)
     assert cluster.answer(token) == ONE
 
 
@@ -243,7 +243,7 @@ def test_a_writer_that_the_lease_holder_outbids_does_not_wait_for_the_lease_to_r
 def test_a_proposer_that_all_others_outbid_waits_for_no_further_answer(cluster: Cluster) -> None:
     promise(cluster, "bc")
     token = cluster.begin("a", b"k", append)
-    cluster.run(0.9 * PATIENCE_S, step_s=0.001)
+    cluster.run(0.9 * STRAGGLER_TIMEOUT_S, step_s=0.001)
     assert cluster.answer(token) == ONE
 
 
@@ -511,14 +511,14 @@ def test_a_member_without_a_vote_does_not_count_itself(voters: str, key: bytes) 
 def test_a_proposer_that_its_own_acceptor_outbids_can_still_win() -> None:
     node = proposing()
     node.disk.records[b"k"] = BUSY
-    assert node.agree("b") == node.wait(PATIENCE_S / 2) == []
+    assert node.agree("b") == node.wait(STRAGGLER_TIMEOUT_S / 2) == []
     assert node.agree("c") == [ONE]
 
 
 def test_an_outbid_proposer_ignores_late_answers_and_prepares_again() -> None:
     node = proposing()
     node.outbid("b")
-    assert node.wait(PATIENCE_S) == []
+    assert node.wait(STRAGGLER_TIMEOUT_S) == []
     node.proposer.ask_again(C)
     assert node.agree("bc") == []
     node.disk.records[b"k"] = at_rest(ballot(900), TWO)
@@ -596,7 +596,7 @@ def test_a_read_takes_over_a_write_that_two_looks_have_met() -> None:
     assert node.answer("c", BUSY) == []
     assert node.wait(BACKOFF_S_MAX) == ["Look to b"]
     assert node.answer("b", BUSY) == ["Look to c"]
-    assert node.wait(PATIENCE_S / 2) == []
+    assert node.wait(STRAGGLER_TIMEOUT_S / 2) == []
     assert node.answer("c", BUSY) == ["Prepare to bc"]
     assert node.answer("b", OLD) == ["Accept to bc"]
 
@@ -634,7 +634,7 @@ def test_after_a_slow_read_another_one_finds_the_nearest_voter_but_not_too_often
 def test_a_voter_that_was_silent_is_asked_last() -> None:
     node = Node(OLD)
     node.ask(look)
-    node.wait(LOOK_PATIENCE_S)
+    node.wait(LOOK_TIMEOUT_S)
     assert node.ask(look, b"other") == ["Look to c"]
 
 

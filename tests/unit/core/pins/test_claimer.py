@@ -16,7 +16,7 @@ from meshlb.core.pins.events import (
 )
 from meshlb.core.pins.pin import ClaimOutcome, Pin, record_from_pin
 from meshlb.core.pins.replica import CONFIRM_EVERY_S, CONFIRM_FOR_OTHERS_CHECKS
-from meshlb.core.pins.slots import PATIENCE_BUSY_S, PATIENCE_S, PATIENCE_SUSPECTED_S, RETRY_S
+from meshlb.core.pins.slots import BUSY_TIMEOUT_S, RETRY_S, SILENT_TIMEOUT_S, SUSPECTED_TIMEOUT_S
 from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import Claim, ClaimAnswer, Delta, Rank, Verdict
 from tests.fakes.claims import (
@@ -72,7 +72,7 @@ def test_claims_of_one_key_share_one_question_and_one_answer(stage: Stage) -> No
 
 def test_a_silent_primary_is_hedged_and_then_asked_again(stage: Stage) -> None:
     stage.start(PROPOSAL)
-    assert claims(stage.wait(PATIENCE_S - 0.01)) == []
+    assert claims(stage.wait(SILENT_TIMEOUT_S - 0.01)) == []
     assert claims(stage.wait(0.01)) == [(C, True)]
     assert claims(stage.wait(REPEAT_S)) == [(B, False)]
 
@@ -80,16 +80,16 @@ def test_a_silent_primary_is_hedged_and_then_asked_again(stage: Stage) -> None:
 def test_a_primary_that_says_other_things_is_busy_and_gets_more_time(stage: Stage) -> None:
     stage.start(PROPOSAL)
     for _ in range(7):
-        assert claims(stage.wait(PATIENCE_BUSY_S / 8)) == []
+        assert claims(stage.wait(BUSY_TIMEOUT_S / 8)) == []
         stage.hear(B, Delta(BootId(1), 0, 0, ()))
-    assert claims(stage.wait(PATIENCE_BUSY_S / 8 + 0.01)) == [(C, True)]
+    assert claims(stage.wait(BUSY_TIMEOUT_S / 8 + 0.01)) == [(C, True)]
 
 
 def test_a_primary_that_falls_silent_later_is_hedged_then(stage: Stage) -> None:
     stage.start(PROPOSAL)
-    stage.wait(PATIENCE_S / 2)
+    stage.wait(SILENT_TIMEOUT_S / 2)
     stage.hear(B, Delta(BootId(1), 0, 0, ()))
-    assert claims(stage.wait(PATIENCE_S - 0.01)) == []
+    assert claims(stage.wait(SILENT_TIMEOUT_S - 0.01)) == []
     assert claims(stage.wait(0.01)) == [(C, True)]
 
 
@@ -102,17 +102,17 @@ def test_a_fenced_or_not_ready_answer_is_retried_soon(stage: Stage, verdict: Ver
 def test_a_suspected_primary_is_hedged_soon_and_one_that_has_refuted_is_not(stage: Stage) -> None:
     stage.tell(SuspectsChanged(frozenset({B})))
     stage.start(PROPOSAL)
-    assert claims(stage.wait(PATIENCE_SUSPECTED_S)) == [(C, True)]
+    assert claims(stage.wait(SUSPECTED_TIMEOUT_S)) == [(C, True)]
     stage.tell(SuspectsChanged(frozenset()))
     stage.start(a_proposal(key_held_by(B, C, nth=1), "s1"))
-    assert claims(stage.wait(PATIENCE_SUSPECTED_S)) == []
+    assert claims(stage.wait(SUSPECTED_TIMEOUT_S)) == []
 
 
 @pytest.mark.parametrize("trouble", [PeerLost(B), SuspectsChanged(frozenset({B}))])
 def test_a_primary_in_trouble_is_hedged_soon(stage: Stage, trouble: Event) -> None:
     stage.start(PROPOSAL)
     stage.tell(trouble)
-    assert claims(stage.wait(PATIENCE_SUSPECTED_S)) == [(C, True)]
+    assert claims(stage.wait(SUSPECTED_TIMEOUT_S)) == [(C, True)]
 
 
 def test_a_primary_with_a_new_stream_is_asked_again(stage: Stage) -> None:

@@ -7,7 +7,7 @@ from meshlb.core.pins.backup import contradicts
 from meshlb.core.pins.events import Effect, PeerCaughtUp, PeerConnected, PeerLost
 from meshlb.core.pins.pin import EPOCH_MAX, ClaimOutcome, Pin, pin_from_record, record_from_pin
 from meshlb.core.pins.primary import MAKING_TIMEOUT_S, is_in_last_epoch
-from meshlb.core.pins.slots import PATIENCE_SUSPECTED_S, RETRY_S
+from meshlb.core.pins.slots import RETRY_S, SUSPECTED_TIMEOUT_S
 from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import (
     ClaimAnswer,
@@ -299,7 +299,7 @@ def test_a_linked_backup_is_waited_for_and_one_without_a_stream_is_not(stage: St
     stage.claimed_by(C, PROPOSAL)
     assert answers(stage.wait(MAKING_TIMEOUT_S / 2)) == []
     stage.tell(PeerLost(B))
-    effects = stage.wait(PATIENCE_SUSPECTED_S)
+    effects = stage.wait(SUSPECTED_TIMEOUT_S)
     assert answers(effects) == [(C, Verdict.DONE, "s1")]
     assert announced(effects) == [(KEY, "s1", Rank.PROVISIONAL)]
 
@@ -307,14 +307,14 @@ def test_a_linked_backup_is_waited_for_and_one_without_a_stream_is_not(stage: St
 def test_a_late_answer_of_the_backup_makes_the_provisional_pin_agreed(stage: Stage) -> None:
     asked = stage.claimed_by(C, PROPOSAL)
     stage.tell(PeerLost(B))
-    stage.wait(PATIENCE_SUSPECTED_S)
+    stage.wait(SUSPECTED_TIMEOUT_S)
     assert announced(backup_says(stage, asked, Verdict.DONE)) == [(KEY, "s1", Rank.QUORATE)]
 
 
 def test_all_claimers_of_a_key_get_the_same_provisional_pin(stage: Stage) -> None:
     stage.claimed_by(C, PROPOSAL)
     stage.tell(PeerLost(B))
-    stage.wait(PATIENCE_SUSPECTED_S)
+    stage.wait(SUSPECTED_TIMEOUT_S)
     effects = stage.claimed_by(C, a_proposal(KEY, "s2"), request=10)
     assert answers(effects) == [(C, Verdict.EXISTS, "s1")]
 
@@ -332,7 +332,7 @@ def test_a_hedged_claim_is_served_by_the_backup_once_the_primary_has_no_stream(
     key = key_held_by(B, ME)
     assert stage.claimed_by(C, a_proposal(key, "s1"), is_hedged=True) == []
     stage.tell(PeerLost(B))
-    effects = stage.wait(PATIENCE_SUSPECTED_S)
+    effects = stage.wait(SUSPECTED_TIMEOUT_S)
     assert answers(effects) == [(C, Verdict.DONE, "s1")]
     assert announced(effects) == [(key, "s1", Rank.PROVISIONAL)]
     later = stage.claimed_by(C, a_proposal(key, "s2"), request=10, is_hedged=True)
@@ -411,7 +411,7 @@ def test_a_pin_that_no_store_can_keep_is_not_adopted(stage: Stage) -> None:
 def test_a_backup_that_is_back_and_refuses_gets_the_whole_time_again(stage: Stage) -> None:
     stage.claimed_by(C, PROPOSAL)
     stage.tell(PeerLost(B))
-    assert stage.machine.next_deadline() == NOW + PATIENCE_SUSPECTED_S
+    assert stage.machine.next_deadline() == NOW + SUSPECTED_TIMEOUT_S
     backup_says(stage, stage.connect(B), Verdict.FENCED)
     assert answers(stage.wait(MAKING_TIMEOUT_S / 2)) == []
 
@@ -419,7 +419,7 @@ def test_a_backup_that_is_back_and_refuses_gets_the_whole_time_again(stage: Stag
 def test_a_pin_is_proposed_once_the_backup_has_a_stream_again(stage: Stage) -> None:
     stage.tell(PeerLost(B))
     stage.claimed_by(C, PROPOSAL)
-    assert stage.wait(PATIENCE_SUSPECTED_S / 2) == []
+    assert stage.wait(SUSPECTED_TIMEOUT_S / 2) == []
     stage.connect(B)
     the_replicate(stage.hear(B, ViewMarker(1)))
 
