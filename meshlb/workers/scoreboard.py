@@ -15,8 +15,8 @@ it is aligned and written as a whole. The numbers are
 Only the numbers about the store depend on each other. The main process writes the store, then the
 count of writes, then the counts of moved pins by key, then their overall count; a worker reads them
 in the opposite order. So it never caches an old pin under a new count, which would keep a session
-at its former backend. `meshlb.net.memory_order` enforces that order. `moves` itself has no
-barriers: a look-up begins with one, and a count that is too old only discards a cached routing
+at its former backend. `meshlb.net.memory_order` enforces that order. `change_counters` itself has
+no barriers: a look-up begins with one, and a count that is too old only discards a cached routing
 decision early. All other numbers stand alone, or are read only after a message from their writer.
 """
 
@@ -27,7 +27,7 @@ from typing import Final, Self
 
 import trio
 
-from meshlb.core.affinity.table import MOVES_COUNTERS
+from meshlb.core.affinity.table import CHANGE_COUNTERS
 from meshlb.files.memory_files import memory_file
 from meshlb.model import BackendId, BackendName, PoolName
 from meshlb.net.containment import keep_running
@@ -46,8 +46,8 @@ main process, which serves datagrams, has the one after them."""
 _ROWS: Final = WORKERS_MAX + 2
 _HEADER_BYTES: Final = 4_096
 _CELL_BYTES: Final = 4
-_MOVES_AT: Final = _HEADER_BYTES + BACKENDS_MAX * _ROWS * _CELL_BYTES
-_BUFFERS_AT: Final = _MOVES_AT + 8 * MOVES_COUNTERS
+_COUNTERS_AT: Final = _HEADER_BYTES + BACKENDS_MAX * _ROWS * _CELL_BYTES
+_BUFFERS_AT: Final = _COUNTERS_AT + 8 * CHANGE_COUNTERS
 _BOARD_BYTES: Final = _BUFFERS_AT + 8 * 2 * _ROWS
 """Five megabytes of address space; pages that are never written take no memory."""
 
@@ -71,10 +71,11 @@ class Scoreboard:
         self._map = mmap.mmap(fd, _BOARD_BYTES)
         whole = memoryview(self._map)
         self._numbers = whole[:_HEADER_BYTES].cast("Q")
-        self._cells = whole[_HEADER_BYTES:_MOVES_AT].cast("i")
-        self._moves = whole[_MOVES_AT:_BUFFERS_AT].cast("Q")
+        self._cells = whole[_HEADER_BYTES:_COUNTERS_AT].cast("i")
+        self._change_counters = whole[_COUNTERS_AT:_BUFFERS_AT].cast("Q")
         self._buffers = whole[_BUFFERS_AT:].cast("Q")
-        self._ordered_numbers, self._ordered_moves = ordered(self._numbers), ordered(self._moves)
+        self._ordered_numbers = ordered(self._numbers)
+        self._ordered_counters = ordered(self._change_counters)
 
     @classmethod
     def make(cls) -> Self:
@@ -89,7 +90,7 @@ class Scoreboard:
         """Unmap the scoreboard, and close its descriptor."""
         self._numbers.release()
         self._cells.release()
-        self._moves.release()
+        self._change_counters.release()
         self._buffers.release()
         os.close(self.fd)
 
@@ -99,24 +100,25 @@ class Scoreboard:
         """Return how often the store was written."""
         return self._ordered_numbers[_CHANGES]
 
-    def note_write(self, committed: bool, moves: memoryview, moved: set[int]) -> None:
+    def note_write(self, committed: bool, change_counters: memoryview, moved: set[int]) -> None:
         """Publish a write to the store, or its failure, to the workers.
 
-        `moves` counts moved pins (see `Buckets`); `moved` has its changed indexes, and is cleared.
+        `change_counters` counts moved pins (see `Buckets`); `moved` has its changed indexes, and is
+        cleared.
         """
         if committed:
             self._ordered_numbers[_CHANGES] += 1
         else:
             self._ordered_numbers[_DEGRADED] = 1
         for index in moved:
-            self._moves[index] = moves[index]
+            self._change_counters[index] = change_counters[index]
         moved.clear()
-        self._ordered_moves[0] = 0 if self.is_degraded() else moves[0]
+        self._ordered_counters[0] = 0 if self.is_degraded() else change_counters[0]
 
     @property
-    def moves(self) -> memoryview:
+    def change_counters(self) -> memoryview:
         """The counters of moved pins (see `StickTable`); the first is 0 while `is_degraded`."""
-        return self._moves[:]
+        return self._change_counters[:]
 
     def is_degraded(self) -> bool:
         """Return whether some pins are only in the main process's memory, not in the store."""
@@ -126,7 +128,7 @@ class Scoreboard:
         """Set whether some pins are only in the main process's memory."""
         self._ordered_numbers[_DEGRADED] = degraded
         if degraded:
-            self._ordered_moves[0] = 0
+            self._ordered_counters[0] = 0
 
     def readers(self) -> int:
         """Return the id of the LMDB reader table in use (`store.lock_file`); 0 if unknown."""

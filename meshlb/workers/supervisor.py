@@ -150,10 +150,12 @@ class Supervisor:
         """Report writes to `store` to the workers."""
         if not self.slots:
             return
-        moves, moved = store.buckets.moves, store.buckets.moved
+        change_counters, moved = store.buckets.change_counters, store.buckets.moved
         # Publish all counts of moved pins again: the scoreboard may have those of another store.
-        moved.update(range(1, len(moves)))
-        store.environment.on_write = lambda done: self._scoreboard.note_write(done, moves, moved)
+        moved.update(range(1, len(change_counters)))
+        store.environment.on_write = lambda done: self._scoreboard.note_write(
+            done, change_counters, moved
+        )
         store.on_degraded = self._scoreboard.set_degraded
         store.on_degraded(store.degraded is not None)
         self._scoreboard.set_readers(store.environment.readers)

@@ -63,7 +63,7 @@ class WorkerTable:
         waiting_bytes: Callable[[], int],
         now: Callable[[], float],
         is_degraded: Callable[[], bool],
-        moves: memoryview,
+        change_counters: memoryview,
         is_strict: bool,
         counters: WorkerCounters,
     ) -> None:
@@ -75,7 +75,7 @@ class WorkerTable:
             waiting_bytes: returns the size of the unsent messages.
             now: reads the stick table's clock.
             is_degraded: returns whether the main process cannot write its store.
-            moves: see `StickTable`.
+            change_counters: see `StickTable`.
             is_strict: see `StickTable`.
             counters: counts refused claims and dropped messages.
         """
@@ -89,7 +89,7 @@ class WorkerTable:
         self._waiting: dict[int, tuple[SessionKey, OnDone]] = {}
         self._local_pins = LocalPins()
         self._touched: BriefCache[SessionKey, float] = BriefCache()
-        self.moves = moves
+        self.change_counters = change_counters
         self.is_strict = is_strict
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:

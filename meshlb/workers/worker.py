@@ -182,7 +182,7 @@ class Worker:
             waiting_bytes=lambda: self._channel.outbox_bytes,
             now=self._now,
             is_degraded=self._scoreboard.is_degraded if self._reader is not None else lambda: True,
-            moves=self._scoreboard.moves,
+            change_counters=self._scoreboard.change_counters,
             is_strict=self._setup.is_strict,
             counters=self._counters,
         )

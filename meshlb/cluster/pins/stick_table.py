@@ -46,7 +46,7 @@ class MemberTable:
         self._pins = pins
         self._replica = pins.claims.replica
         self._now = clock.now
-        self.moves = pins.buckets.moves
+        self.change_counters = pins.buckets.change_counters
         self.is_strict = is_strict
         self._is_quorate = is_quorate
         self.why_unusable: Callable[[PoolName, BackendName], str] = lambda pool, backend: ""

@@ -11,7 +11,7 @@ from typing import Final, Generic, TypeVar
 from meshlb.core.affinity.cookie_writer import FRESH_S
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.core.affinity.table import StickTable, moves_of, place_of_moves
+from meshlb.core.affinity.table import StickTable, change_count_of, counter_index_of
 from meshlb.core.pins.pin import same_pin
 from meshlb.core.upstream.balancing import Routable
 from meshlb.model import SessionKey, StickyBy
@@ -44,10 +44,10 @@ class CachePolicy(Generic[B]):
                 must do so exactly if the decision depends on that id.
 
         Returns:
-            None if it may not be cached, or else `(until, check_logins_from, moves)`. It is valid
-            up to the table time `until`, while the keys' change counters add up to `moves`. From
-            `check_logins_from` on, a response that sets cookies or redirects has to be checked
-            for a login, which needs a fresh cookie; see `CookieWriter.refreshed`.
+            None if it may not be cached, or else `(until, check_logins_from, change_count)`. It is
+            valid up to the table time `until`, while the keys' change counters add up to
+            `change_count`. From `check_logins_from` on, a response that sets cookies or redirects
+            has to be checked for a login, which needs a fresh cookie; see `CookieWriter.refreshed`.
         """
         key, pin, rule = decision.key, decision.pin, decision.rule
         sent_cookie = decision.client_cookie
@@ -64,10 +64,10 @@ class CachePolicy(Generic[B]):
             or decision.backend.name != pin.backend  # it is only a temporary stand-in
         ):
             return None
-        moves = moves_of(self._table.moves, key)
+        change_count = change_count_of(self._table.change_counters, key)
         # Unless a pin has moved since the look-up, the table still has this one.
-        found = pin if moves == decision.moves else self._table.look_up(key, now)
-        if not moves or found is None or not same_pin(found, pin):
+        found = pin if change_count == decision.change_count else self._table.look_up(key, now)
+        if not change_count or found is None or not same_pin(found, pin):
             return None
         until = found.expires_at - rule.quiet_s
         check_logins_from = math.inf
@@ -80,9 +80,11 @@ class CachePolicy(Generic[B]):
             if rule.cookie.same_site is None:
                 check_logins_from = sent_cookie.refreshed_at + FRESH_S
         for other_rule, other_key in decision.other_keys:
-            moves += self._table.moves[place_of_moves(self._table.moves, other_key)]
+            change_count += self._table.change_counters[
+                counter_index_of(self._table.change_counters, other_key)
+            ]
             until = min(until, self._other_key_valid_until(decision, other_rule, other_key, now))
-        return (until, check_logins_from, moves) if until > now else None
+        return (until, check_logins_from, change_count) if until > now else None
 
     def _other_key_valid_until(
         self, decision: Decision[B], rule: KeyRule, key: SessionKey, now: float

@@ -55,9 +55,9 @@ class Decision(Generic[B]):
     """The load-balancer cookie that came with the request; None if there was no usable one."""
     refusal: str = ""
     """The reason why the cluster refused the claim, so that no session starts here; else empty."""
-    moves: int = 0
-    """The key's change counter (`moves_of`), read before `pin` was looked up; 0 if the pin did not
-    come from the table, or has been touched since."""
+    change_count: int = 0
+    """The key's change counter (`change_count_of`), read before `pin` was looked up; 0 if the pin
+    did not come from the table, or has been touched since."""
     other_keys: tuple[tuple[KeyRule, SessionKey], ...] = ()
     """Further keys that the exchange uses, with their rules: a session id next to a cookie, or one
     that the response has issued. Their pins are kept alive with that of `key`."""

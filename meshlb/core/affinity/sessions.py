@@ -25,7 +25,7 @@ from meshlb.core.affinity.rule_order import (
     rules_of_first_visits,
 )
 from meshlb.core.affinity.session_key import KeyRule, extract, key_in_target
-from meshlb.core.affinity.table import StickTable, moves_of
+from meshlb.core.affinity.table import StickTable, change_count_of
 from meshlb.core.pins.pin import Pin
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead, find_further_cookies
@@ -53,8 +53,8 @@ class FoundSession:
     value: bytes
     """The key as it is hashed; for a load-balancer cookie, the key in it."""
     key: SessionKey
-    moves: int
-    """The key's change counter (`moves_of`), read before `pin` was looked up."""
+    change_count: int
+    """The key's change counter (`change_count_of`), read before `pin` was looked up."""
     pin: Pin | None
     """The live pin of the key, if it has one."""
     place: int = 0
@@ -231,7 +231,9 @@ class SessionFinder:
     ) -> FoundSession:
         """Return the session of a key in `pool`; by default in this one, or else a related one."""
         key, table = self._hash(rule, value, pool), self._table
-        own = FoundSession(rule, value, key, moves_of(table.moves, key), table.look_up(key, now))
+        own = FoundSession(
+            rule, value, key, change_count_of(table.change_counters, key), table.look_up(key, now)
+        )
         if own.pin is None and pool is None:
             for related, _ in rule.related:
                 if (session := self._of_value(rule, value, now, related)).pin is not None:
@@ -255,8 +257,10 @@ class SessionFinder:
         if best is None:
             return None
         key, table = best.key, self._table
-        moves = moves_of(table.moves, key)
-        return FoundSession(rule, key, key, moves, table.look_up(key, now), 0, position, best)
+        change_count = change_count_of(table.change_counters, key)
+        return FoundSession(
+            rule, key, key, change_count, table.look_up(key, now), 0, position, best
+        )
 
     def _among_cookies(
         self, first: FoundSession, further: Sequence[bytes], now: float

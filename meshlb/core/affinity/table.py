@@ -16,19 +16,20 @@ from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.errors import NoQuorumError
 from meshlb.model import SessionKey
 
-MOVES_COUNTERS: Final = 1 + (1 << 16)
-"""The length of `StickTable.moves`: one counter for all keys, and one for each first two bytes."""
+CHANGE_COUNTERS: Final = 1 + (1 << 16)
+"""The length of `StickTable.change_counters`: one counter for all keys, and one for each first two
+bytes."""
 
 
-def place_of_moves(moves: memoryview, key: bytes) -> int:
-    """Return the index of the counter in `StickTable.moves` that `key` shares with few others."""
-    return 1 + (key[0] << 8 | key[1]) % (len(moves) - 1)
+def counter_index_of(change_counters: memoryview, key: bytes) -> int:
+    """Return the index of the change counter that `key` shares with few others."""
+    return 1 + (key[0] << 8 | key[1]) % (len(change_counters) - 1)
 
 
-def moves_of(moves: memoryview, key: bytes) -> int:
+def change_count_of(change_counters: memoryview, key: bytes) -> int:
     """Return a counter that changes when the pin of `key` moves; 0 if moves are not tracked."""
-    of_all = moves[0]
-    return of_all and of_all + moves[place_of_moves(moves, key)]
+    of_all = change_counters[0]
+    return of_all and of_all + change_counters[counter_index_of(change_counters, key)]
 
 
 class StickTable(Protocol):
@@ -49,8 +50,8 @@ class StickTable(Protocol):
         """
 
     @property
-    def moves(self) -> memoryview:
-        """Change counters of 8 bytes; `moves_of(moves, key)` changes when `key` gets a new pin.
+    def change_counters(self) -> memoryview:
+        """Counters of 8 bytes; `change_count_of` a key changes when `key` gets a new pin.
 
         New keys, touches and expiries do not change it. So a caller that reads it before a look-up
         may follow the pin without another look-up, until it changes or the pin expires. The first
@@ -120,7 +121,7 @@ class ClosedTable:
     """A table that knows no key, and makes no pin."""
 
     is_strict: Final = True
-    moves: Final = memoryview(array("Q", [0]))
+    change_counters: Final = memoryview(array("Q", [0]))
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
         return None

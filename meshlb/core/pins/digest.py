@@ -24,7 +24,7 @@ from array import array
 from collections.abc import Callable, Iterable
 from typing import cast
 
-from meshlb.core.affinity.table import MOVES_COUNTERS, place_of_moves
+from meshlb.core.affinity.table import CHANGE_COUNTERS, counter_index_of
 from meshlb.core.pins.pin import Pin, same_pin
 from meshlb.model import SESSION_KEY_BYTES, SessionKey
 from meshlb.wire.limits import BUCKETS
@@ -97,15 +97,16 @@ class Buckets:
     Attributes:
         changed: the buckets whose checksums have changed; the store clears it once it has saved
             them.
-        moves: see `core.affinity.table.StickTable`.
-        moved: the indices in `moves` of the counters that have changed; a reader may clear it.
+        change_counters: see `core.affinity.table.StickTable`.
+        moved: the indices in `change_counters` of the counters that have changed; a reader may
+            clear it.
         on_moved, on_restart: called just before a key gets another pin, or all keys may.
     """
 
     def __init__(self, checksums: Iterable[int] = _NO_RECORDS) -> None:
         """Start with the `checksums` of a table that already has records."""
         self.changed: set[int] = set()
-        self.moves = memoryview(array("Q", [0]) * MOVES_COUNTERS)
+        self.change_counters = memoryview(array("Q", [0]) * CHANGE_COUNTERS)
         self.moved: set[int] = set()
         self.on_moved: Callable[[SessionKey, Pin, Pin], None] = lambda key, old, new: None
         self.on_restart: Callable[[], None] = lambda: None
@@ -113,7 +114,7 @@ class Buckets:
 
     def restart(self, checksums: Iterable[int]) -> None:
         """Switch to another table, which has these `checksums`."""
-        self.moves[0] += 1
+        self.change_counters[0] += 1
         self.on_restart()
         self._checksums = array("Q", checksums)
         assert len(self._checksums) == BUCKETS
@@ -146,8 +147,8 @@ class Buckets:
         if old is not None and new is not None:
             if same_pin(old, new):
                 return
-            place = place_of_moves(self.moves, key)
-            self.moves[place] += 1
+            place = counter_index_of(self.change_counters, key)
+            self.change_counters[place] += 1
             self.moved.add(place)
             self.on_moved(key, old, new)
         if old is not None:

@@ -30,7 +30,7 @@ QUERIES_MAX: Final = 65_536
 """The most queries that wait in a paused table; a further claim is refused, and gets 503."""
 
 _NEVER_SAME: Final = memoryview(array("Q", [0]))
-"""A value for `StickTable.moves` that keeps routing decisions from being cached."""
+"""A value for `StickTable.change_counters` that keeps routing decisions from being cached."""
 
 T = TypeVar("T")
 
@@ -91,8 +91,8 @@ class PinsDuringUpgrade:
         return self._was_strict if self._table is None else self._table.is_strict
 
     @property
-    def moves(self) -> memoryview:
-        return _NEVER_SAME if self._table is None else self._table.moves
+    def change_counters(self) -> memoryview:
+        return _NEVER_SAME if self._table is None else self._table.change_counters
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
         """Return the live pin of `key`. While paused, pins are found only within `decide`."""

@@ -7,8 +7,8 @@ when its pin or cookie is due for renewal, or when the pin moves to another back
 
 `SessionFacts` builds the key, `Decisions.recall` looks it up, and `Decisions.remember` stores the
 decision after a miss. The C fast path reads the same tables. To notice a moved pin without a
-look-up, a cached session keeps the value of its pin's change counter in `StickTable.moves`, and is
-stale once that value differs.
+look-up, a cached session keeps the value of its pin's change counter in
+`StickTable.change_counters`, and is stale once that value differs.
 """
 
 import math
@@ -23,7 +23,7 @@ from meshlb.cache_budget import GRANT_BYTES, budget
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import Split
-from meshlb.core.affinity.table import place_of_moves
+from meshlb.core.affinity.table import counter_index_of
 from meshlb.core.protocols.http.request import RequestHead, plain_name
 from meshlb.native import c_struct
 from meshlb.net.memory_order import ordered
@@ -88,12 +88,14 @@ class KnownSession(NamedTuple):
     until: float = -math.inf
     """When a new decision is needed, on the reactor's clock."""
     place: int = 0
-    moves: int = 0
-    """The pin's index in `StickTable.moves`, and the result of `moves_of` when this was cached."""
+    change_count: int = 0
+    """The pin's index in `StickTable.change_counters`, and the result of `change_count_of` when
+    this was cached."""
     has_many_endpoints: bool = False
     """The value of `Backend.has_many_endpoints` when this was cached."""
     other_place: int = 0
-    """The `place` of a second pin that the decision depends on, and that `moves` includes; or 0."""
+    """The `place` of a second pin that the decision depends on, and that `change_count` includes;
+    or 0."""
     pinned_name: bytes = b""
     """The field or SOAP element whose value in the request is known to have a pin; for a rule
     with `learn`, its label; or empty."""
@@ -240,7 +242,7 @@ class Decisions:
         sessions: the decisions on sessions, by `SessionFacts.template`.
         facts: the facts that these depend on, by pool or split.
         answers: all other decisions by `Question.key`, as (expiry time, decision) pairs.
-        moves: see `StickTable.moves`.
+        change_counters: see `StickTable.change_counters`.
         counts: by `Count`, since `take_counts`.
         only, nowhere, hosts, closes: see `RouteTable`.
         cookie_names: the names of the load-balancer cookies, see `packed_names`; at a listener with
@@ -250,7 +252,7 @@ class Decisions:
 
     sessions: Remembered[KnownSession]
     answers: Remembered[tuple[float, Any]]
-    moves: memoryview
+    change_counters: memoryview
     counts: memoryview
     only: Route | None
     nowhere: Route
@@ -261,8 +263,9 @@ class Decisions:
     head_bytes_max: int
 
     __slots__ = (
-        "_ordered_moves",
+        "_ordered_counters",
         "answers",
+        "change_counters",
         "closes",
         "cookie_names",
         "counts",
@@ -270,7 +273,6 @@ class Decisions:
         "has_proxies",
         "head_bytes_max",
         "hosts",
-        "moves",
         "nowhere",
         "only",
         "sessions",
@@ -282,12 +284,13 @@ class Decisions:
         *,
         has_proxies: bool,
         head_bytes_max: int,
-        moves: memoryview,
+        change_counters: memoryview,
     ) -> None:
         """Start without any decision."""
         self.use_routes(pools)
-        self.has_proxies, self.head_bytes_max, self.moves = has_proxies, head_bytes_max, moves
-        self._ordered_moves = ordered(moves)
+        self.has_proxies, self.head_bytes_max = has_proxies, head_bytes_max
+        self.change_counters = change_counters
+        self._ordered_counters = ordered(change_counters)
         self.sessions = Remembered(attrgetter("until"), KNOWN_SESSION_BYTES)
         self.answers = Remembered(itemgetter(0), ENTRY_BYTES)
         self.counts = memoryview(array("Q", [0] * len(Count)))
@@ -307,12 +310,12 @@ class Decisions:
 
         `other_place` is ignored: only keys with backend-issued ids have one, and only C uses those.
         """
-        session, moves = self.sessions.get(key), self._ordered_moves
+        session, counters = self.sessions.get(key), self._ordered_counters
         if (
             session is None
             or now >= session.until
-            # This is `moves_of`, inlined; `moves[0]` counts changes that affect all pins.
-            or session.moves != (moves[0] and moves[0] + moves[session.place])
+            # This is `change_count_of`, inlined; `counters[0]` counts changes that affect all pins.
+            or session.change_count != (counters[0] and counters[0] + counters[session.place])
             or not session.backend.accepts_pinned
             or session.backend.configured_backend.has_many_endpoints
             is not session.has_many_endpoints
@@ -344,12 +347,12 @@ class Decisions:
         if validity is None or decision.key is None or len(key) > SESSION_BYTES_MAX:
             self.sessions.pop(key, None)
             return None
-        until, check_logins_from, moves = validity
+        until, check_logins_from, change_count = validity
         if has_many_endpoints := backend.configured_backend.has_many_endpoints:
             until = min(until, pool.connector.endpoints.stays_until(decision, backend))
         rule, other_place = decision.rule, 0
         for other_rule, other_key in decision.other_keys:
-            other_place = place_of_moves(self.moves, other_key)
+            other_place = counter_index_of(self.change_counters, other_key)
             rule = other_rule if other_rule.kind.is_echoed else rule
         session = KnownSession(
             backend,
@@ -361,8 +364,8 @@ class Decisions:
             b"",
             check_logins_from - table_ahead_s,
             until - table_ahead_s,
-            place_of_moves(self.moves, decision.key),
-            moves,
+            counter_index_of(self.change_counters, decision.key),
+            change_count,
             has_many_endpoints,
             other_place,
             b"" if rule is None else _pinned_name(rule),

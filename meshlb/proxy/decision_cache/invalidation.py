@@ -87,7 +87,7 @@ class DecisionCache:
             self._pools,
             has_proxies=bool(self._settings.trusted_proxies),
             head_bytes_max=self._settings.max_head_bytes,
-            moves=self._table.moves,
+            change_counters=self._table.change_counters,
         )
 
     def turns_of(self, target: Pool | Split[Pool]) -> BackendTurns:

@@ -46,22 +46,22 @@ async def eventually(condition: Callable[[], bool]) -> None:
 
 
 class Pins(dict[SessionKey, Pin]):
-    """Pins of a test, whoever writes them; `moves` changes with each."""
+    """Pins of a test, whoever writes them; `change_counters` changes with each."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.moves = memoryview(array("Q", [1, 0]))
+        self.change_counters = memoryview(array("Q", [1, 0]))
 
     def __setitem__(self, key: SessionKey, pin: Pin) -> None:
-        self.moves[0] += 1
+        self.change_counters[0] += 1
         super().__setitem__(key, pin)
 
     def __delitem__(self, key: SessionKey) -> None:
-        self.moves[0] += 1
+        self.change_counters[0] += 1
         super().__delitem__(key)
 
     def clear(self) -> None:
-        self.moves[0] += 1
+        self.change_counters[0] += 1
         super().clear()
 
 
@@ -71,7 +71,7 @@ class DictTable:
     def __init__(self) -> None:
         self._ahead_s = time.time() - trio.current_time()
         self.pins = Pins()
-        self.moves = self.pins.moves
+        self.change_counters = self.pins.change_counters
         self.claims: list[Proposal] = []
         self.planted: list[Proposal] = []
         self.touched: list[SessionKey] = []

@@ -33,7 +33,7 @@ def test_a_commit_shows_its_change_then_the_moves_of_keys_then_those_of_all(
     monkeypatch.setattr(
         memory_order,
         "fence",
-        lambda: seen.append((other.changes(), other.moves[1], other.moves[0])),
+        lambda: seen.append((other.changes(), other.change_counters[1], other.change_counters[0])),
     )
     on_arm.note_write(True, memoryview(array("Q", [7, 3])), {1})
     assert [each for each, _ in groupby(seen)] == [(0, 0, 0), (1, 0, 0), (1, 3, 0), (1, 3, 7)]
@@ -43,5 +43,7 @@ def test_a_worker_reads_the_changes_between_two_barriers(on_arm: Scoreboard, mon
     assert on_arm.changes() == 0
     monkeypatch.setattr(memory_order, "KEEPS_ORDER", True)
     member = Scoreboard(on_arm.fd)
-    monkeypatch.setattr(memory_order, "fence", lambda: member.note_write(True, member.moves, set()))
+    monkeypatch.setattr(
+        memory_order, "fence", lambda: member.note_write(True, member.change_counters, set())
+    )
     assert (on_arm.changes(), member.changes()) == (1, 2)

@@ -70,8 +70,8 @@ def test_another_process_sees_what_is_written_here(scoreboard: Scoreboard) -> No
         "s.occupancy(2, worker=1, workers=1).own[0] += 9;"
         "print(s.changes(), s.is_degraded())"
     )
-    scoreboard.note_write(True, Buckets().moves, set())
-    scoreboard.note_write(True, Buckets().moves, set())
+    scoreboard.note_write(True, Buckets().change_counters, set())
+    scoreboard.note_write(True, Buckets().change_counters, set())
     scoreboard.set_degraded(True)
     told = subprocess.run(
         [sys.executable, "-c", program, str(scoreboard.fd)],
@@ -86,16 +86,16 @@ def test_another_process_sees_what_is_written_here(scoreboard: Scoreboard) -> No
 
 
 def test_workers_learn_of_the_moves_of_a_write_and_of_no_others(scoreboard: Scoreboard) -> None:
-    moves, moved = Buckets().moves, {7}
+    moves, moved = Buckets().change_counters, {7}
     moves[7] = moves[8] = 2
     scoreboard.note_write(True, moves, moved)
-    assert ([scoreboard.moves[index] for index in (0, 7, 8)], moved) == ([1, 2, 0], set())
+    assert ([scoreboard.change_counters[index] for index in (0, 7, 8)], moved) == ([1, 2, 0], set())
 
 
 def test_a_failed_write_marks_the_store_degraded_and_is_not_a_change(
     scoreboard: Scoreboard,
 ) -> None:
-    scoreboard.note_write(False, Buckets().moves, set())
+    scoreboard.note_write(False, Buckets().change_counters, set())
     assert (scoreboard.changes(), scoreboard.is_degraded()) == (0, True)
     scoreboard.set_degraded(False)
     assert not scoreboard.is_degraded()

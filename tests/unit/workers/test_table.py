@@ -35,7 +35,7 @@ class WorkerSide:
             waiting_bytes=lambda: self.waiting_bytes,
             now=lambda: self.now,
             is_degraded=lambda: self.is_degraded,
-            moves=memoryview(array("Q", [1, 0])),
+            change_counters=memoryview(array("Q", [1, 0])),
             is_strict=is_strict,
             counters=self.counters,
         )

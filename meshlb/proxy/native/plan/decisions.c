@@ -107,15 +107,16 @@ find_plan(FastPath *self, Facts *facts, Span authority)
 int
 session_holds(FastPath *self, const Facts *facts, PyObject *session)
 {
-    uint64_t *moves = numbers_of(decisions_of(facts)->moves);
-    uint64_t of_all = __atomic_load_n(moves, __ATOMIC_ACQUIRE);
-    uint64_t of_key = __atomic_load_n(moves + integer_at(session, PLACE), __ATOMIC_ACQUIRE);
+    uint64_t *change_counters = numbers_of(decisions_of(facts)->change_counters);
+    uint64_t of_all = __atomic_load_n(change_counters, __ATOMIC_ACQUIRE);
+    uint64_t of_key =
+        __atomic_load_n(change_counters + integer_at(session, PLACE), __ATOMIC_ACQUIRE);
     long other_place = integer_at(session, OTHER_PLACE);
     if (other_place)
-        of_key += __atomic_load_n(moves + other_place, __ATOMIC_ACQUIRE);
+        of_key += __atomic_load_n(change_counters + other_place, __ATOMIC_ACQUIRE);
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     return self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)) && of_all &&
-           of_all + of_key == (uint64_t)integer_at(session, MOVES) &&
+           of_all + of_key == (uint64_t)integer_at(session, CHANGE_COUNT) &&
            GET(backend, accepts_pinned, backend) == Py_True &&
            GET(backend, has_many_endpoints, GET(backend, configured_backend, backend)) ==
                PyTuple_GET_ITEM(session, HAS_MANY_ENDPOINTS);

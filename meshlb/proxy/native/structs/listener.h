@@ -7,7 +7,7 @@
 #define Decisions_FIELDS(F) \
     F(dict, sessions) \
     F(dict, answers) \
-    F(memoryview, moves) \
+    F(memoryview, change_counters) \
     F(memoryview, counts) \
     F(object, only) \
     F(object, nowhere) \

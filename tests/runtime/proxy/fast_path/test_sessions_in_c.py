@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from meshlb.core.affinity.table import MOVES_COUNTERS, place_of_moves
+from meshlb.core.affinity.table import CHANGE_COUNTERS, counter_index_of
 from meshlb.native import is_compiled
 from tests.fakes.soap import CLIENT_ID, GROUP_ID, element, envelope
 from tests.runtime.proxy.fast_path.traffic import (
@@ -60,12 +60,13 @@ async def test_a_decision_by_a_cookie_ends_when_the_pin_of_the_id_next_to_it_mov
     async with known(tmp_path, "s1", "s2") as site:
         table, cache = site.rig.table, site.rig.plane.stream_listeners[0].context.cache
         await exchange(site.client, site.backend, site.asks(b"/?EIO=4"), OPENED)
-        table.moves = memoryview(array("Q", [1] * MOVES_COUNTERS))  # Keys no longer share one.
+        # Keys no longer share one.
+        table.change_counters = memoryview(array("Q", [1] * CHANGE_COUNTERS))
         cache.clear()
         await site.exchange(b"/?EIO=4&sid=7")
         [key] = issued(site.rig)
         table.pins[key] = replace(table.pins[key], backend="s2")
-        table.moves[place_of_moves(table.moves, key)] += 1
+        table.change_counters[counter_index_of(table.change_counters, key)] += 1
         await site.client.say(site.asks(b"/?EIO=4&sid=7"))
         await (await site.rig.accept_request("s2")).answer(site.client)
 

@@ -49,7 +49,7 @@ class Table:
         self.touched: list[SessionKey] = []
         self.look_ups = 0
         self.is_strict = False
-        self.moves = memoryview(array("Q", [1, 0]))
+        self.change_counters = memoryview(array("Q", [1, 0]))
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
         self.look_ups += 1

@@ -10,7 +10,7 @@ from meshlb.core.affinity.cookie_writer import FRESH_S
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.issued_session_ids import PLACES
 from meshlb.core.affinity.session_key import CookieOptions, KeyRule
-from meshlb.core.affinity.table import moves_of
+from meshlb.core.affinity.table import change_count_of
 from meshlb.core.pins.digest import Buckets
 from meshlb.core.upstream.balancing import policy_named
 from meshlb.model import BackendName, KeySource, StickyBy
@@ -479,7 +479,7 @@ def test_a_decision_holds_until_its_pin_or_its_cookie_has_to_be_renewed():
     until, check_logins_from, moves = pool.chooser.cache_policy.validity(again, NOW)
     assert NOW < until < again.pin.expires_at
     assert check_logins_from == NOW + 30
-    assert moves == pool.table.moves[0]
+    assert moves == pool.table.change_counters[0]
     assert pool.ask(cookie_field(first), now=until - 0.1).cookie is None
     later = pool.ask(cookie_field(first), now=until + 0.1)
     assert later.cookie is not None or first.key in pool.table.touched
@@ -491,13 +491,13 @@ def test_a_decision_does_not_hold_where_the_pin_has_moved_or_is_not_agreed_on():
     first = pool.ask()
     again = pool.ask(cookie_field(first))
     pool.table.pins[first.key] = pin_of("s2", epoch=1)
-    pool.table.moves[0] += 1
+    pool.table.change_counters[0] += 1
     assert pool.chooser.cache_policy.validity(again, NOW) is None
     pool.table.pins[first.key] = replace(again.pin, rank=Rank.PROVISIONAL)
     assert pool.chooser.cache_policy.validity(pool.ask(cookie_field(first)), NOW) is None
     pool.table.pins[first.key] = again.pin
     assert pool.chooser.cache_policy.validity(again, NOW) is not None
-    pool.table.moves[0] = 0
+    pool.table.change_counters[0] = 0
     assert pool.chooser.cache_policy.validity(again, NOW) is None
 
 
@@ -509,8 +509,8 @@ def test_a_pin_is_looked_up_again_only_if_some_pin_has_moved_since_the_decision(
     again = pool.ask(cookie_field(first))
     assert pool.chooser.cache_policy.validity(again, NOW) is not None
     assert pool.table.look_ups == 1
-    pool.table.moves[0] += 1
-    assert pool.chooser.cache_policy.validity(again, NOW)[2] == pool.table.moves[0]
+    pool.table.change_counters[0] += 1
+    assert pool.chooser.cache_policy.validity(again, NOW)[2] == pool.table.change_counters[0]
     assert pool.table.look_ups == 2
 
 
@@ -523,9 +523,12 @@ def test_a_decision_does_not_hold_if_the_table_has_not_stored_the_pin_of_its_coo
 
 def test_the_move_of_a_pin_changes_only_the_count_of_its_own_key():
     buckets, moved, other = Buckets(), b"ab" + bytes(14), b"ac" + bytes(14)
-    before = [moves_of(buckets.moves, key) for key in (moved, other)]
+    before = [change_count_of(buckets.change_counters, key) for key in (moved, other)]
     buckets.replace(moved, pin_of("s1"), pin_of("s2", epoch=1))
-    assert [moves_of(buckets.moves, key) for key in (moved, other)] == [before[0] + 1, before[1]]
+    assert [change_count_of(buckets.change_counters, key) for key in (moved, other)] == [
+        before[0] + 1,
+        before[1],
+    ]
 
 
 def test_a_move_that_only_the_cookie_knows_of_is_proposed_again_with_the_same_backend():

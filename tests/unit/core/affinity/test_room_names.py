@@ -23,7 +23,7 @@ CASELESS = KeyRule(StickyBy.QUERY, "id", 60, is_shared=True, ignores_case=True)
 
 
 class Table(dict):
-    moves = memoryview(array("Q", [0]))
+    change_counters = memoryview(array("Q", [0]))
 
     def look_up(self, key, now):
         return self.get(key)

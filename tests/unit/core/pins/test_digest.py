@@ -2,7 +2,7 @@ from dataclasses import replace
 
 import pytest
 
-from meshlb.core.affinity.table import moves_of, place_of_moves
+from meshlb.core.affinity.table import change_count_of, counter_index_of
 from meshlb.core.pins.digest import (
     Buckets,
     before,
@@ -79,14 +79,14 @@ def test_a_move_is_reported_but_a_new_or_touched_pin_is_not() -> None:
     buckets = Buckets()
     moves = []
     buckets.on_moved = lambda *move: moves.append(move)
-    count = moves_of(buckets.moves, LAST)
+    count = change_count_of(buckets.change_counters, LAST)
     buckets.replace(LAST, None, a_pin(expires_at=NOW))
     buckets.replace(LAST, a_pin(expires_at=NOW), a_pin())
-    assert moves_of(buckets.moves, LAST) == count
+    assert change_count_of(buckets.change_counters, LAST) == count
     buckets.replace(LAST, a_pin(), a_pin("s2"))
-    assert moves_of(buckets.moves, LAST) != count
+    assert change_count_of(buckets.change_counters, LAST) != count
     assert moves == [(LAST, a_pin(), a_pin("s2"))]
-    assert buckets.moved == {place_of_moves(buckets.moves, LAST)}
+    assert buckets.moved == {counter_index_of(buckets.change_counters, LAST)}
     assert buckets.changed == {BUCKETS - 1}
 
 
@@ -95,8 +95,8 @@ def test_another_table_counts_as_a_move_of_every_key() -> None:
     buckets.replace(LAST, None, a_pin())
     totals = []
     buckets.on_restart = lambda: totals.append(buckets.total)
-    count = moves_of(buckets.moves, FIRST)
+    count = change_count_of(buckets.change_counters, FIRST)
     buckets.restart([0] * BUCKETS)
-    assert moves_of(buckets.moves, FIRST) != count
+    assert change_count_of(buckets.change_counters, FIRST) != count
     assert totals == [record_hash(LAST, a_pin())]
     assert (buckets.total, buckets.changed) == (0, set())
