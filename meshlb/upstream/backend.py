@@ -139,8 +139,8 @@ class Backend:
             itself.
         has_many_endpoints: whether the name has ever had several addresses (IPv6 ones count only
             without IPv4), so that each session is pinned to one of them.
-        turn: counts requests without a session, which use the endpoints in turn; None before the
-            first one.
+        pick_count: counts requests without a session, which use the endpoints in turn; None before
+            the first one.
 
     Attributes of its load:
         connections: exchanges and tunnels of this process that use the backend now.
@@ -216,6 +216,7 @@ class Backend:
         "on_state",
         "on_update",
         "outage",
+        "pick_count",
         "pool",
         "precedence",
         "presence",
@@ -227,7 +228,6 @@ class Backend:
         "stands_by",
         "starts_until",
         "state_since",
-        "turn",
         "udp_port",
         "waiting_elsewhere",
         "warmth",
@@ -274,7 +274,7 @@ class Backend:
         self.endpoints: list[Endpoint] = []
         self.configured_backend = self
         self.has_many_endpoints = False
-        self.turn: int | None = None
+        self.pick_count: int | None = None
         # Load
         self.connections = self.elsewhere = self.waiting_elsewhere = 0
         self.occupancy = occupancy

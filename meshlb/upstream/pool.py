@@ -360,7 +360,7 @@ class Pool:
                 self.backends[settings.name].set_presence(DnsPresence.PRESENT)
         self._watch_backends()
         if before is not None:
-            before.chooser.balancer.take_back_turns()
+            before.chooser.balancer.take_back_picks()
             before.chooser.balancer.is_notified = False
             before.chooser.is_replaced = True
             self._dismiss(before.backends.values())

@@ -39,7 +39,7 @@ class Balancer(Generic[B]):
     Attributes:
         hash_by: the part of a request's target that the policy gets if no rule finds a key.
         partners: the balancers of the pools that share sessions with this one.
-        lent_turns: a callback that undoes the picks that a caller has made in advance; see
+        undo_picks: a callback that undoes the picks that a caller has made in advance; see
             `put_back`.
         is_notified: whether the pool calls `backends_changed` each time a backend starts or stops
             taking new sessions, or a share of them; if not, each choice looks at all backends.
@@ -53,7 +53,7 @@ class Balancer(Generic[B]):
     ) -> None:
         """Balance among `backends`, which may change in place."""
         self.hash_by = hash_by
-        self.lent_turns: Callable[[], None] | None = None
+        self.undo_picks: Callable[[], None] | None = None
         self.is_notified = False
         self.may_wait = False
         self._backends = backends
@@ -86,7 +86,7 @@ class Balancer(Generic[B]):
     def backends_changed(self) -> None:
         """Handle a change in the backends that take new pins, their weights or their order."""
         for each in (self, *self.partners):
-            each.take_back_turns()
+            each.take_back_picks()
             each._candidates = each._hashing = None
 
     def has_alternative(self, backend: B, failed: Collection[BackendName] = ()) -> bool:
@@ -121,8 +121,8 @@ class Balancer(Generic[B]):
         """
         if not placement.may_choose:
             return None
-        if self.lent_turns is not None:
-            self.take_back_turns()
+        if self.undo_picks is not None:
+            self.take_back_picks()
         backend = placement.favoured
         if (
             backend is not None
@@ -148,9 +148,9 @@ class Balancer(Generic[B]):
         if self.hash_by is None:  # Hashing does not advance the round robin.
             self._policy.put_back(backend)
 
-    def take_back_turns(self) -> None:
+    def take_back_picks(self) -> None:
         """Undo the picks that were made in advance, so that choices keep their order."""
-        put_back, self.lent_turns = self.lent_turns, None
+        put_back, self.undo_picks = self.undo_picks, None
         if put_back is not None:
             put_back()
 

@@ -79,25 +79,25 @@ class Splits:
     """The state of all splits of a process, by their names; it outlasts reloads.
 
     Attributes:
-        turns: the number of the next draw.
+        draw_counts: the number of the next draw.
     """
 
     def __init__(self, table: StickTable, find_offset: FindOffset = no_offset) -> None:
         """Start without overrides; for `find_offset`, see `balancing.RoundRobin`."""
         self.table = table
         self.overrides: Mapping[str, SplitOverride] = {}
-        self.turns: dict[str, int] = {}
+        self.draw_counts: dict[str, int] = {}
         self._find_offset = find_offset
 
-    def take_turns(self, name: str, count: int) -> range:
+    def count_draws(self, name: str, count: int) -> range:
         """Return the numbers of the next draws of a split."""
-        first = self.turns[name] if name in self.turns else self._find_offset()
-        self.turns[name] = first + count
+        first = self.draw_counts[name] if name in self.draw_counts else self._find_offset()
+        self.draw_counts[name] = first + count
         return range(first, first + count)
 
     def keep_only(self, names: Collection[str]) -> None:
         """Drop the draw counters of the splits that are not in `names`."""
-        self.turns = {name: turn for name, turn in self.turns.items() if name in names}
+        self.draw_counts = {name: draw for name, draw in self.draw_counts.items() if name in names}
 
 
 class Split(Generic[V]):
@@ -170,21 +170,21 @@ class Split(Generic[V]):
 
         If no pool is open, all with a weight take turns: each has its own way to refuse clients.
         """
-        self.take_back_turns()
+        self.take_back_picks()
         avoids_closed = not self.is_fixed or moves or failed
         weights = (self.open_pools(failed) if avoids_closed else None) or self._all_pools()
         pools, bounds = list(weights), list(accumulate(weights.values()))
-        total, turns = bounds[-1], self._shared.take_turns(self.name, count)
-        return [pools[bisect(bounds, turn * _GOLDEN_RATIO % 1 * total)] for turn in turns]
+        total, draws = bounds[-1], self._shared.count_draws(self.name, count)
+        return [pools[bisect(bounds, draw * _GOLDEN_RATIO % 1 * total)] for draw in draws]
 
     def put_back(self, count: int) -> None:
         """Undo the latest `count` draws, which nobody has used."""
-        self._shared.take_turns(self.name, -count)
+        self._shared.count_draws(self.name, -count)
 
-    def take_back_turns(self) -> None:
-        """Get back the draws that were made ahead of time; see `Balancer.lent_turns`."""
+    def take_back_picks(self) -> None:
+        """Get back the draws that were made ahead of time; see `Balancer.undo_picks`."""
         for pool in self.pools:
-            pool.chooser.balancer.take_back_turns()
+            pool.chooser.balancer.take_back_picks()
 
     # Requests
 

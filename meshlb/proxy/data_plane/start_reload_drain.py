@@ -576,7 +576,7 @@ class DataPlane:
         """Use these weights, by the names of splits, in place of those in the settings."""
         for listener in self.stream_listeners:
             for split in listener.pools.splits.values():
-                split.take_back_turns()
+                split.take_back_picks()
             if any(override.moves_sessions for override in overrides.values()):
                 listener.context.cache.clear()
         self.splits.overrides = overrides

@@ -11,8 +11,8 @@ from meshlb.config.schema import ListenerSettings
 from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.table import StickTable
 from meshlb.native import c_struct
-from meshlb.proxy.decision_cache.backend_turns import BackendTurns
 from meshlb.proxy.decision_cache.decisions import Decisions
+from meshlb.proxy.decision_cache.prepared_picks import PreparedPicks
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.upstream.pool import Pool
 
@@ -36,11 +36,11 @@ class DecisionCache:
     __slots__ = (
         "_on_dropped",
         "_outdated",
+        "_picks",
         "_pools",
         "_settings",
         "_table",
         "_table_ahead_s",
-        "_turns",
         "decisions",
         "takes_plans",
     )
@@ -55,7 +55,7 @@ class DecisionCache:
         """Call `apply` next. `on_dropped` gets each flushed cache, to collect its counts."""
         self._table, self._table_ahead_s, self._on_dropped = table, table_ahead_s, on_dropped
         self._pools: ListenerPools | None = None
-        self._turns: dict[Pool | Split[Pool], BackendTurns] = {}
+        self._picks: dict[Pool | Split[Pool], PreparedPicks] = {}
         self._outdated = 0
 
     def holds_with(self, pools: ListenerPools) -> bool:
@@ -75,7 +75,7 @@ class DecisionCache:
             self._outdated += pools.outdated
             self.decisions.use_routes(pools)
         else:
-            self._outdated, self._turns = 0, {}
+            self._outdated, self._picks = 0, {}
             self.clear()
 
     def clear(self) -> None:
@@ -90,8 +90,8 @@ class DecisionCache:
             change_counters=self._table.change_counters,
         )
 
-    def turns_of(self, target: Pool | Split[Pool]) -> BackendTurns:
+    def picks_of(self, target: Pool | Split[Pool]) -> PreparedPicks:
         """Return the next backends of a pool or a split, which all routes to it share."""
-        if target not in self._turns:
-            self._turns[target] = BackendTurns(target, self._table_ahead_s)
-        return self._turns[target]
+        if target not in self._picks:
+            self._picks[target] = PreparedPicks(target, self._table_ahead_s)
+        return self._picks[target]

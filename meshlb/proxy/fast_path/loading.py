@@ -6,7 +6,7 @@ without TLS. If no C compiler was available when meshlb was installed, everythin
 
 - `plan` compiles a route into `steps`.
 - Steps read `facts` about the exchange. C asks Python `questions`, and remembers the answers in
-  `decision_cache`, under all facts that they depend on. `backend_turns` has backends for requests
+  `decision_cache`, under all facts that they depend on. `prepared_picks` has backends for requests
   without a key.
 - Python carries a request whose session moves, or that waits for a file or a login, and one that
   this node answers itself. It also gets what C does not read: a head that arrives in pieces,

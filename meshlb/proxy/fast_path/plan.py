@@ -11,7 +11,7 @@ For example, take this route, whose pool is sticky by the application's cookie `
 Its plan has these steps, which `Do` explains:
 
     request     LIMIT_BODY 1048576            from the filter for `max_body`
-                SEND (key template, turns)    from `_send`
+                SEND (key template, picks)    from `_send`
     response    REMOVE (b"server",)           from the filter for `headers`
     learning    LEARN_IF_COOKIE_SET b"sid"    from `_look_for_session`
     switching   ASK_IF_COOKIE_SET b"sid"      from `_look_at_switch`
@@ -210,7 +210,7 @@ def _send(context: ListenerContext, route: Route) -> Iterator[Step]:
         yield Step(Do.CHECK_WITHIN, recheck_s)
     if route.split is not None:
         yield Step(Do.SPLIT, route.versions)
-    yield Step(Do.SEND, facts.template, context.cache.turns_of(target))
+    yield Step(Do.SEND, facts.template, context.cache.picks_of(target))
 
 
 def _has_issued_id_in(pools: Sequence[Pool]) -> Callable[[bytes], bool]:

@@ -26,8 +26,8 @@ from meshlb.net.sockets.connecting import known_sockaddr, pack_sockaddr
 from meshlb.net.sockets.udp import pack_address_pair, unpack_address_pair
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.decision_cache.backend_turns import BackendTurns
 from meshlb.proxy.decision_cache.decisions import DECISIONS_MAX
+from meshlb.proxy.decision_cache.prepared_picks import PreparedPicks
 from meshlb.proxy.listeners.pool_choice import pool_at_once
 from meshlb.proxy.listeners.udp_flow import (
     FlowHost,
@@ -43,7 +43,7 @@ from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 
-TURNS_PREPARED_S: Final = 1.0
+PICKS_PREPARED_S: Final = 1.0
 """How long a backend chosen in advance stays valid. This can be long, since there is no cookie that
 could age, and any change of the backends discards the choice.
 """
@@ -148,7 +148,7 @@ class UdpPlan:
         is_split: whether the listener has to choose a pool for each flow.
         closed_ports: the backends whose port is closed, each with the flows that wait for it.
         admitted: the addresses that `from` and `not_from` have let in, with their keys for `rate`.
-        turns: the next backends if the pool has no sticky rule; else None.
+        picks: the next backends if the pool has no sticky rule; else None.
         spares: the sockets that wait for a new flow; see `native/owned/udp_sockets.h`.
         timers: the timer that ends the listener's pauses, if it has one.
         may_pause: whether the socket has a large queue, and has never sent a reply.
@@ -176,7 +176,7 @@ class UdpPlan:
     checks_address: bool
     admitted: BriefCache[bytes, bytes]
     rate: Limit | None
-    turns: BackendTurns | None
+    picks: PreparedPicks | None
     spares: Sequence[OwnedClient]
     timers: Sequence[OwnedClient]
     may_pause: bool
@@ -212,6 +212,7 @@ class UdpPlan:
         "may_pause",
         "move_to_end",
         "owners",
+        "picks",
         "pins_hit",
         "plans",
         "ports",
@@ -221,7 +222,6 @@ class UdpPlan:
         "recheck_s",
         "spares",
         "timers",
-        "turns",
         "unread",
         "unsent",
         "up_bytes",
@@ -238,7 +238,7 @@ class UdpPlan:
         self.move_to_end = flows.move_to_end
         self.plans = {}
         self.closed_ports = listener.closed_ports
-        self.turns = None
+        self.picks = None
         self.spares = listener.reactor.owned_clients()
         self.timers = listener.reactor.owned_clients()
         self.may_pause = False
@@ -265,10 +265,10 @@ class UdpPlan:
         self.rate = listener.pools.limit
         self.admitted = BriefCache()
         self.is_split = not isinstance(target, Pool)
-        if self.turns is not None:
-            self.turns.put_back()
-        takes_turns = isinstance(target, Pool) and not target.rules
-        self.turns = context.cache.turns_of(target) if takes_turns else None
+        if self.picks is not None:
+            self.picks.put_back()
+        uses_picks = isinstance(target, Pool) and not target.rules
+        self.picks = context.cache.picks_of(target) if uses_picks else None
         for plan in self.plans.values():
             plan.pool = listener.pools.every.get(plan.pool.name, plan.pool)
             plan.is_sticky = plan.backend.configured_backend.is_sticky
@@ -371,13 +371,13 @@ class UdpPlan:
         """Return a new flow's decision and backend; the backend is None if the flow must wait."""
         context = self.context
         now = self.context.reactor.now
-        if (turns := self.turns) is not None:
-            if not turns.prepared or now >= turns.until:
-                turns.prepare(now, False)
-                turns.until = now + TURNS_PREPARED_S
-            if turns.prepared:
-                turn = turns.prepared.pop()
-                return turn.decision, turn.backend
+        if (picks := self.picks) is not None:
+            if not picks.prepared or now >= picks.until:
+                picks.prepare(now, False)
+                picks.until = now + PICKS_PREPARED_S
+            if picks.prepared:
+                pick = picks.prepared.pop()
+                return pick.decision, pick.backend
         decision = pool.chooser.route(None, client, context.table_now)
         if decision.pin is not None:
             context.counters.pins_hit += 1

@@ -105,7 +105,7 @@ class Do(IntEnum):
     SPLIT = auto()
     """Let the request continue on the route of the pool that `SEND` finds (routes by connector)."""
     SEND = auto()
-    """Send the request to its session's backend, or to the next one (template, `BackendTurns`)."""
+    """Send the request to its session's backend, or to the next one (template, `PreparedPicks`)."""
     ANSWER = auto()
     """Send the client a response of this node's own (question for a `RepeatedAnswer`, the only
     method that gets it or None)."""

@@ -89,11 +89,11 @@ class EndpointChooser:
         if not here:
             return None
         if rule is None or key is None:
-            if backend.turn is None:
-                backend.turn = self._find_offset()
-            backend.turn += 1
+            if backend.pick_count is None:
+                backend.pick_count = self._find_offset()
+            backend.pick_count += 1
             here = _not_draining(here)
-            return here[backend.turn % len(here)]
+            return here[backend.pick_count % len(here)]
         if not backend.has_many_endpoints:
             return _choose(here, key, decision.pin, decision.client_cookie)
         now = self._table_now()
@@ -112,9 +112,9 @@ class EndpointChooser:
         return chosen
 
     def put_back(self, backend: Backend) -> None:
-        """Undo the turn that `find_now` has taken for a request without a session."""
-        if backend.turn is not None:
-            backend.turn -= 1
+        """Undo the pick that `find_now` has made for a request without a session."""
+        if backend.pick_count is not None:
+            backend.pick_count -= 1
 
     def stays_until(self, decision: Decision[Backend], endpoint: Backend) -> float:
         """Return the table time until which a session needs no look-up of its pin to `endpoint`."""

@@ -445,11 +445,11 @@ admit_again(FastPath *self, const UdpPlan *udp, PyObject *client)
 static PyObject *
 known_decision(FastPath *self, const UdpPlan *udp, PyObject *client)
 {
-    if (udp->turns == Py_None)
+    if (udp->picks == Py_None)
         return recall_session(self, udp->context, client);
-    const BackendTurns *turns = AS(BackendTurns, udp->turns);
-    Py_ssize_t size = PyList_GET_SIZE(turns->prepared);
-    return size && self->now_s < turns->until ? PyList_GET_ITEM(turns->prepared, size - 1) : NULL;
+    const PreparedPicks *picks = AS(PreparedPicks, udp->picks);
+    Py_ssize_t size = PyList_GET_SIZE(picks->prepared);
+    return size && self->now_s < picks->until ? PyList_GET_ITEM(picks->prepared, size - 1) : NULL;
 }
 
 /* Admits a new flow, and returns as `UdpPlan.begin`, which it calls unless all is known. */
@@ -468,12 +468,12 @@ admit_flow(FastPath *self, UdpPlan *udp, PyObject *address_pair, PyObject *clien
         return is_admitted < 0 || sync_reactor(self) < 0
                    ? NULL
                    : call_method((PyObject *)udp, "begin", "OOn", address_pair, client, size);
-    int has_pin = udp->turns == Py_None;
+    int has_pin = udp->picks == Py_None;
     clients->accepted++;
     udp->pins_hit += has_pin;
     count_session(known);
     PyObject *choice = PyTuple_Pack(3, plan, PyTuple_GET_ITEM(known, DECISION), boolean(has_pin));
-    if (choice == NULL || (!has_pin && drop_last(AS(BackendTurns, udp->turns)->prepared) < 0) ||
+    if (choice == NULL || (!has_pin && drop_last(AS(PreparedPicks, udp->picks)->prepared) < 0) ||
         make_room_for_flow(self, udp) < 0)
         Py_CLEAR(choice);
     return choice;

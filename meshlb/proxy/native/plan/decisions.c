@@ -146,13 +146,13 @@ find_session(FastPath *self, Facts *facts, PyObject *key, int has_id, int is_las
 }
 
 PyObject *
-next_turn(FastPath *self, const Facts *facts, PyObject *turns)
+next_pick(FastPath *self, const Facts *facts, PyObject *picks)
 {
-    PyObject *prepared = AS(BackendTurns, turns)->prepared, *secure = boolean(is_secure(facts));
-    int is_ready = PyList_GET_SIZE(prepared) && self->now_s < AS(BackendTurns, turns)->until &&
-                   boolean(AS(BackendTurns, turns)->secure) == secure;
+    PyObject *prepared = AS(PreparedPicks, picks)->prepared, *secure = boolean(is_secure(facts));
+    int is_ready = PyList_GET_SIZE(prepared) && self->now_s < AS(PreparedPicks, picks)->until &&
+                   boolean(AS(PreparedPicks, picks)->secure) == secure;
     Span target = is_ready ? NO_SPAN : target_of(facts->head);
-    if (!is_ready && succeeded(call_method(turns, "prepare", "OOy#", self->now, secure, target.at,
+    if (!is_ready && succeeded(call_method(picks, "prepare", "OOy#", self->now, secure, target.at,
                                            (Py_ssize_t)target.size)) < 0)
         return NULL;
     Py_ssize_t size = PyList_GET_SIZE(prepared);

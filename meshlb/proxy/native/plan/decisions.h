@@ -80,5 +80,5 @@ int session_holds(FastPath *self, const Facts *facts, PyObject *session);
 /* Does as `which_session`, from memory or by asking Python. */
 PyObject *find_session(FastPath *self, Facts *facts, PyObject *key, int has_id, int is_last);
 
-/* Returns the last of the decisions that `turns` has prepared, where it stays; or None. */
-PyObject *next_turn(FastPath *self, const Facts *facts, PyObject *turns);
+/* Returns the last of the decisions that `picks` has prepared, where it stays; or None. */
+PyObject *next_pick(FastPath *self, const Facts *facts, PyObject *picks);

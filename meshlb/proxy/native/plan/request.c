@@ -193,9 +193,9 @@ claim_and_hold(FastPath *self, Passage *passage, PyObject *session)
 }
 
 /* Sends the request to the backend of its session, whose key `template` makes; without a key, to
- * the next one of `turns`. */
+ * the next one of `picks`. */
 static int
-choose_and_send(FastPath *self, Passage *passage, PyObject *template, PyObject *turns)
+choose_and_send(FastPath *self, Passage *passage, PyObject *template, PyObject *picks)
 {
     Facts *facts = passage->facts;
     int has_key = 1, has_id = passage->id_key != NULL;
@@ -204,11 +204,11 @@ choose_and_send(FastPath *self, Passage *passage, PyObject *template, PyObject *
     if (key == NULL)
         return -1;
     PyObject *session = has_key ? find_session(self, facts, key, has_id, opens_websocket)
-                                : next_turn(self, facts, turns);
+                                : next_pick(self, facts, picks);
     Py_DECREF(key);
     if (session == Py_False) { /* Its cookies are those of other pools, or its ids unknown. */
         has_key = 0;
-        Py_SETREF(session, next_turn(self, facts, turns));
+        Py_SETREF(session, next_pick(self, facts, picks));
     }
     if (session == NULL)
         return -1;
@@ -217,7 +217,7 @@ choose_and_send(FastPath *self, Passage *passage, PyObject *template, PyObject *
         count(facts, has_id ? COUNT_ISSUED_ID : COUNT_NEW_PIN);
     else if (integer_at(session, COUNTED) == COUNT_PINS_CLAIMED)
         done = claim_and_hold(self, passage, session);
-    else if ((!has_key && drop_last(AS(BackendTurns, turns)->prepared) < 0) ||
+    else if ((!has_key && drop_last(AS(PreparedPicks, picks)->prepared) < 0) ||
              use_version(passage, session) < 0)
         done = -1;
     else if ((done = send_to_backend(self, passage->client, session, passage->outgoing)) >= 0)
@@ -225,7 +225,7 @@ choose_and_send(FastPath *self, Passage *passage, PyObject *template, PyObject *
     if (done > 0)
         count_session(session);
     if (!done && !has_key && session != Py_None)
-        done = succeeded(call_method(turns, "put_back", "(O)", session));
+        done = succeeded(call_method(picks, "put_back", "(O)", session));
     else if (done > 0 && opens_websocket && integer_at(session, COUNTED) == COUNT_PINS_NEW)
         done = record_pin(self, facts, session);
     Py_DECREF(session);

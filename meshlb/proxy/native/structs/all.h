@@ -27,7 +27,7 @@
     EACH(OwnedTunnels, "tunnel.owned_tunnels") \
     EACH(Paths, "proxy.routing.route_matching") \
     EACH(Plan, "proxy.plans.steps") \
-    EACH(BackendTurns, "proxy.decision_cache.backend_turns") \
+    EACH(PreparedPicks, "proxy.decision_cache.prepared_picks") \
     EACH(SessionMeter, "upstream.session_meter") \
     EACH(Http2Session, "core.protocols.http2.session") \
     EACH(StreamState, "core.protocols.http2.session") \

@@ -23,7 +23,7 @@
     F(bool, checks_address) \
     F(dict, admitted) \
     F(object, rate) \
-    F(object, turns) \
+    F(object, picks) \
     F(object, spares) \
     F(object, timers) \
     F(bool, may_pause) \

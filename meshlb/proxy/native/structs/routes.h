@@ -27,11 +27,11 @@ STRUCT(Paths);
     F(tuple_or_none, log)
 STRUCT(Plan);
 
-#define BackendTurns_FIELDS(F) \
+#define PreparedPicks_FIELDS(F) \
     F(list, prepared) \
     F(float, until) \
     F(bool, secure)
-STRUCT(BackendTurns);
+STRUCT(PreparedPicks);
 
 #define SessionMeter_FIELDS(F) \
     F(int, known) \

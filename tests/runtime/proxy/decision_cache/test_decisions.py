@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.proxy.decision_cache import decisions
-from meshlb.proxy.decision_cache.backend_turns import PREPARED_MAX, BackendTurns
+from meshlb.proxy.decision_cache.prepared_picks import PREPARED_MAX, PreparedPicks
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.sticky import BY_COOKIE, BY_HEADER
@@ -56,7 +56,7 @@ async def test_a_session_with_a_very_long_key_is_served_but_not_remembered(tmp_p
 
 
 async def test_a_busy_pool_has_a_limited_number_of_decisions_prepared(rig: Rig):
-    turns = BackendTurns(rig.plane.pools["app"], lambda: 0.0)
+    turns = PreparedPicks(rig.plane.pools["app"], lambda: 0.0)
     for _ in range(10):
         turns.prepared.clear()
         turns.prepare(0.0, False)
@@ -66,7 +66,7 @@ async def test_a_busy_pool_has_a_limited_number_of_decisions_prepared(rig: Rig):
 @pytest.mark.parametrize("balance", ["least-connections", "least-sessions"])
 async def test_a_policy_that_follows_the_load_makes_one_choice_at_a_time(tmp_path, balance):
     async with scripted(tmp_path, pool=f'balance = "{balance}"') as rig:
-        turns = BackendTurns(rig.plane.pools["app"], lambda: 0.0)
+        turns = PreparedPicks(rig.plane.pools["app"], lambda: 0.0)
         for _ in range(10):
             turns.prepared.clear()
             turns.prepare(0.0, False)

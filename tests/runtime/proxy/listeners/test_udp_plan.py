@@ -11,7 +11,7 @@ from meshlb.native import is_compiled
 from meshlb.net.reactor import ENDS_MAX
 from meshlb.net.sockets.udp import has_large_queue
 from meshlb.outcomes import SILENT_S
-from meshlb.proxy.listeners.udp_plan import SPARE_SOCKET_S, TURNS_PREPARED_S
+from meshlb.proxy.listeners.udp_plan import PICKS_PREPARED_S, SPARE_SOCKET_S
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from tests.descriptors import descriptors_left, open_descriptors
 from tests.runtime.proxy.listeners.udp_rig import (
@@ -99,7 +99,7 @@ async def test_prepared_choices_keep_the_order_and_follow_the_backends(unhurried
         for _ in range(2):
             for name in ("s1", "s2") * 4:
                 await rig.exchange(rig.client(), name)
-            unhurried.jump(TURNS_PREPARED_S)
+            unhurried.jump(PICKS_PREPARED_S)
         for name in ("s1", "s2") * 2:
             await rig.exchange(rig.client(), name)
         rig.backend("s1").set_admin_state(BackendState.DRAINING)

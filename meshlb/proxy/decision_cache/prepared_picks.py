@@ -27,7 +27,7 @@ _UNPINNED: Final = Count.UNPINNED
 
 
 @c_struct
-class BackendTurns:
+class PreparedPicks:
     """The next backends of one pool or split, for one listener.
 
     Attributes:
@@ -76,11 +76,11 @@ class BackendTurns:
             self._choose(target.draw(self._count), now, table_now, secure, url)
             target.put_back(self._count - len(self.prepared))
         else:
-            target.chooser.balancer.take_back_turns()
+            target.chooser.balancer.take_back_picks()
             self._choose([target] * self._count, now, table_now, secure, url)
         self.until, self.secure = now + PREPARED_S, secure
         for balancer in self._balancers.values():
-            balancer.lent_turns = self.put_back
+            balancer.undo_picks = self.put_back
 
     def _choose(
         self, pools: list[Pool], now: float, table_now: float, secure: bool, url: bytes
