@@ -343,7 +343,10 @@ class Capacity:
         if not (self.redispatchable and backend.accepts_new and self._has_room()):
             return False
         backup, before = backend.precedence[0], backend.connections
-        first = next((turn for turn in self.redispatchable if turn.backup >= backup), None)
+        first = next(
+            (queue_entry for queue_entry in self.redispatchable if queue_entry.backup >= backup),
+            None,
+        )
         if first is not None:
             first.end(ELSEWHERE)
         # Go on only if the request has taken a place here; otherwise it calls `wake_next` later.
@@ -390,14 +393,16 @@ class Capacity:
             self._check_later()
             self._is_contending = True
             self.wake_next()
-            self._reactor.in_turns([turn for turn in self.waiting if turn.until <= now], _time_out)
+            self._reactor.in_turns(
+                [queue_entry for queue_entry in self.waiting if queue_entry.until <= now], _time_out
+            )
 
     def _allow_for_lag(self, now: float) -> None:
         """Extend all waits by this process's own lag, in which it could admit no request."""
         lag_s = now - self._check_at
         if lag_s > LATE_S:
-            for turn in self.waiting:
-                turn.until = min(turn.until + lag_s, now + self.wait_s)
+            for queue_entry in self.waiting:
+                queue_entry.until = min(queue_entry.until + lag_s, now + self.wait_s)
 
     def abort(self) -> None:
         """Leave the queue to the next check, after an internal error."""
@@ -420,25 +425,25 @@ class Capacity:
             return True
         ended = trio.Event()
 
-        def wake(turn: QueuedRequest) -> None:
-            if turn.result is ROOM:
-                turn.hold_place()
+        def wake(queue_entry: QueuedRequest) -> None:
+            if queue_entry.result is ROOM:
+                queue_entry.hold_place()
             ended.set()
 
         self._reactor.catch_up()
-        turn = self.join(wake, None, may_redispatch)
-        if turn is None:
+        queue_entry = self.join(wake, None, may_redispatch)
+        if queue_entry is None:
             raise self.refusal(has_waited=False)
         try:
             await ended.wait()
         finally:
-            turn.leave()
+            queue_entry.leave()
             self.wake_next()
-        if turn.result is TOO_LATE:
+        if queue_entry.result is TOO_LATE:
             raise self.refusal(has_waited=True)
-        return turn.result is ROOM
+        return queue_entry.result is ROOM
 
 
-def _time_out(turn: QueuedRequest) -> None:
-    if turn in turn.capacity.waiting:
-        turn.end(TOO_LATE)
+def _time_out(queue_entry: QueuedRequest) -> None:
+    if queue_entry in queue_entry.capacity.waiting:
+        queue_entry.end(TOO_LATE)

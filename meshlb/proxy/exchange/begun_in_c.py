@@ -5,7 +5,7 @@ part from that, and calls `resume`, which puts its `Exchange` into the matching 
 
     the request                                  `upstream`   continues in phase
     waits for the cluster's pin (`claim`)        None         5, pin
-    waits in the queue of its backend (`turn`)   None         6, connection
+    waits for its backend (`queue_entry`)        None         6, connection
     has a connection, but nothing is sent yet    set          7, response, by being sent
     has been sent, at least in part              set          7, response
 """
@@ -44,7 +44,7 @@ class BegunExchange(NamedTuple):
     unsent: bytes
     """The bytes still to be sent to the backend or, once the response has begun, to the client."""
     upstream: Upstream | None
-    """None if the request waits for a `turn` or a `claim`."""
+    """None if the request waits for a `queue_entry` or a `claim`."""
     session: KnownSession
     """The session by which the request was routed."""
     asked_at: float
@@ -57,7 +57,7 @@ class BegunExchange(NamedTuple):
     """The body so far, if the request is not sent or may still be refused; see `Retries.keep`."""
     is_sent: bool
     """Whether a backend has taken a part of the request."""
-    turn: QueuedRequest | None
+    queue_entry: QueuedRequest | None
     """The request's place in the queue of its backend; the wait may have just ended."""
     route: Route
     request_id: bytes
@@ -112,7 +112,7 @@ def resume(exchange: Exchange, request: RequestHead, begun: BegunExchange) -> No
     if upstream is None or not begun.is_sent:
         wait = Wait.QUEUE if upstream is None else Wait.CONNECTION
         waits.change_to(wait, state.forwarded_at)
-        ConnectionSearch(exchange).resume(request, upstream, begun.turn)
+        ConnectionSearch(exchange).resume(request, upstream, begun.queue_entry)
         return
 
     state.enter(AWAITING_RESPONSE)

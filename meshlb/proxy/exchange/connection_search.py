@@ -108,10 +108,10 @@ class ConnectionSearch:
             self._exchange.leave_pool(self._state.dispatch_for(decision), request)
         elif backend is None or self._exchange.kept is not None or not backend.is_full:
             self._connect(decision, request, None)
-        elif turn := self._state.connector.join_queue(
+        elif queue_entry := self._state.connector.join_queue(
             backend, decision, self._after_queue, self._exchange
         ):
-            self._state.turn = turn
+            self._state.queue_entry = queue_entry
             self._state.enter(AWAITING_CONNECTION)
             self._state.wait_for(Wait.QUEUE)
         else:
@@ -122,7 +122,7 @@ class ConnectionSearch:
             self._exchange.leave_pool(dispatch, request)
 
     def resume(
-        self, request: RequestHead, upstream: Upstream | None, turn: QueuedRequest | None
+        self, request: RequestHead, upstream: Upstream | None, queue_entry: QueuedRequest | None
     ) -> None:
         """Continue a wait of the fast path: for `upstream` to connect, or else in the queue."""
         if self._exchange.connection.uploading:
@@ -130,48 +130,53 @@ class ConnectionSearch:
         if upstream is not None:
             self._exchange.await_response(upstream, request)
             return
-        assert turn is not None
-        turn.on_end, turn.owner, self._state.turn = self._after_queue, self._exchange, turn
+        assert queue_entry is not None
+        queue_entry.on_end, queue_entry.owner, self._state.queue_entry = (
+            self._after_queue,
+            self._exchange,
+            queue_entry,
+        )
         self._state.enter(AWAITING_CONNECTION)
         self._state.wait_for(Wait.QUEUE)
-        if turn.result is not None:
-            self._after_queue(turn)
+        if queue_entry.result is not None:
+            self._after_queue(queue_entry)
 
-    def _after_queue(self, turn: QueuedRequest) -> None:
+    def _after_queue(self, queue_entry: QueuedRequest) -> None:
         """Continue with a request that has left the queue of its backend."""
-        state, self._state.turn = self._state, None
+        state, self._state.queue_entry = self._state, None
         decision, request = state.decision, state.request
         assert decision is not None
         assert request is not None
         if self._context.reactor.now >= self._state.timeout_at():
-            turn.capacity.wake_next()
+            queue_entry.capacity.wake_next()
             self._refuse_as_late(Reason.QUEUE_TIMEOUT)
             return
-        if turn.result is ELSEWHERE:
+        if queue_entry.result is ELSEWHERE:
             state.decision = decision = copy(decision)  # Known sessions may share it.
         dispatch = state.dispatch_for(decision)
         if dispatch.has_pool and dispatch.recheck(decision.backend, self._context.table_now):
-            if turn.result is ELSEWHERE:
+            if queue_entry.result is ELSEWHERE:
                 dispatch.turned_away()
-            elif turn.result is not ROOM:
-                dispatch.fail(turn.capacity.refusal(has_waited=True))
+            elif queue_entry.result is not ROOM:
+                dispatch.fail(queue_entry.capacity.refusal(has_waited=True))
         if not dispatch.has_pool:
-            turn.capacity.wake_next()
+            queue_entry.capacity.wake_next()
             self._exchange.leave_pool(dispatch, request)
-        elif turn.result is ROOM:
-            self._connect(decision, request, turn)
+        elif queue_entry.result is ROOM:
+            self._connect(decision, request, queue_entry)
         elif decision.backend is None or decision.backend.is_full:
-            self.connect_in_task(fresh=bool(request.upgrade), turn=turn)  # It limits moves.
+            # It limits moves.
+            self.connect_in_task(fresh=bool(request.upgrade), queue_entry=queue_entry)
         else:
-            turn.capacity.wake_next()
+            queue_entry.capacity.wake_next()
             self._connect(decision, request, None)
 
     def _connect(
-        self, decision: Decision[Backend], request: RequestHead, turn: QueuedRequest | None
+        self, decision: Decision[Backend], request: RequestHead, queue_entry: QueuedRequest | None
     ) -> None:
         """Find a connection that is open or opens soon; otherwise let a task find one.
 
-        `turn` is the request's entry in the backend's queue, if it has had to wait there.
+        `queue_entry` is the request's entry in the backend's queue, if it has had to wait there.
         """
         backend, upstream, needs_task = decision.backend, None, False
         if backend is not None and backend.endpoints:
@@ -194,7 +199,7 @@ class ConnectionSearch:
             elif upstream is None and not needs_task:
                 upstream = _take(self._exchange, backend, request)
         if upstream is None:
-            self.connect_in_task(fresh=bool(request.upgrade), turn=turn)
+            self.connect_in_task(fresh=bool(request.upgrade), queue_entry=queue_entry)
         else:
             self._exchange.await_response(upstream, request)
 
@@ -224,32 +229,32 @@ class ConnectionSearch:
         *,
         fresh: bool,
         waited_s: float = 0.0,
-        turn: QueuedRequest | None = None,
+        queue_entry: QueuedRequest | None = None,
         delay_s: float = 0.0,
     ) -> None:
         """Obtain a backend connection, for as long as the route's `timeout` allows.
 
         Args:
             fresh: use a new connection.
-            waited_s, turn: see `Connector.obtain`.
+            waited_s, queue_entry: see `Connector.obtain`.
             delay_s: wait this long first.
         """
         state, ends_at = self._state, self._state.timeout_at()
         decision = state.decision = copy(state.decision)  # Known sessions may share it.
-        if turn is not None and turn.result is ROOM:
-            turn.hold_place()
+        if queue_entry is not None and queue_entry.result is ROOM:
+            queue_entry.hold_place()
 
         async def obtain() -> None:
-            if turn is not None:
-                turn.capacity.wake_next()
+            if queue_entry is not None:
+                queue_entry.capacity.wake_next()
             try:
                 with trio.move_on_at(ends_at) as scope:
                     if delay_s:
                         await trio.sleep(delay_s)
-                    await self._obtain(fresh=fresh, waited_s=waited_s, turn=turn)
+                    await self._obtain(fresh=fresh, waited_s=waited_s, queue_entry=queue_entry)
             finally:
-                if turn is not None:
-                    turn.leave()
+                if queue_entry is not None:
+                    queue_entry.leave()
             if scope.cancelled_caught and state.decision is decision and not self._exchange.closed:
                 self._refuse_as_late(Reason.CONNECT_TIMEOUT)
 
@@ -260,7 +265,9 @@ class ConnectionSearch:
         reporting.log_failure(self._state, UpstreamError(504, reason, outcome=outcome))
         self._exchange.refuse(504)
 
-    async def _obtain(self, *, fresh: bool, waited_s: float, turn: QueuedRequest | None) -> None:
+    async def _obtain(
+        self, *, fresh: bool, waited_s: float, queue_entry: QueuedRequest | None
+    ) -> None:
         if not await self._exchange.may_connect():
             return
         state, connection = self._state, self._exchange.connection
@@ -275,7 +282,7 @@ class ConnectionSearch:
             upgrades=bool(request.upgrade),
             address_pair=state.connector.address_pair_of(connection.fd, connection.address_pair),
             waited_s=waited_s,
-            turn=turn,
+            queue_entry=queue_entry,
             on_failed=partial(reporting.count_unreachable, state),
             waits=state.waits,
             host=state.backend_host(request) if state.connector.names_hosts else "",

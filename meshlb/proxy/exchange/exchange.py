@@ -298,7 +298,7 @@ class Exchange(ResponseReceiver):
     def give_back(self) -> bool:
         """Drop a waiting request if a new process can start it over; return whether it can."""
         state = self.state
-        is_waiting = self._scope is not None or state.turn is not None
+        is_waiting = self._scope is not None or state.queue_entry is not None
         decision = state.decision
         if decision is None or decision.proposal or not is_waiting or state.received_bytes:
             return False  # The cluster is deciding, or a part of the body has been read.
@@ -821,9 +821,9 @@ class Exchange(ResponseReceiver):
         """Cancel the request's task or connection attempt, and leave the queue of its backend."""
         if self._scope is not None:
             self._scope.cancel()
-        if self.state.turn is not None:
-            self.state.turn.leave()
-            self.state.turn = None
+        if self.state.queue_entry is not None:
+            self.state.queue_entry.leave()
+            self.state.queue_entry = None
 
     # In any phase: the request ends early
 

@@ -139,7 +139,7 @@ class RequestState:
         decision: the choice of a backend; None: this node answers itself.
         connector: the connector of the pool for which `decision` is made.
         pinned_to: the backend that the session had when the request arrived; empty: it had none.
-        turn: the request's entry in the queue of a backend, while it waits there.
+        queue_entry: the request's entry in the queue of a backend, while it waits there.
         dispatch: leads the request to a backend; None until it has waited, or met a failure.
         retries: the data for sending the request again; None until there is some.
         tried: the backends that the request has left without a usable response, in order.
@@ -181,6 +181,7 @@ class RequestState:
         "peer",
         "phase",
         "pinned_to",
+        "queue_entry",
         "received_at",
         "received_bytes",
         "request",
@@ -190,7 +191,6 @@ class RequestState:
         "status",
         "trace",
         "tried",
-        "turn",
         "waits",
     )
 
@@ -205,7 +205,7 @@ class RequestState:
         self.context = context
         self._secure = secure
         self.answered_at = self.forwarded_at = context.reactor.now
-        self.turn: QueuedRequest | None = None
+        self.queue_entry: QueuedRequest | None = None
         self.phase = IDLE
         self.retries: Retries | None = None
         self.buffered: BufferedRequest | None = None

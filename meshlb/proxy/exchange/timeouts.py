@@ -222,7 +222,7 @@ def _kept_waiting_s(exchange: TimedExchange, now: float) -> float:
 def _reason_to_give_up(exchange: TimedExchange) -> Reason:
     """Return what has kept a client waiting until it left."""
     phase = exchange.state.phase
-    if exchange.state.turn is not None:
+    if exchange.state.queue_entry is not None:
         return Reason.QUEUE_TIMEOUT
     if phase is AWAITING_CONNECTION or (
         exchange.upstream is not None and exchange.upstream.connect_s

@@ -19,7 +19,7 @@ send_held_request(FastPath *self, Exchange *exchange, PyObject *session)
 {
     Py_SETREF(exchange->session, Py_NewRef(session));
     if (has_room(self, GET(backend, configured_backend, PyTuple_GET_ITEM(session, BACKEND))))
-        return take_turn(self, exchange);
+        return send_waiting_request(self, exchange);
     return PyErr_Occurred() ? -1 : 0;
 }
 

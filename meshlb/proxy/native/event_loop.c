@@ -81,7 +81,7 @@ FastPath_traverse(FastPath *self, visitproc visit, void *arg)
     for (size_t fd = 0; fd < self->room; fd++) {
         for (Exchange *exchange = self->exchanges[fd];
              exchange != NULL && (size_t)exchange->client_fd == fd; exchange = exchange->next) {
-            Py_VISIT(exchange->waiting.turn);
+            Py_VISIT(exchange->waiting.queue_entry);
             Py_VISIT(exchange->context);
             Py_VISIT(exchange->connection);
             Py_VISIT(exchange->upstream);
@@ -388,14 +388,17 @@ FastPath_leave(FastPath *self, PyObject *number)
     Py_RETURN_NONE;
 }
 
-/* Continues with the exchange whose `turn` has ended; this is its `QueuedRequest.on_end`. */
+/* Continues with the exchange whose `queue_entry` has ended; this is its `QueuedRequest.on_end`. */
 static PyObject *
-FastPath_after_queue(FastPath *self, PyObject *turn)
+FastPath_after_queue(FastPath *self, PyObject *queue_entry)
 {
-    Exchange *exchange = find_queued(self, turn);
+    Exchange *exchange = find_queued(self, queue_entry);
     if (exchange == NULL)
-        return PyErr_Format(PyExc_ValueError, "expected the turn of an exchange, found %R", turn);
-    int done = AS(QueuedRequest, turn)->result == ROOM_OBJECT ? take_turn(self, exchange) : 0;
+        return PyErr_Format(PyExc_ValueError, "expected the turn of an exchange, found %R",
+                            queue_entry);
+    int done = AS(QueuedRequest, queue_entry)->result == ROOM_OBJECT
+                   ? send_waiting_request(self, exchange)
+                   : 0;
     if (done < 0 || (!done && resume_python(self, exchange) < 0) || send_all_frames(self) < 0)
         return NULL;
     Py_RETURN_NONE;

@@ -189,7 +189,7 @@ release_exchange(FastPath *self, Exchange *exchange)
     Py_CLEAR(exchange->claim);
     Py_CLEAR(exchange->backend.kept_body);
     Py_CLEAR(exchange->backend.last_piece);
-    Py_CLEAR(exchange->waiting.turn);
+    Py_CLEAR(exchange->waiting.queue_entry);
     Py_CLEAR(exchange->compressor);
     if (is_stalled(exchange))
         forget_stall(self, exchange);
@@ -268,7 +268,7 @@ describe_exchange(const Exchange *exchange, Span unsent)
                      (Py_ssize_t)exchange->rest.left_bytes, unsent.at, (Py_ssize_t)unsent.size,
                      or_none(exchange->upstream), exchange->session, exchange->asked_at,
                      exchange->batch, begun, kept_body_of(exchange), boolean(is_sent(exchange)),
-                     or_none(exchange->waiting.turn), facts->route, facts->request_id,
+                     or_none(exchange->waiting.queue_entry), facts->route, facts->request_id,
                      (Py_ssize_t)facts->request_id_bytes, user_of(facts).at,
                      (Py_ssize_t)user_of(facts).size, exchange->queue_s, exchange->connect_s,
                      facts->trace.own, (Py_ssize_t)facts->trace.own_bytes, or_none(exchange->claim),

@@ -32,8 +32,8 @@ typedef struct {
 /* A request that waits for room at its backend, or for its connection. */
 typedef struct {
     Span held; /* What the backend is to get, with the body last; `at` is NULL once it is sent. */
-    PyObject *turn;    /* The `QueuedRequest` while it waits for room, and has no `upstream`. */
-    int is_repeatable; /* As in its `Request`. */
+    PyObject *queue_entry; /* The `QueuedRequest` while it waits for room, and has no `upstream`. */
+    int is_repeatable;     /* As in its `Request`. */
 } Waiting;
 
 /* The bytes that a slow client or backend has yet to take; see `back_pressure.h`. */

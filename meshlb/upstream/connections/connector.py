@@ -449,7 +449,7 @@ class Connector:
         upgrades: bool = False,
         address_pair: AddressPair | None = None,
         waited_s: float = 0.0,
-        turn: QueuedRequest | None = None,
+        queue_entry: QueuedRequest | None = None,
         on_failed: Callable[[Backend], None] = lambda _: None,
         waits: Waits | None = None,
         host: str = "",
@@ -462,7 +462,8 @@ class Connector:
             upgrades: whether the request asks for another protocol, so that it has to use HTTP/1.1.
             address_pair: the addresses of the client's connection; see `address_pair_of`.
             waited_s: how long the request has already waited for the backend, see `take`.
-            turn: holds the slot under `max_connections` for which the request has already queued.
+            queue_entry: holds the slot under `max_connections` for which the request has already
+                queued.
             on_failed: called with each backend that could not be reached.
             waits: records how long the request waits, and for what.
             host: the server name, if the connector `names_hosts`; empty: that of the pool.
@@ -471,7 +472,7 @@ class Connector:
             None if the client has left the pool; `dispatch.step` then says what follows.
         """
         waits = waits or Waits()
-        needs = _Requirements(fresh, client, upgrades, address_pair, turn, waits, host)
+        needs = _Requirements(fresh, client, upgrades, address_pair, queue_entry, waits, host)
         # The first attempt got half of the time-out. Any longer wait was this node's own delay.
         timeout_s = max(self._connect_timeout_s - waited_s, self._connect_timeout_s / 2)
         try:

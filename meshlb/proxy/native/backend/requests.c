@@ -125,14 +125,14 @@ join_queue(FastPath *self, const Client *client, PyObject *session, Outgoing *ou
         recycle_exchange(self, reserved);
         return 0;
     }
-    waiting.turn =
+    waiting.queue_entry =
         call_method(PyTuple_GET_ITEM(session, CONNECTOR), "join_queue", "OONO",
                     PyTuple_GET_ITEM(session, BACKEND), PyTuple_GET_ITEM(session, DECISION),
                     get_attribute((PyObject *)self, "_after_queue"), connection);
-    if (waiting.turn == NULL || waiting.turn == Py_None) {
+    if (waiting.queue_entry == NULL || waiting.queue_entry == Py_None) {
         PyMem_Free((void *)waiting.held.at);
         recycle_exchange(self, reserved);
-        return succeeded(waiting.turn);
+        return succeeded(waiting.queue_entry);
     }
     begin_request(self, reserved, client, session, outgoing)->waiting = waiting;
     outgoing->unsent.size = 0;
@@ -154,20 +154,21 @@ hold_request(FastPath *self, const Client *client, PyObject *session, Outgoing *
 }
 
 Exchange *
-find_queued(FastPath *self, PyObject *turn)
+find_queued(FastPath *self, PyObject *queue_entry)
 {
-    PyObject *owner =
-        (PyObject *)Py_TYPE(turn) == QueuedRequest_class ? AS(QueuedRequest, turn)->owner : Py_None;
+    PyObject *owner = (PyObject *)Py_TYPE(queue_entry) == QueuedRequest_class
+                          ? AS(QueuedRequest, queue_entry)->owner
+                          : Py_None;
     if (!PyObject_TypeCheck(owner, (PyTypeObject *)stream_class))
         return NULL;
     Exchange *exchange = exchange_at(self, INTEGER(stream, fd, owner));
-    while (exchange != NULL && exchange->waiting.turn != turn)
+    while (exchange != NULL && exchange->waiting.queue_entry != queue_entry)
         exchange = exchange->next;
     return exchange;
 }
 
 int
-take_turn(FastPath *self, Exchange *exchange)
+send_waiting_request(FastPath *self, Exchange *exchange)
 {
     assert(!is_sent(exchange) && exchange->upstream == NULL);
     PyObject *connection = exchange->connection;
@@ -197,7 +198,7 @@ take_turn(FastPath *self, Exchange *exchange)
     if (done > 0 && outgoing.unsent.size && resume_python_with(self, exchange, outgoing.unsent) < 0)
         done = -1;
     PyMem_Free((void *)waiting.held.at);
-    Py_XDECREF(waiting.turn);
+    Py_XDECREF(waiting.queue_entry);
     return done;
 }
 

@@ -15,11 +15,11 @@
  * takes nothing, Python finds out itself why. */
 int take_writable(FastPath *self, Exchange *exchange, uint32_t mask);
 
-/* Returns the exchange that waits with `turn`; NULL if there is none. */
-Exchange *find_queued(FastPath *self, PyObject *turn);
+/* Returns the exchange that waits with `queue_entry`; NULL if there is none. */
+Exchange *find_queued(FastPath *self, PyObject *queue_entry);
 
 /* Sends the request of `exchange`, for which its backend has room now. */
-int take_turn(FastPath *self, Exchange *exchange);
+int send_waiting_request(FastPath *self, Exchange *exchange);
 
 /* Sends a request to the backend of `session`, or lets it wait for that backend. */
 int send_to_backend(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing);
@@ -28,5 +28,6 @@ int send_to_backend(FastPath *self, const Client *client, PyObject *session, Out
  * exception. */
 int forward_body(FastPath *self, Exchange *exchange, Span piece);
 
-/* Begins an exchange that keeps its request until `take_turn`; NULL: there is no memory. */
+/* Begins an exchange that keeps its request until `send_waiting_request`; NULL: there is no memory.
+ */
 Exchange *hold_request(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing);
