@@ -163,7 +163,7 @@ def _serve(
     os.write(descriptor, text.encode())
     file = ConfigFile(path_of(descriptor))
     settings = file.load()
-    file.came_into_force()
+    file.mark_applied()
     _check_port(listen_at)
     survives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN  # nohup(1) has set that.
 

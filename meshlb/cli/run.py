@@ -55,7 +55,7 @@ def run(config: Path, log_level: str, log_format: str) -> None:
     file.recover()
     try:
         settings = file.load()
-        file.came_into_force()
+        file.mark_applied()
     except ConfigError as error:
         from meshlb.node.upgrade.upgrading import report_failed_start
 

@@ -95,7 +95,7 @@ class ConfigFile:
         self._read, self._tables_read, self._texts_read = digest, tables, texts
         return settings
 
-    def came_into_force(self) -> None:
+    def mark_applied(self) -> None:
         """Record that the node now uses the settings that were loaded last."""
         self.digest, self.tables, self.texts = self._read, self._tables_read, self._texts_read
 

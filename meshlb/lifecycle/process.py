@@ -234,7 +234,7 @@ def _latest(settings: Settings, config: ConfigFile, state: NodeState) -> Setting
             f"the configuration has changed during the upgrade ({'; '.join(faults)});"
             " check it, and upgrade again"
         )
-    config.came_into_force()
+    config.mark_applied()
     return latest
 
 

@@ -420,7 +420,7 @@ class Node:
         if self.pushing is not None:
             self.pushing.common.file_changed()
         else:
-            self.parts.config.came_into_force()
+            self.parts.config.mark_applied()
 
     def _update_environment(self, settings: Settings) -> None:
         self.mesh.disk.submit("environment", lambda: follow_admin(self.parts.config.path, settings))

@@ -390,7 +390,7 @@ class CommonFile:
     def file_changed(self) -> None:
         """Report that the node has switched to another file, or has reloaded the same one."""
         self._update_unverified()
-        self.file.came_into_force()
+        self.file.mark_applied()
         self.compare_tables()
         self._faults = ()
         self._broadcast_running()

@@ -24,12 +24,12 @@ def file(tmp_path: Path) -> ConfigFile:
 
 def test_the_digest_changes_only_when_a_configuration_is_applied(file: ConfigFile) -> None:
     file.load()
-    file.came_into_force()
+    file.mark_applied()
     assert file.digest == file.digest_now() == digest_of(MINIMAL.encode())
     other = MINIMAL.replace("s1", "s2").encode()
     assert file.load(other).pools
     assert file.digest == digest_of(MINIMAL.encode())
-    file.came_into_force()
+    file.mark_applied()
     assert file.digest == digest_of(other) != file.digest_now()
 
 
@@ -141,7 +141,7 @@ def test_the_spare_copy_stays_while_the_file_is_torn(
             raise OSError(errno.EIO, "the disk fails")
 
     file.load()
-    file.came_into_force()
+    file.mark_applied()
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", fail)
         with pytest.raises(OSError, match="the disk fails"):

@@ -99,7 +99,7 @@ def tables_of(folder: Path, text: str) -> dict[str, bytes]:
     file = ConfigFile(folder / "node.toml")
     file.load(text.encode())
     assert file.tables == {}, "the file is not in force yet"
-    file.came_into_force()
+    file.mark_applied()
     return file.tables
 
 

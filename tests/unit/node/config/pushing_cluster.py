@@ -45,7 +45,7 @@ class Member:
         self.name, self.cluster = name, cluster
         self.file = ConfigFile(folder / "node.toml")
         self.settings = self.file.load()
-        self.file.came_into_force()
+        self.file.mark_applied()
         self.is_cut_off = self.is_deaf = False
         self.credentials = SimpleNamespace(admin_token="first")
         self.keys, self.disk = keys, DiskQueue()
