@@ -16,7 +16,7 @@ import trio
 
 from meshlb.config.schema import BackendSettings, ListenerSettings, PoolSettings
 from meshlb.core.access.destinations import AllowList
-from meshlb.core.access.forward_access import Clearance
+from meshlb.core.access.forward_access import AllowedAddresses
 from meshlb.core.affinity.address_pins import FORWARD
 from meshlb.core.affinity.decision import Decision
 from meshlb.errors import DownstreamError, UpstreamError
@@ -76,7 +76,7 @@ class HostHop:
     def __init__(
         self,
         address: Address,
-        role: Clearance | Parent,
+        role: AllowedAddresses | Parent,
         context: PoolContext,
         timeout_s: float,
         claims: ClaimLimit,
@@ -172,7 +172,7 @@ class Hops:
         self.claims = ClaimLimit(settings.name)
         self._direct = AllowList(settings.direct)
         self._parents = [Parent(each, settings.name) for each in parents_of(settings)]
-        self._known: OrderedDict[tuple[Address, Clearance], HostHop] = OrderedDict()
+        self._known: OrderedDict[tuple[Address, AllowedAddresses], HostHop] = OrderedDict()
         self._parent_hops: dict[tuple[Parent, bool, float], HostHop] = {}
 
     def parents_for(self, destination: Address) -> list[Parent]:
@@ -181,7 +181,9 @@ class Hops:
             return []
         return [each for each in self._parents if each.serves(destination)]
 
-    def find(self, destination: Address, allowed: Clearance, *, is_tunnel: bool) -> list[Hop]:
+    def find(
+        self, destination: Address, allowed: AllowedAddresses, *, is_tunnel: bool
+    ) -> list[Hop]:
         """Return the next hops on the way to `destination`, in the order in which to try them.
 
         Args:
@@ -210,7 +212,7 @@ class Hops:
         secret = self._context.key_secret
         return [client_key(secret, client, user, destination, each) for each in hosts]
 
-    def allow(self, destination: Address, allowed: Clearance, ip: str) -> bool:
+    def allow(self, destination: Address, allowed: AllowedAddresses, ip: str) -> bool:
         """Return whether clients may keep a tunnel to `destination`, which is connected to `ip`."""
         is_checked = bool(ip) and not self.parents_for(destination)
         return not is_checked or allowed.takes_address(ip_address(ip), destination.port)

@@ -1,10 +1,10 @@
 """Decides which client of a forward proxy may reach which destination: the `access` rules.
 
 The first rule that matches decides. A rule may depend on the address to which a name resolves, and
-a refused name must not even be looked up. So there are two steps: `clearance_of` checks all that
-the request says, and the resulting `Clearance` checks the addresses. Clients with equal clearances
-may share connections to a destination. For example, a rule that denies `10.0.0.0/8:*` can judge
-`db.example:443` only in the second step.
+a refused name must not even be looked up. So there are two steps: `allowed_addresses_of` checks all
+that the request says, and the resulting `AllowedAddresses` checks the addresses. Clients with equal
+results may share connections to a destination. For example, a rule that denies `10.0.0.0/8:*` can
+judge `db.example:443` only in the second step.
 """
 
 from collections.abc import Iterable, Sequence
@@ -146,7 +146,7 @@ class AccessRule:
 
 
 @dataclass(frozen=True, slots=True)
-class Clearance:
+class AllowedAddresses:
     """The addresses of its destination that one request may be sent to."""
 
     rules: tuple[AddressRule, ...]
@@ -178,7 +178,7 @@ class Clearance:
         )
 
 
-def clearance_of(rules: Iterable[AccessRule], asked: AccessRequest) -> Clearance:
+def allowed_addresses_of(rules: Iterable[AccessRule], asked: AccessRequest) -> AllowedAddresses:
     """Return the addresses to which the request may be sent.
 
     Raises:
@@ -194,4 +194,4 @@ def clearance_of(rules: Iterable[AccessRule], asked: AccessRequest) -> Clearance
         left.append(found)
     if all(each.allowed is None for each in left):
         raise DownstreamError(403, f"`{asked.destination}` {reason}")
-    return Clearance(tuple(left))
+    return AllowedAddresses(tuple(left))

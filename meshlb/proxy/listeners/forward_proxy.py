@@ -23,7 +23,7 @@ from typing import Final
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.access.destinations import destination_of
-from meshlb.core.access.forward_access import Clearance
+from meshlb.core.access.forward_access import AllowedAddresses
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.protocols.http.connect_repair import with_crlf
 from meshlb.core.protocols.http.request import RequestHead
@@ -160,13 +160,13 @@ class ForwardedRequest(RequestState):
     """A client's request to a forward proxy.
 
     Attributes:
-        clearance: where the request may be sent; None: it has not been allowed.
+        allowed_addresses: where the request may be sent; None: it has not been allowed.
         login_proof, reusable_line: see `RequestState`.
         parent: the parent proxy that has the request; None: it goes to its destination.
         user: the name of the authenticated user.
     """
 
-    __slots__ = ("clearance", "login_proof", "parent", "reusable_line", "user")
+    __slots__ = ("allowed_addresses", "login_proof", "parent", "reusable_line", "user")
 
     login_proof: Proof
 
@@ -177,7 +177,7 @@ class ForwardedRequest(RequestState):
         self.reusable_line = None
         self.login_proof = ()
         self.parent: Parent | None = None
-        self.clearance: Clearance | None = None
+        self.allowed_addresses: AllowedAddresses | None = None
 
     def find_route(self, request: RequestHead) -> Route:
         """Return the route to the hop that has been chosen for `request`, if any."""
@@ -328,7 +328,11 @@ class ForwardExchange(Exchange):
             self._go(request, destination, allowed)
 
     async def _check_addresses(
-        self, request: RequestHead, destination: Address, allowed: Clearance, routes: ForwardRoutes
+        self,
+        request: RequestHead,
+        destination: Address,
+        allowed: AllowedAddresses,
+        routes: ForwardRoutes,
     ) -> None:
         """Apply the rules about addresses. After a reload meanwhile, begin again at the login."""
         is_direct = not routes.hops.parents_for(destination)
@@ -347,11 +351,11 @@ class ForwardExchange(Exchange):
         else:
             self.refuse(503)
 
-    def _go(self, request: RequestHead, destination: Address, allowed: Clearance) -> None:
+    def _go(self, request: RequestHead, destination: Address, allowed: AllowedAddresses) -> None:
         """Find a connection for a request that is allowed."""
-        if self.state.clearance is None and not self._is_within_limit("user"):
+        if self.state.allowed_addresses is None and not self._is_within_limit("user"):
             return
-        self.state.clearance, self._routed_by, self._silent = allowed, self._routes, ()
+        self.state.allowed_addresses, self._routed_by, self._silent = allowed, self._routes, ()
         is_tunnel = request.method == CONNECT
         self._hops = self._routes.hops.find(destination, allowed, is_tunnel=is_tunnel)
         for hop in self._hops[1:]:

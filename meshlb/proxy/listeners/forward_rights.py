@@ -16,8 +16,8 @@ from meshlb.core.access.forward_access import (
     AccessCondition,
     AccessRequest,
     AccessRule,
-    Clearance,
-    clearance_of,
+    AllowedAddresses,
+    allowed_addresses_of,
 )
 from meshlb.core.access.networks import Networks
 from meshlb.core.expressions import expression_of
@@ -43,14 +43,14 @@ class ForwardRights:
         login = [AccessCondition(users=frozenset([ANY]))] if has_users else []
         self._rules = [_rule_of(each, login) for each in settings.access]
         self._rules.append(AccessRule(AllowList(settings.allow), login))
-        self._tunnels: Memo[Clearance] = Memo()
+        self._tunnels: Memo[AllowedAddresses] = Memo()
         """A cache of allowed CONNECTs, keyed by destination, user and, if it matters, client."""
         self._reads_client = bool(settings.access)
         self.needs_login = has_users and not any(each.anonymous for each in settings.access)
 
     def clear(
         self, request: RequestHead, destination: Address, client: bytes, user: str
-    ) -> Clearance:
+    ) -> AllowedAddresses:
         """Return where `request` may be sent; raise `DownstreamError` if it is refused."""
         if request.method != b"CONNECT":
             return self._apply_rules(request, destination, client, user)
@@ -62,11 +62,13 @@ class ForwardRights:
 
     def _apply_rules(
         self, request: RequestHead, destination: Address, client: bytes, user: str
-    ) -> Clearance:
+    ) -> AllowedAddresses:
         address = parse_address(client) if self._reads_client else None
         path = b"" if request.method == b"CONNECT" else request.target
         method = request.method.upper().decode("latin-1")  # Some servers ignore its case.
-        return clearance_of(self._rules, AccessRequest(address, user, method, destination, path))
+        return allowed_addresses_of(
+            self._rules, AccessRequest(address, user, method, destination, path)
+        )
 
 
 def _rule_of(settings: AccessSettings, login: Sequence[AccessCondition]) -> AccessRule:
@@ -94,7 +96,9 @@ def _condition_of(settings: AccessConditions, to: Sequence[AllowedDestination]) 
     )
 
 
-async def check_addresses(clearance: Clearance, destination: Address, *, is_direct: bool) -> None:
+async def check_addresses(
+    allowed_addresses: AllowedAddresses, destination: Address, *, is_direct: bool
+) -> None:
     """Look up a destination, and apply the rules about addresses to its name as a whole.
 
     Raises:
@@ -107,7 +111,7 @@ async def check_addresses(clearance: Clearance, destination: Address, *, is_dire
         if is_direct:  # The hop checks each address, and may still know the client's.
             return
         raise
-    if not clearance.takes_name(addresses, destination.port):
+    if not allowed_addresses.takes_name(addresses, destination.port):
         raise DownstreamError(403, f"`access` does not allow the addresses of `{destination}`")
 
 

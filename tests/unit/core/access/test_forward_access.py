@@ -9,7 +9,7 @@ from meshlb.core.access.forward_access import (
     AccessCondition,
     AccessRequest,
     AccessRule,
-    clearance_of,
+    allowed_addresses_of,
 )
 from meshlb.core.access.networks import Networks
 from meshlb.core.expressions import expression_of
@@ -22,7 +22,7 @@ ALLOW = AccessRule(AllowList([AllowedDestination.parse("*:400-443")], private=Tr
 
 def test_private_opens_neither_loopback_nor_link_local_nor_a_denied_network():
     denied = AccessCondition(to=AllowList([AllowedDestination.parse("10.1.0.0/16:*")]))
-    allowed = clearance_of([AccessRule(None, [denied]), ALLOW], ASKED)
+    allowed = allowed_addresses_of([AccessRule(None, [denied]), ALLOW], ASKED)
     addresses = "10.0.0.1", "10.1.0.1", "::ffff:10.1.0.1", "127.0.0.1", "fe80::1", "0.0.0.0"
     assert [ip for ip in addresses if allowed.takes_address(ip_address(ip), 443)] == ["10.0.0.1"]
 
@@ -30,7 +30,7 @@ def test_private_opens_neither_loopback_nor_link_local_nor_a_denied_network():
 def test_a_client_without_an_address_does_not_pass_a_rule_about_addresses():
     denied = AccessCondition(among=Networks(["10.0.0.0/8"]))
     with pytest.raises(DownstreamError, match="unknown"):
-        clearance_of([AccessRule(None, [denied]), ALLOW], ASKED)
+        allowed_addresses_of([AccessRule(None, [denied]), ALLOW], ASKED)
 
 
 def listed(*entries: str) -> AllowList:
@@ -71,5 +71,7 @@ def test_a_condition_passes_only_its_own_requests(tests, passing):
 
 def test_a_name_without_addresses_is_in_no_network():
     inside = [AccessCondition(to=listed("10.0.0.0/8:*"))]
-    assert clearance_of([AccessRule(None, inside), ALLOW], ASKED).takes_name([], 443)
-    assert not clearance_of([AccessRule(None, unless=inside), ALLOW], ASKED).takes_name([], 443)
+    assert allowed_addresses_of([AccessRule(None, inside), ALLOW], ASKED).takes_name([], 443)
+    assert not allowed_addresses_of([AccessRule(None, unless=inside), ALLOW], ASKED).takes_name(
+        [], 443
+    )
