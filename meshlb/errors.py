@@ -175,7 +175,7 @@ class UpstreamError(MeshlbError):
     """The backend is at fault; `status` is the HTTP status that the client gets.
 
     `code`: the HTTP/2 error code by which a backend has refused or cancelled the request; else 0.
-    `is_untouched`: whether the backend has said that it has not begun with the request.
+    `is_unprocessed`: whether the backend has said that it has not begun with the request.
     `may_be_restart`: whether nothing answers at the backend's address, as during a restart.
     `outcome`: what is counted for the client; the log's `Cause` follows from it. By default, status
     503 means that this node is overloaded, and any other that the response is invalid.
@@ -188,14 +188,14 @@ class UpstreamError(MeshlbError):
         reason: str,
         *,
         code: int = 0,
-        is_untouched: bool = False,
+        is_unprocessed: bool = False,
         may_be_restart: bool = False,
         outcome: Reason | None = None,
     ) -> None:
         super().__init__(reason)
         self.status = status
         self.code = code
-        self.is_untouched = is_untouched
+        self.is_unprocessed = is_unprocessed
         self.may_be_restart = may_be_restart
         self.outcome = outcome or (Reason.OVERLOADED if status == 503 else Reason.BAD_RESPONSE)
         self.took_s = 0.0

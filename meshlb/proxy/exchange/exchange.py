@@ -734,7 +734,7 @@ class Exchange(ResponseReceiver):
         will_retry = False
         if not self.closed and state.request is not None:
             state.retries = state.retries or Retries()
-            if not error.is_untouched:
+            if not error.is_unprocessed:
                 state.note_seen()
             if upload is not None:
                 # A backend without the whole body is taken not to have acted on the request.

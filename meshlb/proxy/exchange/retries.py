@@ -53,7 +53,7 @@ class Retries:
         unknown. Then the request has to be idempotent (RFC 9110 9.2.2); the last attempt then uses
         a new connection.
         """
-        if error.is_untouched:
+        if error.is_unprocessed:
             self.refusals += 1
             return self.refusals <= REFUSALS_MAX and received_bytes <= REPEATED_BYTES_MAX
         return unanswered and request.is_repeatable
@@ -64,4 +64,4 @@ class Retries:
         `is_cut_short`: the backend connection ended during the upload, without a response.
         """
         self.refusals += 1
-        return self.refusals <= REFUSALS_MAX and (error.is_untouched or is_cut_short)
+        return self.refusals <= REFUSALS_MAX and (error.is_unprocessed or is_cut_short)

@@ -449,7 +449,7 @@ class ForwardExchange(Exchange):
     ) -> None:
         """Ask the next parent if this one has not responded, and the request may be repeated."""
         parent, request = self.state.parent, self.state.request
-        was_stale = (unanswered and upstream.reused) or error.is_untouched
+        was_stale = (unanswered and upstream.reused) or error.is_unprocessed
         if parent and request and not (was_stale or upstream.answering or self.closed):
             if error.status == 504:
                 self._silent += (parent,)

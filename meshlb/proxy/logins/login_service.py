@@ -430,7 +430,7 @@ class AuthRequest(ResponseReceiver):
             return
         self._upstream = self.response = None
         self.error = error
-        self.may_ask_again = error.is_untouched or (unanswered and upstream.reused)
+        self.may_ask_again = error.is_unprocessed or (unanswered and upstream.reused)
         release(upstream, UNUSED if self.may_ask_again else FAILED, reusable=False)
         self.done.set()
 

@@ -455,7 +455,7 @@ class StreamChannel(StreamState):
         if not shared.takes_streams:
             reason = "the backend is closing the connection"
             self._end_early(
-                UpstreamError(502, reason, is_untouched=True, outcome=Reason.BACKEND_CLOSED)
+                UpstreamError(502, reason, is_unprocessed=True, outcome=Reason.BACKEND_CLOSED)
             )
             return
         if fields_bytes > fields_bytes_max:
@@ -536,7 +536,7 @@ class StreamChannel(StreamState):
             reason = "the backend refused the request (REFUSED_STREAM or GOAWAY)"
             self.fail(
                 UpstreamError(
-                    503, reason, code=code, is_untouched=True, outcome=Reason.BACKEND_CLOSED
+                    503, reason, code=code, is_unprocessed=True, outcome=Reason.BACKEND_CLOSED
                 )
             )
         else:
