@@ -108,8 +108,8 @@ class TlsProof(NamedTuple):
     server_name: bytes = b""
     """See `TlsClient.server_name`."""
 
-    def client_at(self, address: bytes) -> bytes:
-        """Do as the function `client_at`, for a connection that another process may have begun."""
+    def identify_client(self, address: bytes) -> bytes:
+        """Do as the function `identify_client`, also for a connection from another process."""
         return TlsClient.of(address, first_certificate(self.chain), self.server_name)
 
 
@@ -132,7 +132,7 @@ def proof_of(channel: SocketChannel | None) -> TlsProof | None:
     return TlsProof(tls.version() or "", used or trusted, chain, name)
 
 
-def client_at(channel: SocketChannel, address: str) -> bytes:
+def identify_client(channel: SocketChannel, address: str) -> bytes:
     """Return the client's address; as a `TlsClient` if a certificate or SNI name is recorded."""
     if type(channel) is not TlsChannel:
         return address.encode()

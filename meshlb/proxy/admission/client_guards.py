@@ -329,7 +329,7 @@ class Guards:
         peer = (
             credentials.client
             if credentials.tls is None
-            else credentials.tls.client_at(credentials.client)
+            else credentials.tls.identify_client(credentials.client)
         )
         return request, self._context.forwarding.facts(peer, request, secure=credentials.secure)
 

@@ -60,7 +60,7 @@ from meshlb.net.stream import (
     ReactorStream,
     SocketChannel,
 )
-from meshlb.net.tls.to_clients import client_at
+from meshlb.net.tls.to_clients import identify_client
 from meshlb.proxy.admission.client_guards import ClientCredentials, Farewell, Guards, credentials_of
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange import begun_in_c, reporting
@@ -173,7 +173,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     ) -> None:
         """Own `sock`, a new connection from `client`, which joins the reactor immediately."""
         super().__init__(context.reactor, sock)
-        self.client = client_at(sock, client) if context.has_tls else client.encode()
+        self.client = identify_client(sock, client) if context.has_tls else client.encode()
         self.address_pair = address_pair
         self.proxy_header_upstreams = []
         self.phase = HEAD

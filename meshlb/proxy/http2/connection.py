@@ -34,7 +34,7 @@ from meshlb.logs.bugs import report_bug
 from meshlb.net.deadlines import TICK_S
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
-from meshlb.net.tls.to_clients import client_at
+from meshlb.net.tls.to_clients import identify_client
 from meshlb.proxy.admission.client_guards import ClientCredentials, Farewell, Guards, credentials_of
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
@@ -149,7 +149,7 @@ class Http2Connection(ReactorStream):
         """Own `sock`. `begun` has the bytes already read; `session` is one that C has started."""
         super().__init__(context.reactor, sock)
         self.context = context
-        self.client = client_at(sock, client) if context.has_tls else client.encode()
+        self.client = identify_client(sock, client) if context.has_tls else client.encode()
         self.address_pair = address_pair
         self.proxy_header_upstreams = []
         self.takes_requests = True

@@ -20,7 +20,7 @@ from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.scheduler import Scheduler, Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel
-from meshlb.net.tls.to_clients import ServerTls, client_at
+from meshlb.net.tls.to_clients import ServerTls, identify_client
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.overload_queue import OverloadQueue, QueuedClient
 from meshlb.proxy.context.listener_context import ListenerContext
@@ -141,7 +141,7 @@ class HttpOpening:
         if not self._is_for_http:
             return None
         if self._tls.asks_for_certificates:
-            address = client_at(channel, address.decode())
+            address = identify_client(channel, address.decode())
         is_http2 = channel.tls.selected_alpn_protocol() == "h2"
         return address, new_session(self.context) if is_http2 else None
 

@@ -25,7 +25,7 @@ from meshlb.errors import Cause
 from meshlb.net.containment import end_failed, run_for
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
-from meshlb.net.tls.to_clients import client_at
+from meshlb.net.tls.to_clients import identify_client
 from meshlb.outcomes import WAITED_S, Reason
 from meshlb.proxy.admission.client_guards import Guards, credentials_of
 from meshlb.proxy.listeners.handshakes import ServerNameResult
@@ -88,7 +88,7 @@ class TcpClient(ReactorStream):
         self._target = target
         self._pool = target if isinstance(target, Pool) else None
         self._early = hello.early
-        self._client = client_at(sock, client)
+        self._client = identify_client(sock, client)
         shown = credentials_of(context, self._client, sock, secure=not self.is_plain)
         self._credentials = shown._replace(target=hello.name) if hello.name else shown
         self._asked_at = self.progress_at
