@@ -234,7 +234,7 @@ def check_response(chunk: bytes, cut: int = 0, *, is_head: bool = False) -> bool
     assert (idle_s - 1 if idle_s else math.inf) == response.idle_s
     assert may_begin_login == response.may_begin_login
     assert response.keep_alive is not bool(closes)
-    assert not response.is_noteworthy
+    assert not response.is_login_or_upgrade
     assert is_chunked == (kind is BodyKind.CHUNKED)
     if is_chunked:
         check_chunks(body, left_bytes, is_over=is_over, is_response=True)

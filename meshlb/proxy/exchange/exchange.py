@@ -322,7 +322,7 @@ class Exchange(ResponseReceiver):
         # A reload may have moved a repeated request to a route that edits it.
         if request is not self._sent_request or state.route.filters.edits_requests:
             self._write_head(request)
-            if request.is_noteworthy:  # It logs in, or asks for an upgrade that is dropped.
+            if request.is_login_or_upgrade:  # It logs in, or asks for an upgrade that is dropped.
                 self._note_login_or_dropped_upgrade(request, upstream)
         if request.expect_continue:
             self._expectation = ExpectContinue(self, request, upstream)
@@ -497,9 +497,9 @@ class Exchange(ResponseReceiver):
         state = self.state
         assert state.request is not None
         assert state.decision is not None
-        # A login by NTLM or Negotiate would end with its connection. A noteworthy response is
-        # part of such a login, or begins a tunnel.
-        if not state.request.is_repeatable or upstream.logs_in or response.is_noteworthy:
+        # A login by NTLM or Negotiate would end with its connection. A response with
+        # `is_login_or_upgrade` is part of such a login, or begins a tunnel.
+        if not state.request.is_repeatable or upstream.logs_in or response.is_login_or_upgrade:
             return False
         tried = () if state.retries is None else state.retries.discarded
         if not any(f.wants_retry(response, len(tried)) for f in state.route.filters.wants_retry):

@@ -629,7 +629,7 @@ class Upstream(ReactorStream):
 
     def _answer(self, client: ResponseReceiver, response: ResponseHead, rest: bytes) -> None:
         # One flag covers both rare cases: a tunnel, and a login that is bound to the connection.
-        if response.is_noteworthy:
+        if response.is_login_or_upgrade:
             if response.begins_tunnel:
                 client.on_upgrade(self, response, rest)
                 return

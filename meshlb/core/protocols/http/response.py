@@ -139,7 +139,7 @@ class ResponseHead:
         logs_in: whether the response is part of the login of this connection (NTLM, Negotiate).
         begins_tunnel: whether HTTP ends here, by a switch to another protocol or the response to
             CONNECT.
-        is_noteworthy: whether `logs_in` or `begins_tunnel` is true.
+        is_login_or_upgrade: whether `logs_in` or `begins_tunnel` is true.
         may_begin_login: whether the response is a redirect, or the application sets a cookie of its
             own.
     """
@@ -156,7 +156,7 @@ class ResponseHead:
     idle_s: float
     logs_in: bool
     begins_tunnel: bool
-    is_noteworthy: bool
+    is_login_or_upgrade: bool
     may_begin_login: bool
     kept: bytes = field(repr=False)
     """The whole head for the most common kind of client: HTTP/1.1, keep-alive, nothing to add."""
@@ -309,7 +309,7 @@ class ResponseParser:
             idle_s=idle_s,
             logs_in=logs_in,
             begins_tunnel=begins_tunnel or status == SWITCHING_PROTOCOLS,
-            is_noteworthy=logs_in or begins_tunnel or status == SWITCHING_PROTOCOLS,
+            is_login_or_upgrade=logs_in or begins_tunnel or status == SWITCHING_PROTOCOLS,
             may_begin_login=status in REDIRECTIONS or b"\nset-cookie:" in b"\n" + lines.lower(),
             _block=block,
         )

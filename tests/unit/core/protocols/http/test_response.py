@@ -303,7 +303,7 @@ def test_a_backend_may_say_how_long_it_keeps_an_idle_connection(stated, idle_s):
 )
 def test_some_challenges_are_about_the_connection(value, logs_in):
     response = parse(f"WWW-Authenticate: {value}", "Content-Length: 0", start="HTTP/1.1 401 No")
-    assert response.logs_in == response.is_noteworthy == logs_in
+    assert response.logs_in == response.is_login_or_upgrade == logs_in
     assert response.forward.startswith(f"WWW-Authenticate: {value}\r\n".encode())
 
 
@@ -427,12 +427,12 @@ def test_added_fields_that_allow_caching_make_the_cookie_need_a_guard():
 @pytest.mark.parametrize("name", ["WWW-Authenticate", "Proxy-Authenticate"])
 def test_an_ntlm_challenge_of_a_server_or_a_proxy_is_part_of_a_login(name):
     response = parse(f"{name}: NTLM abcd")
-    assert (response.logs_in, response.is_noteworthy) == (True, True)
+    assert (response.logs_in, response.is_login_or_upgrade) == (True, True)
 
 
 def test_an_accepted_connect_is_noteworthy():
     response = parse(method=b"CONNECT")
-    assert (response.begins_tunnel, response.is_noteworthy) == (True, True)
+    assert (response.begins_tunnel, response.is_login_or_upgrade) == (True, True)
 
 
 def test_a_connection_that_may_be_idle_for_only_a_second_is_kept():
