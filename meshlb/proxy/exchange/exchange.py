@@ -541,7 +541,7 @@ class Exchange(ResponseReceiver):
         original = response
         if state.request is not None and state.request.websocket and response.status < 500:
             state.outcome = Reason.UPGRADE_REFUSED
-        elif upstream is not None and upstream.talks_at_once:  # Full duplex (HTTP/2): maybe gRPC.
+        elif upstream is not None and upstream.is_full_duplex:  # HTTP/2, so maybe gRPC.
             state.judge_head(response)
         if self.changed_body is not None:
             response, body = self.changed_body.begin(response, body)
@@ -612,7 +612,7 @@ class Exchange(ResponseReceiver):
         self.upstream = self._expectation = None
         if self.is_in_room:
             leave_room(self)
-        if upstream.talks_at_once and upstream.trailers:  # They may carry a gRPC status.
+        if upstream.is_full_duplex and upstream.trailers:  # They may carry a gRPC status.
             self.state.judge_trailers(upstream.trailers)
         if self.download is not None and self._await_download(
             partial(_end_response, connection, b"" if self.accepts_chunked else upstream.trailers)

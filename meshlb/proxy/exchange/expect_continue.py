@@ -31,7 +31,7 @@ class ExpectContinue:
         self._exchange, self._state, self._upstream = exchange, exchange.state, upstream
         self._length, self._is_met = request.body.length, False
         self._unasked: UnaskedBody | None = None
-        if not upstream.talks_at_once:
+        if not upstream.is_full_duplex:
             resend = self._resend_without_expect if request.method in REPEATABLE_METHODS else None
             self._unasked = UnaskedBody(exchange.context.reactor, upstream, resend)
 

@@ -98,7 +98,7 @@ def _longest_pause_s(exchange: TimedExchange, upstream: Upstream) -> float:
     stream_s = _stream_timeout_s(exchange) or idle_s
     if upstream.answering:
         return stream_s
-    return max(idle_s, stream_s) if upstream.backlog or upstream.talks_at_once else idle_s
+    return max(idle_s, stream_s) if upstream.backlog or upstream.is_full_duplex else idle_s
 
 
 def _stream_timeout_s(exchange: TimedExchange) -> float | None:
@@ -129,7 +129,7 @@ def time_out(exchange: TimedExchange) -> None:
         reporting.log_failure(exchange.state, error, upstream.backend.name)
         exchange.drop_upstream(FAILED)
         connection.abort()
-    elif connection.owes_body() and not (upstream.backlog or upstream.talks_at_once):
+    elif connection.owes_body() and not (upstream.backlog or upstream.is_full_duplex):
         exchange.reject(DownstreamError(408, "the request body made no progress"))
     else:
         reason = "the backend did not answer in time"

@@ -228,7 +228,7 @@ class Upstream(ReactorStream):
         "reused",
     )
 
-    talks_at_once: ClassVar[bool] = False
+    is_full_duplex: ClassVar[bool] = False
     """Whether a response may begin while its request is still being sent, as in a gRPC call."""
 
     backend: Backend

@@ -165,7 +165,7 @@ class Http2Upstream(Upstream):
 
     shared: "SharedConnection"
 
-    talks_at_once = True  # Both sides of a stream are open from the start.
+    is_full_duplex = True  # Both sides of a stream are open from the start.
 
     def __init__(self, shared: "SharedConnection", *, reused: bool) -> None:
         """Take a place on `shared`.
