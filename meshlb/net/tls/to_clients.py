@@ -426,13 +426,13 @@ class ServerTls:
             return ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
         self._choose(channel, name, context)
         channel.host = server_name, check.authorities
-        if not self.is_for_authorities(channel):
+        if not self.is_acme_challenge(channel):
             check.impose(connection)
             if check.authorities:
                 verify_in_handshakes(channel.tls.context)
         return None
 
-    def is_for_authorities(self, channel: TlsChannel) -> bool:
+    def is_acme_challenge(self, channel: TlsChannel) -> bool:
         """Return whether `channel` was opened only for an ACME TLS-ALPN challenge."""
         return bool(self._proofs) and channel.tls.context in self._proofs.values()
 

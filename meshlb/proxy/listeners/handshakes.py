@@ -643,7 +643,7 @@ class TlsHandshake(Handshake[TlsResult]):
     def _agreed(self, channel: TlsChannel) -> None:
         """Hand on the channel of a completed handshake, unless the client must leave or wait."""
         # An ACME TLS-ALPN challenge needs only the handshake.
-        if self._tls.is_for_authorities(channel):
+        if self._tls.is_acme_challenge(channel):
             self.close()
             return
         if self._context.clients.draining and not self._awaits_request:

@@ -135,7 +135,7 @@ class HttpOpening:
         None: it does not speak HTTP, and C has to call `serve`.
         """
         assert self._tls is not None
-        if self._tls.is_for_authorities(channel):
+        if self._tls.is_acme_challenge(channel):
             return None
         count_handshake(self.context, self._tls, channel)
         if not self._is_for_http:
@@ -148,7 +148,7 @@ class HttpOpening:
     def serve(self, channel: TlsChannel, address: bytes, address_pair: AddressPair | None) -> None:
         """Own `channel`, whose client does not speak HTTP after its handshake."""
         assert self._tls is not None
-        if self._tls.is_for_authorities(channel):
+        if self._tls.is_acme_challenge(channel):
             self._close(channel)
         else:
             self._steps.serve(channel, address.decode(), address_pair)

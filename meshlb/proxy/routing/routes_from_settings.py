@@ -257,7 +257,7 @@ class ListenerPools:
         routes = self._own_routes
         if settings.protocol == "http":
             traced = in_order(self._nowhere.filters.find(Tracing))
-            routes = [*_for_authorities(challenges, traced), *routes]
+            routes = [*_acme_challenge_routes(challenges, traced), *routes]
         probed = self._probed
         if not self._by_host:
             routes = [*routes, *probed]
@@ -399,7 +399,7 @@ def _misdirected(listener: ListenerSettings) -> list[RouteSettings]:
     return [RouteSettings(host=name, refuse=421) for name in names]
 
 
-def _for_authorities(
+def _acme_challenge_routes(
     challenges: Mapping[str, Sequence[ChallengeResponse]], filters: FilterChain
 ) -> list[Route]:
     """Return the routes at which certificate authorities validate a name (RFC 8555 8.3)."""

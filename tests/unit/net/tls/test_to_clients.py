@@ -153,7 +153,7 @@ def shown_to(
         for side in 4 * (tls, channel):
             with contextlib.suppress(ssl.SSLWantReadError):
                 side.do_handshake()
-        assert server.is_for_authorities(channel) == (protocol == "acme-tls/1")
+        assert server.is_acme_challenge(channel) == (protocol == "acme-tls/1")
         seen = tls.getpeercert(binary_form=True)
         assert seen is not None
         return x509.load_der_x509_certificate(seen), tls.selected_alpn_protocol()
