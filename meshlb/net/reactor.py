@@ -329,7 +329,7 @@ class Reactor:
         if left:
             self.scheduler.enqueue(take_turn, Stage.BEGUN)
 
-    def catch_up(self) -> None:
+    def update_time(self) -> None:
         """Update `now`, for a task that has waited and continues with a connection."""
         self.now = trio.current_time()
 

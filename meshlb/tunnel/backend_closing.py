@@ -79,7 +79,7 @@ class BackendClosing:
         now = trio.current_time()
         lapses_at = math.inf if keys else now + COMMAND_S
         times = _ClosingTimes(quiet_s, now + INTERRUPT_S, now + CUT_S, lapses_at)
-        self._reactor.catch_up()
+        self._reactor.update_time()
         self._end_streams(backend, is_leaving)
 
         def schedule_if_leaving(found: Tunnel | OwnedClient) -> None:
@@ -117,7 +117,7 @@ class BackendClosing:
         while True:
             await self._has_command.wait()
             while self._due or self._closing.unanswered:
-                self._reactor.catch_up()  # Its clock stands still between events.
+                self._reactor.update_time()  # Its clock stands still between events.
                 self._closing.end_unanswered()
                 for _ in range(0, len(self._due), EXAMINED_MAX):
                     self._sweep()

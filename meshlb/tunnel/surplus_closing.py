@@ -109,7 +109,7 @@ class SurplusClosing:
         while True:
             await self._has_command.wait()
             while self._sweeps_left or self._closing.unanswered:
-                self._reactor.catch_up()  # Its clock stands still between events.
+                self._reactor.update_time()  # Its clock stands still between events.
                 self._tunnels.counters.websockets_rebalanced += self._closing.end_unanswered()
                 if self._sweeps_left:
                     self._sweep()

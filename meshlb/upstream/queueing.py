@@ -430,7 +430,7 @@ class Capacity:
                 queue_entry.hold_place()
             ended.set()
 
-        self._reactor.catch_up()
+        self._reactor.update_time()
         queue_entry = self.join(wake, None, may_redispatch)
         if queue_entry is None:
             raise self.refusal(has_waited=False)

@@ -166,7 +166,7 @@ class SessionLearner:
             # If all claims are decided within the loop below, `waits` is still False, and the
             # caller continues without a callback.
             if not undecided and waits:
-                self._reactor.catch_up()
+                self._reactor.update_time()
                 try:
                     if checks_issuer:
                         self._report_duplicate(new_ids, backend)

@@ -309,7 +309,7 @@ class Guards:
                         )
                     except UpstreamError:
                         await trio.sleep(BUSY_S)
-            self._context.reactor.catch_up()
+            self._context.reactor.update_time()
             if check.has_failed or not decision:
                 with Contained("access rules") as refusal:
                     refuse()

@@ -246,7 +246,7 @@ class ListenerClients:
 
     def unpark(self) -> None:
         """Undo `park`."""
-        self._reactor.catch_up()
+        self._reactor.update_time()
         self.parking = False
         for client in self.connections:
             client.unpark()
@@ -358,7 +358,7 @@ class ClientRegister:
 
     async def count_long_lived(self, so_long_s: float) -> Counter[str]:
         """Count, by local address, the tunnels and the requests that have taken `so_long_s`."""
-        self._reactor.catch_up()
+        self._reactor.update_time()
         at = self._reactor.now - so_long_s
         counts = Counter[str]()
 
@@ -375,7 +375,7 @@ class ClientRegister:
 
     async def in_turns(self, clients: Iterable[_Subject], act: Callable[[_Subject], None]) -> None:
         """Call `act` with each client, with pauses for other work; abort a client if it raises."""
-        self._reactor.catch_up()
+        self._reactor.update_time()
         for number, client in enumerate(clients, 1):
             try:
                 act(client)
@@ -386,7 +386,7 @@ class ClientRegister:
 
     async def has_requests_for(self, so_long_s: float, hosts: Collection[str]) -> bool:
         """Return whether a request to these addresses has been in progress for `so_long_s`."""
-        self._reactor.catch_up()
+        self._reactor.update_time()
         at = self._reactor.now - so_long_s
         clients = await self.connections_at(hosts)
         return bool(await scan(clients, lambda each: not each.closed and each.asked_before(at)))

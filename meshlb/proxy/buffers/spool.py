@@ -190,7 +190,7 @@ class Spool:
 
     def _notify(self, callback: Callable[[], None]) -> None:
         if not self._is_closed:
-            self._reactor.catch_up()
+            self._reactor.update_time()
             try:
                 callback()
             except Exception:

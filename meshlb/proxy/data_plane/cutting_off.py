@@ -97,7 +97,7 @@ class CutOffs:
 
     def reset_connections(self, server: CutOffServer) -> None:
         """Reset this process's tunnels, requests and UDP flows that lead to `server`."""
-        self._reactor.catch_up()
+        self._reactor.update_time()
         tunnels = self._clients.tunnels
         clients = self._clients.without_idle_in_c()
         for tunnel in tunnels.where(lambda params: params.backend in server):

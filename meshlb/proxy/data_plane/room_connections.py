@@ -58,5 +58,5 @@ class RoomConnections:
         connections: list[Any] = [
             each for room_backend in to_close for each in rooms.connections_at(room_backend)
         ]
-        self._reactor.catch_up()
+        self._reactor.update_time()
         self._reactor.in_turns(connections, close)

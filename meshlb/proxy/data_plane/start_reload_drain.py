@@ -395,7 +395,7 @@ class DataPlane:
             old_rules: Mapping[str, object] = dict.fromkeys(self.addresses, ())
         else:
             old_rules = self.access_review.rules_in_force()
-        self._reactor.catch_up()
+        self._reactor.update_time()
         self._is_half_changed = True
         change.sockets.begin()
         # Requests that have arrived at removed listeners still find their backends.

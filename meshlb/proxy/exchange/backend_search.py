@@ -119,11 +119,11 @@ class BackendSearch:
             asked.append(inquiry.key)
             error = await pool.connector.learner.inquire(inquiry)
             if error is not None and not self._exchange.closed:
-                self._context.reactor.catch_up()
+                self._context.reactor.update_time()
                 reporting.log_failure(self._state, error)
                 self._exchange.refuse(error.status)
                 return False
-        self._context.reactor.catch_up()
+        self._context.reactor.update_time()
         return not self._exchange.closed
 
     async def _route_after_inquiry(self, pool: Pool) -> None:
@@ -143,7 +143,7 @@ class BackendSearch:
         if not await self._inquire(pool.chooser, pool):
             return
         decision = await self._context.table.decide(partial(self._route, pool))
-        self._context.reactor.catch_up()
+        self._context.reactor.update_time()
         if not self._exchange.closed:
             self._follow(decision)
 
@@ -217,7 +217,7 @@ async def _claim_pool(
     except NoQuorumError as error:
         raise UpstreamError(503, str(error), outcome=Reason.NO_QUORUM) from error
     finally:
-        context.reactor.catch_up()
+        context.reactor.update_time()
     pool = split.agreed(pin, pool, failed)
     if proposal.is_shared and pool.name != (pool_named_by(pin.backend) or pin.pool):
         raise SharedKeyError("the pool of this shared key cannot be used")

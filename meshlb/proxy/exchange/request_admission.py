@@ -125,7 +125,7 @@ class RequestAdmission:
 
     async def _look_for_file(self, request: RequestHead) -> None:
         self._state.route = await self._state.route.chosen(request)
-        self._context.reactor.catch_up()
+        self._context.reactor.update_time()
         if not self._exchange.closed:
             self._await_body(request)
 

@@ -174,7 +174,7 @@ async def _follow_with_old_settings(exchange: RoomExchange, forwarded_at: float)
     if (room_backend := rooms.backend_of.get(exchange)) is None:
         return
     pin = await context.table.decide(partial(context.table.look_up, room_backend.key))
-    context.reactor.catch_up()
+    context.reactor.update_time()
     upstream, request = exchange.upstream, state.request
     if upstream is None or request is None or upstream.answering:
         return

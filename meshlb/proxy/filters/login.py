@@ -73,7 +73,7 @@ class Login(Filter):
                 traced=partial(with_trace, state, request),
             )
         )
-        waiting.reactor.catch_up()
+        waiting.reactor.update_time()
         if decision is None or waiting.receiver.closed:
             return False
         return _apply(decision, state) or True

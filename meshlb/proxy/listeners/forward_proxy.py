@@ -282,7 +282,7 @@ class ForwardExchange(Exchange):
         except UpstreamError as error:
             self._fail(error)
             return
-        self.context.reactor.catch_up()
+        self.context.reactor.update_time()
         if self.closed:
             return
         routes = self.context.routes
@@ -341,7 +341,7 @@ class ForwardExchange(Exchange):
         except (DownstreamError, UpstreamError) as error:
             self._fail(error)
             return
-        self.context.reactor.catch_up()
+        self.context.reactor.update_time()
         if self.closed:
             return
         if self.context.routes is routes:
@@ -406,7 +406,7 @@ class ForwardExchange(Exchange):
 
     def _fail(self, error: DownstreamError | UpstreamError) -> None:
         """Do as `_deny`, but from a task, in which the client may have disconnected."""
-        self.context.reactor.catch_up()
+        self.context.reactor.update_time()
         if not self.closed:
             self._deny(error)
 
@@ -421,7 +421,7 @@ class ForwardExchange(Exchange):
             self._fail(error)
             return False
         except UpstreamError as error:
-            self.context.reactor.catch_up()
+            self.context.reactor.update_time()
             if not self.closed:
                 self.fail_unserved(error, request)
             return False

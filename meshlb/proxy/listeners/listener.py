@@ -91,7 +91,7 @@ class StreamListener:
         self, clients: Sequence[Client | OwnedClient], tunnels: Sequence[Tunnel | OwnedClient]
     ) -> None:
         """Disconnect clients of this listener or its predecessor that are no longer admitted."""
-        self._reactor.catch_up()
+        self._reactor.update_time()
         self.context.gate.count_unchecked(len(clients))
         if self._reviewed_proxy_protocol == self.settings.proxy_protocol:
             self._reactor.in_turns(clients, partial(self._review_client, None))
@@ -136,7 +136,7 @@ class StreamListener:
 
         Clients that have already connected, and perhaps sent a request, are accepted first.
         """
-        self._reactor.catch_up()
+        self._reactor.update_time()
         self.clients.close_after_response()
         self.acceptor.accept_waiting()
         self.acceptor.stop_accepting()

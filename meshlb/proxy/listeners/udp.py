@@ -201,7 +201,7 @@ class UdpListener:
 
     def _adopt_arriving(self) -> None:
         """Continue the flows that the previous process has handed over in an upgrade."""
-        self.reactor.catch_up()
+        self.reactor.update_time()
         arriving, self.arriving = self.arriving, []
         for state, sock in arriving:
             source: Source = tuple(state["source"])
@@ -273,7 +273,7 @@ class UdpListener:
 
     def _read_out(self) -> None:
         """Process the datagrams in the socket's queue."""
-        self.reactor.catch_up()
+        self.reactor.update_time()
         for _ in range(READS_MAX):
             if self._sock is None or not self._reading or is_silent(self._sock.fileno()):
                 break
@@ -390,7 +390,7 @@ class UdpListener:
         self._end_waits(backend, list(self.closed_ports.pop(backend, {})), is_back=is_back)
 
     def _end_waits(self, backend: Backend, flows: list[UdpFlow], *, is_back: bool) -> None:
-        self.reactor.catch_up()
+        self.reactor.update_time()
         self.reactor.in_turns(flows, lambda flow: flow.end_wait(backend, is_back=is_back))
 
     def leave_drained(self, backend: Backend, is_leaving: IsLeaving) -> None:
@@ -426,7 +426,7 @@ class UdpListener:
             if self._local_host(key) in hosts and (flow := self._take_flow(key)) is not None:
                 flow.leave_address()
 
-        self.reactor.catch_up()
+        self.reactor.update_time()
         await scan(self._flows, leave_if_there)
 
     def _local_host(self, key: object) -> str:
@@ -509,5 +509,5 @@ class UdpListener:
 
     def drain(self) -> None:
         """Accept no new flows. The others continue until they fall silent."""
-        self.reactor.catch_up()
+        self.reactor.update_time()
         self.clients.drain()

@@ -135,7 +135,7 @@ class BacklogPacer:
         del self._turns[backend]
 
     def _send_burst(self, backend: Backend) -> None:
-        self._context.reactor.catch_up()
+        self._context.reactor.update_time()
         turns = self._turns[backend]
         sent = sent_bytes = 0
         while turns and sent < BURST_MAX and sent_bytes < BURST_BYTES_MAX:

@@ -457,7 +457,7 @@ class UdpFlow:
 
     def _choose(self, failed_pools: tuple[Pool, ...] = ()) -> None:
         context = self._listener.context
-        context.reactor.catch_up()
+        context.reactor.update_time()
         self._deciding = True
         self._target = self._listener.pools.target
         pool = pool_at_once(context, self._target, self._client, failed_pools)
@@ -584,7 +584,7 @@ class UdpFlow:
         self._sock, self._backend = sock, backend
         self._labels = labels_of(self._pool, backend)
         backend.enter()
-        self._listener.reactor.catch_up()
+        self._listener.reactor.update_time()
         self._listener.reactor.register(sock.fileno(), self._on_replies, READ)
         self._send_waiting()
 
@@ -858,7 +858,7 @@ class UdpFlow:
     def release(self) -> MovingFlow:
         """End the flow in this process without a log line; return what `adopt` needs."""
         reactor, sock, backend = self._listener.reactor, self._sock, self._backend
-        reactor.catch_up()
+        reactor.update_time()
         state = {
             "source": self.source,
             "answering": self._answering,

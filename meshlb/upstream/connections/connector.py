@@ -272,7 +272,7 @@ class Connector:
         outcome: Pin | NoQuorumError,
     ) -> None:
         """Finish `claim_soon`; `expected` is the result of `_count_expected`."""
-        self._reactor.catch_up()
+        self._reactor.update_time()
         if expected is not None:
             expected.leave()
         try:
@@ -491,7 +491,7 @@ class Connector:
                 elif dispatch.failed:
                     timeout_s = self._connect_timeout_s
         finally:
-            self._reactor.catch_up()
+            self._reactor.update_time()
         return None
 
     async def _attempt(

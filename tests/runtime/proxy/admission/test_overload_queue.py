@@ -49,7 +49,7 @@ class Line:
         for _ in range(count):
             self.clients.append(Client(self, len(self.clients)))
             self.queue.join(self.clients[-1], resumes=resumes)
-        self.reactor.catch_up()
+        self.reactor.update_time()
 
     async def serve(self) -> list[int]:
         async with running_tasks(self.reactor.run):

@@ -180,7 +180,7 @@ async def test_the_time_at_the_old_backend_does_not_count_against_a_routes_timeo
         (exchange,) = rig.plane.tunnels.rooms.backend_of
         ends_at = exchange.state.timeout_at()
         await trio.sleep(2 * room_streams.POLL_S_MIN)
-        exchange.context.reactor.catch_up()
+        exchange.context.reactor.update_time()
         close_all_rooms(rig)
         backend = await rig.accept()
         assert exchange.state.timeout_at() > ends_at
