@@ -39,10 +39,11 @@ So `upstream` says where the request is, and `unreleased` says what `close` must
 bug has interrupted a step. `_release` ends that duty. It calls `reuse.release`, which closes the
 connection, gives it to its backend, or returns it through `on_private_upstream_idle`.
 
-The *fast path* is the C code that serves ordinary requests alone; `begun_in_c` takes one over from
-it midway. A *split* divides a route's sessions among pools. A *room* is all clients of one shared
-session key. To *learn* is to pin a session id that a backend issues in a response. A client *logs
-in* on a backend connection by NTLM or Negotiate, which reserves that connection for it.
+The *fast path* is the C code that serves ordinary requests alone; `fast_path_handoff` takes one
+over from it midway. A *split* divides a route's sessions among pools. A *room* is all clients of
+one shared session key. To *learn* is to pin a session id that a backend issues in a response. A
+client *logs in* on a backend connection by NTLM or Negotiate, which reserves that connection for
+it.
 
 A backend with several IP addresses has an endpoint for each; `backend.configured_backend` is always
 the backend that pins refer to.

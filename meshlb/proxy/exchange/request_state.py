@@ -52,7 +52,7 @@ from meshlb.proxy.routing.route import NOWHERE, Route
 from meshlb.proxy.traces.tracers import Tracer
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import Connector
-from meshlb.upstream.connections.http1 import BegunResponse
+from meshlb.upstream.connections.http1 import FastPathResponse
 from meshlb.upstream.outcome import BackendOutcome, HealthSignal
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.queueing import QueuedRequest
@@ -288,11 +288,11 @@ class RequestState:
         if self.waits is not None:
             self.wait_for(None)
 
-    def answer_has_begun(self, begun: BegunResponse) -> None:
+    def answer_has_begun(self, handoff: FastPathResponse) -> None:
         """Do as `answer_begins`, for a response of which the fast path has sent the first part."""
-        self.status = begun.status
-        self.answered_at = begun.answered_at
-        self.sent_bytes = begun.sent_bytes
+        self.status = handoff.status
+        self.answered_at = handoff.answered_at
+        self.sent_bytes = handoff.sent_bytes
 
     def free_body(self) -> None:
         """Free the buffered body of the request, if there is one."""

@@ -12,7 +12,7 @@ without TLS. If no C compiler was available when meshlb was installed, everythin
   this node answers itself. It also gets what C does not read: a head that arrives in pieces,
   `Expect`, upgrades to other protocols than WebSocket, and chunks with extensions.
 - An exchange that C cannot finish goes to `resume_exchange` of its connection, which brings all
-  objects into the state that they would have reached in Python; see `begun_in_c`.
+  objects into the state that they would have reached in Python; see `fast_path_handoff`.
 
 The fast path also accepts clients, drives their TLS handshakes, and carries tunnels and flows. Most
 of these have no Python objects; see `net.owned_clients`.

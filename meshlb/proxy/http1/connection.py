@@ -63,10 +63,10 @@ from meshlb.net.stream import (
 from meshlb.net.tls.to_clients import identify_client
 from meshlb.proxy.admission.client_guards import ClientCredentials, Farewell, Guards, credentials_of
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.exchange import begun_in_c, reporting
-from meshlb.proxy.exchange.begun_in_c import BegunExchange
+from meshlb.proxy.exchange import fast_path_handoff, reporting
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
 from meshlb.proxy.exchange.exchange import Exchange
+from meshlb.proxy.exchange.fast_path_handoff import FastPathExchange
 from meshlb.proxy.exchange.request_state import AWAITING_UPLOAD, DECIDING
 from meshlb.proxy.exchange.room_streams import follow_route
 from meshlb.proxy.exchange.soap_header import HeldSoapRequest, needed_scanner
@@ -267,34 +267,34 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._is_new = not is_reused
         self.check_by(max(check_at, self._reactor.now - TICK_S))
 
-    def resume_exchange(self, begun: BegunExchange) -> None:
+    def resume_exchange(self, handoff: FastPathExchange) -> None:
         """Take over the current request from the fast path."""
         self._make_exchange()
-        self.exchange.unreleased = begun.upstream
+        self.exchange.unreleased = handoff.upstream
         self.phase = EXCHANGE
-        request = self._context.heads.parser.parse(begun.head)
+        request = self._context.heads.parser.parse(handoff.head)
         self._keep_alive = request.keep_alive and not request.upgrade
-        if begun.is_sent:
+        if handoff.is_sent:
             self._waiting_head = b""
-            self.uploading = begun.is_uploading
-            self._left_bytes = begun.left_bytes
+            self.uploading = handoff.is_uploading
+            self._left_bytes = handoff.left_bytes
             self._chunks = None
-            if begun.is_chunked:
+            if handoff.is_chunked:
                 self._chunks = ChunkedReader(allows=self.exchange.state.takes_trailer)
-                self._chunks.resume(begun.left_bytes)
+                self._chunks.resume(handoff.left_bytes)
         else:
             # The body goes back to the buffer, so that another process can take the request over.
-            self._waiting_head = begun.head
-            self._buffer = bytes(begun.kept_body or b"")
+            self._waiting_head = handoff.head
+            self._buffer = bytes(handoff.kept_body or b"")
             self._expect_body(request)
-            begun = begun._replace(body_bytes=0, kept_body=None)
-        if begun.is_stalled and begun.upstream is not None:
+            handoff = handoff._replace(body_bytes=0, kept_body=None)
+        if handoff.is_stalled and handoff.upstream is not None:
             # Only queue the bytes. If the kernel took them, a time-out would blame the wrong side.
-            receiver = self if begun.response else begun.upstream
-            receiver.begin_backlog(begun.unsent)
-            self.watch_reading(begun.response is not None)
-            begun = begun._replace(unsent=b"")
-        begun_in_c.resume(self.exchange, request, begun)
+            receiver = self if handoff.response else handoff.upstream
+            receiver.begin_backlog(handoff.unsent)
+            self.watch_reading(handoff.response is not None)
+            handoff = handoff._replace(unsent=b"")
+        fast_path_handoff.resume(self.exchange, request, handoff)
 
     def send_rest(self, rest: bytes) -> None:
         """Keep `rest`, which the client has not taken yet, and stop reading until it has."""

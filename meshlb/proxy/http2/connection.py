@@ -37,8 +37,8 @@ from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import identify_client
 from meshlb.proxy.admission.client_guards import ClientCredentials, Farewell, Guards, credentials_of
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.exchange import Exchange
+from meshlb.proxy.exchange.fast_path_handoff import FastPathExchange
 from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.proxy.exchange.timeouts import client_left, keep_up
 from meshlb.proxy.http2.flood_limits import Allowance
@@ -143,10 +143,10 @@ class Http2Connection(ReactorStream):
         sock: SocketChannel,
         client: str,
         address_pair: AddressPair | None,
-        begun: bytes = b"",
+        received: bytes = b"",
         session: Http2Session | None = None,
     ) -> None:
-        """Own `sock`. `begun` has the bytes already read; `session` is one that C has started."""
+        """Own `sock`. `received` has the bytes read so far; `session` is one that C started."""
         super().__init__(context.reactor, sock)
         self.context = context
         self.client = identify_client(sock, client) if context.has_tls else client.encode()
@@ -170,8 +170,8 @@ class Http2Connection(ReactorStream):
         self._will_begin = self._will_write = self._is_lingering = False
         self.check_at(self.progress_at + context.recheck_s)
         self.open()
-        if begun:
-            self.receive_frames(begun)
+        if received:
+            self.receive_frames(received)
         if not self.closed:
             self.write_soon()
 
@@ -255,7 +255,7 @@ class Http2Connection(ReactorStream):
 
     def resume_exchange(
         self,
-        begun: BegunExchange,
+        handoff: FastPathExchange,
         stream_id: int,
         send_window: int,
         receive_window: int,
@@ -266,11 +266,11 @@ class Http2Connection(ReactorStream):
         """Take over a request from the fast path, with the attributes of its `StreamState`."""
         stream = self._new_stream()
         stream.progress_at = progress_at
-        stream.stream_id, stream.has_received_end = stream_id, not begun.is_uploading
+        stream.stream_id, stream.has_received_end = stream_id, not handoff.is_uploading
         self.session.take_back(stream)
         stream.send_window, stream.receive_window = send_window, receive_window
         stream.window_bytes, stream.unacknowledged_bytes = window_bytes, unacknowledged_bytes
-        stream.resume(begun)
+        stream.resume(handoff)
 
     def _leave_fast_path(self) -> None:
         """Take all requests back from the fast path, because their state is needed."""

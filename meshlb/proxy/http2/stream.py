@@ -32,10 +32,10 @@ from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
 from meshlb.proxy.admission.client_guards import ClientCredentials, Guards
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.exchange import begun_in_c, reporting, soap_header
-from meshlb.proxy.exchange.begun_in_c import BegunExchange
+from meshlb.proxy.exchange import fast_path_handoff, reporting, soap_header
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
 from meshlb.proxy.exchange.exchange import Exchange
+from meshlb.proxy.exchange.fast_path_handoff import FastPathExchange
 from meshlb.proxy.exchange.request_state import DECIDING, RequestState
 from meshlb.proxy.exchange.room_streams import follow_route
 from meshlb.proxy.exchange.timeouts import client_left, due_at, time_out
@@ -236,18 +236,18 @@ class Http2Stream(RequestStream, ClientConnection):
             size_bytes, self._held_bytes = self._held_bytes, 0
             self.acknowledge(size_bytes)
 
-    def resume(self, begun: BegunExchange) -> None:
+    def resume(self, handoff: FastPathExchange) -> None:
         """Take over a request from the fast path; the session has opened this stream for it."""
-        self.exchange.unreleased = begun.upstream
+        self.exchange.unreleased = handoff.upstream
         self._is_answered = self._is_complete = False
         self._expect_body()
         self._flowing = True
-        self.uploading = begun.is_uploading
-        self._is_chunked = begun.is_chunked
-        if not begun.is_chunked:
-            self.stated_bytes = begun.left_bytes
-        begun_in_c.resume(
-            self.exchange, self._connection.context.heads.http2_parser.parse(begun.head), begun
+        self.uploading = handoff.is_uploading
+        self._is_chunked = handoff.is_chunked
+        if not handoff.is_chunked:
+            self.stated_bytes = handoff.left_bytes
+        fast_path_handoff.resume(
+            self.exchange, self._connection.context.heads.http2_parser.parse(handoff.head), handoff
         )
 
     def on_data(self, content: bytes, size_bytes: int) -> None:

@@ -11,7 +11,8 @@ the node has not read what the client has sent, because thousands may arrive at 
 Under load, a client waits for its *turn*: the scheduler's call of `take_turn`. Before its first
 turn it waits in the listener's `OverloadQueue`, which may *shed* (reset) it. For TLS,
 `_read` asks for a turn, and `advance` runs OpenSSL until that needs the client again. This repeats
-until `_agreed` or `fail`. The C fast path may begin a handshake, and pass it on (`BegunHandshake`).
+until `_agreed` or `fail`. The C fast path may begin a handshake, and pass it on
+(`FastPathHandshake`).
 """
 
 import socket
@@ -207,10 +208,10 @@ class WaitingClient(ReactorStream):
         if not heads.session_cookies:
             return False
         try:
-            begun = self._sock.recv(PEEKED_BYTES, socket.MSG_PEEK)
+            received = self._sock.recv(PEEKED_BYTES, socket.MSG_PEEK)
         except OSError:
             return False
-        return heads.has_session_cookie(begun)
+        return heads.has_session_cookie(received)
 
     def take_turn(self) -> None:
         """Stop waiting, and pass the socket on to be served."""
@@ -264,7 +265,7 @@ class ProxyHandshake(Handshake[AddressPair | None]):
     connection without an answer: only a proxy in front of this one could make use of it.
     """
 
-    __slots__ = ("_begun",)
+    __slots__ = ("_received",)
 
     def __init__(
         self,
@@ -274,7 +275,7 @@ class ProxyHandshake(Handshake[AddressPair | None]):
     ) -> None:
         """Own `sock`, a new connection, which joins the reactor immediately."""
         super().__init__(context, sock, done)
-        self._begun = bytearray()
+        self._received = bytearray()
         self.open()
 
     def fail(self, reason: str) -> None:
@@ -285,7 +286,7 @@ class ProxyHandshake(Handshake[AddressPair | None]):
             self.abort()
 
     def _read(self) -> None:
-        missing = missing_bytes(self._begun)
+        missing = missing_bytes(self._received)
         try:
             if missing:  # All of it belongs to the header.
                 piece = self._plain.recv(missing)
@@ -293,7 +294,7 @@ class ProxyHandshake(Handshake[AddressPair | None]):
                 piece = self._plain.recv(PEEKED_BYTES, socket.MSG_PEEK)
             if piece:
                 self._take(piece, is_peeked=not missing)
-            elif self._begun:
+            elif self._received:
                 self._refuse("the PROXY header is cut off")
             else:
                 self.close()
@@ -304,12 +305,12 @@ class ProxyHandshake(Handshake[AddressPair | None]):
 
     def _take(self, piece: bytes, *, is_peeked: bool) -> None:
         """Process `piece`, which is still in the socket if `is_peeked`."""
-        known_bytes = len(self._begun)
-        self._begun += piece
+        known_bytes = len(self._received)
+        self._received += piece
         header: ProxyHeader | None = None
-        if is_peeked or not missing_bytes(self._begun):
+        if is_peeked or not missing_bytes(self._received):
             try:
-                header = read_header(bytes(self._begun))
+                header = read_header(bytes(self._received))
             except ProxyHeaderError as error:
                 self._refuse(str(error))
                 return
@@ -367,7 +368,7 @@ class TlsHandshakes:
         self._open.pop(handshake, None)
 
 
-class BegunHandshake(NamedTuple):
+class FastPathHandshake(NamedTuple):
     """A handshake that the C code has begun."""
 
     channel: TlsChannel | None
@@ -424,7 +425,7 @@ class TlsHandshake(Handshake[TlsResult]):
         client: str,
         tls: ServerTls,
         others: TlsHandshakes,
-        begun: BegunHandshake | None,
+        handoff: FastPathHandshake | None,
     ) -> None:
         """Own `sock`, a new connection of `client`; `others` belong to the same listener."""
         super().__init__(context, sock, done)
@@ -438,8 +439,10 @@ class TlsHandshake(Handshake[TlsResult]):
         self._waits_as: QueuedClient | None = None
         """The C struct that represents this handshake in the overload queue, if any."""
         others.enter(self)
-        if begun is not None:
-            self._channel, self.progress_at, self._due_at, self._waits_as, self._has_waited = begun
+        if handoff is not None:
+            self._channel, self.progress_at, self._due_at, self._waits_as, self._has_waited = (
+                handoff
+            )
             self._is_waiting = self._waits_as is not None
             self.check_by(self._due_at)
             if not self._is_waiting:

@@ -30,7 +30,7 @@ from meshlb.proxy.http1.websocket_in_c import WebSocketPlan
 from meshlb.proxy.http2.connection import Http2Connection, new_session
 from meshlb.proxy.listeners.handshakes import (
     STALLED_S,
-    BegunHandshake,
+    FastPathHandshake,
     TlsHandshake,
     count_handshake,
     shed_departed,
@@ -56,7 +56,7 @@ class FirstSteps(Protocol):
         client: str,
         address_pair: AddressPair | None,
         tls: ServerTls,
-        begun: BegunHandshake | None = None,
+        handoff: FastPathHandshake | None = None,
     ) -> TlsHandshake:
         """Return the handshake of a client, after which it is served."""
 
@@ -196,9 +196,9 @@ class HttpOpening:
         # Any delay beyond `brief_s` is this node's fault, so it does not count against the client.
         until = self.context.reactor.now if waiting is None else progress_at
         due_at = max(check_at, until) - self.brief_s + self.idle_s
-        begun = BegunHandshake(channel, progress_at, due_at, waiting, has_waited)
+        handoff = FastPathHandshake(channel, progress_at, due_at, waiting, has_waited)
         return self._enter(
-            sock, lambda: self._steps.handshake(sock, address.decode(), address_pair, tls, begun)
+            sock, lambda: self._steps.handshake(sock, address.decode(), address_pair, tls, handoff)
         )
 
     def make_connection(

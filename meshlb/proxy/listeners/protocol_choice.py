@@ -24,7 +24,7 @@ from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.proxy.http2.connection import Http2Connection
 from meshlb.proxy.listeners.forward_proxy import ForwardConnection
 from meshlb.proxy.listeners.handshakes import (
-    BegunHandshake,
+    FastPathHandshake,
     ProxyHandshake,
     ServerNameResult,
     SniHandshake,
@@ -178,7 +178,7 @@ class ProtocolChoice:
         client: str,
         address_pair: AddressPair | None,
         tls: ServerTls,
-        begun: BegunHandshake | None = None,
+        handoff: FastPathHandshake | None = None,
     ) -> TlsHandshake:
         """Return the TLS handshake of a client, after which it is served; see `_admit`."""
         began_at = self._reactor.now
@@ -192,7 +192,13 @@ class ProtocolChoice:
                 self.serve(result, client, address_pair)
 
         return TlsHandshake(
-            self._context, sock, done, client=client, tls=tls, others=self._handshakes, begun=begun
+            self._context,
+            sock,
+            done,
+            client=client,
+            tls=tls,
+            others=self._handshakes,
+            handoff=handoff,
         )
 
     def _read_server_name(
@@ -272,9 +278,9 @@ class ProtocolChoice:
         self._start_stream(sock, make)
 
     def adopt(
-        self, sock: socket.socket, client: str, address_pair: AddressPair | None, begun: bytes
+        self, sock: socket.socket, client: str, address_pair: AddressPair | None, received: bytes
     ) -> None:
-        """Take over an idle client from another process, which has read `begun` of a request.
+        """Take over an idle client from another process, which has read `received` of a request.
 
         That process may have had other access rules, and the client speaks plain text.
         """
@@ -286,7 +292,7 @@ class ProtocolChoice:
 
         def make() -> Http1Connection:
             adopted = self._http(sock, client, address_pair)
-            adopted.resume_after_handover(begun)
+            adopted.resume_after_handover(received)
             return adopted
 
         self._start_stream(sock, make)

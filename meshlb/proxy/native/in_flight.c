@@ -235,7 +235,7 @@ idle_s_max(const Response *response)
     return response->idle_s ? response->idle_s - IDLE_MARGIN_S : Py_HUGE_VAL;
 }
 
-/* Returns a new reference to `BegunExchange.kept_body`; NULL with an exception. */
+/* Returns a new reference to `FastPathExchange.kept_body`; NULL with an exception. */
 static PyObject *
 kept_body_of(const Exchange *exchange)
 {
@@ -244,7 +244,7 @@ kept_body_of(const Exchange *exchange)
                : PyByteArray_FromStringAndSize(held_body(exchange).at, exchange->body_bytes);
 }
 
-/* Returns `exchange` as a `BegunExchange`; NULL with an exception. */
+/* Returns `exchange` as a `FastPathExchange`; NULL with an exception. */
 static PyObject *
 describe_exchange(const Exchange *exchange, Span unsent)
 {
@@ -253,16 +253,17 @@ describe_exchange(const Exchange *exchange, Span unsent)
     PyObject *begun = Py_NewRef(Py_None);
     if (exchange->is_answering)
         Py_SETREF(begun,
-                  PyObject_CallFunction(
-                      BegunResponse_OBJECT, "idnOndOOOO", response->status, exchange->answered_at,
-                      (Py_ssize_t)response->body_bytes, boolean(response->rest.is_chunked),
-                      (Py_ssize_t)response->rest.left_bytes, idle_s_max(response),
-                      boolean(!response->closes), boolean(response->is_events),
-                      boolean(response->rest.is_until_close), boolean(response->rest.is_over)));
+                  PyObject_CallFunction(FastPathResponse_OBJECT, "idnOndOOOO", response->status,
+                                        exchange->answered_at, (Py_ssize_t)response->body_bytes,
+                                        boolean(response->rest.is_chunked),
+                                        (Py_ssize_t)response->rest.left_bytes, idle_s_max(response),
+                                        boolean(!response->closes), boolean(response->is_events),
+                                        boolean(response->rest.is_until_close),
+                                        boolean(response->rest.is_over)));
     return begun == NULL
                ? NULL
                : PyObject_CallFunction(
-                     BegunExchange_OBJECT, "y#nOOny#OOdkNNOOOy#y#ddy#OdOOOO", exchange->head,
+                     FastPathExchange_OBJECT, "y#nOOny#OOdkNNOOOy#y#ddy#OdOOOO", exchange->head,
                      (Py_ssize_t)exchange->head_bytes, (Py_ssize_t)exchange->body_bytes,
                      boolean(!exchange->rest.is_over), boolean(exchange->rest.is_chunked),
                      (Py_ssize_t)exchange->rest.left_bytes, unsent.at, (Py_ssize_t)unsent.size,
@@ -287,7 +288,7 @@ return_backend_stream(const Exchange *exchange)
     if (!stream->id)
         return 0;
     PyObject *begun = PyObject_CallFunction(
-        BegunStream_OBJECT, "kllllOOnOOOn", (unsigned long)stream->id, stream->send_window,
+        FastPathStream_OBJECT, "kllllOOnOOOn", (unsigned long)stream->id, stream->send_window,
         stream->receive_window, stream->window_bytes, stream->unacknowledged_bytes,
         boolean(backend->unsent.is_over), boolean(backend->unsent.is_chunked),
         (Py_ssize_t)backend->unsent.left_bytes, boolean(exchange->is_head),

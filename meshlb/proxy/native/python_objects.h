@@ -161,9 +161,9 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(NO_TABLE, "core.protocols.http2.hpack") \
     OBJECT(PHRASES, "core.protocols.http2.translation") \
     OBJECT(may_be_response_trailer, "core.protocols.http.framing") \
-    OBJECT(BegunStream, "upstream.connections.http2") \
-    OBJECT(BegunExchange, "proxy.exchange.begun_in_c") \
-    OBJECT(BegunResponse, "upstream.connections.http1") \
+    OBJECT(FastPathStream, "upstream.connections.http2") \
+    OBJECT(FastPathExchange, "proxy.exchange.fast_path_handoff") \
+    OBJECT(FastPathResponse, "upstream.connections.http1") \
     OBJECT(OpenedWebSocket, "proxy.http1.websocket_in_c") \
     OBJECT(FIRST_STEP, "proxy.listeners.http_opening") \
     OBJECT(NEXT_STEP, "proxy.listeners.http_opening") \

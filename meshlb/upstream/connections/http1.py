@@ -69,7 +69,7 @@ Their total is not limited: some servers send 102 every few seconds for as long 
 CUT_OFF = "the node has closed the connection, because of `close_when_down` or `close_backups`"
 
 
-class BegunResponse(NamedTuple):
+class FastPathResponse(NamedTuple):
     """A response whose head, and perhaps a part of its body, the fast path has forwarded."""
 
     status: int
@@ -341,16 +341,16 @@ class Upstream(ReactorStream):
         self._interim_count = 0
         self._buffer = b""
 
-    def resume_response(self, begun: BegunResponse, *, wants_plain_body: bool) -> None:
+    def resume_response(self, handoff: FastPathResponse, *, wants_plain_body: bool) -> None:
         """Continue with the response as well, after `resume`."""
         self.answering = True
-        self._reusable, self._is_events = begun.keep_alive, begun.is_events
-        self.idle_s_max = begun.idle_s
-        self._left_bytes = begun.left_bytes
-        self._kind = CHUNKED if begun.is_chunked else CLOSE if begun.is_until_close else LENGTH
-        if begun.is_chunked:
+        self._reusable, self._is_events = handoff.keep_alive, handoff.is_events
+        self.idle_s_max = handoff.idle_s
+        self._left_bytes = handoff.left_bytes
+        self._kind = CHUNKED if handoff.is_chunked else CLOSE if handoff.is_until_close else LENGTH
+        if handoff.is_chunked:
             self._chunks = ChunkedReader(decode=wants_plain_body, is_response=True)
-            self._chunks.resume(begun.left_bytes)
+            self._chunks.resume(handoff.left_bytes)
 
     @property
     def sends_events(self) -> bool:

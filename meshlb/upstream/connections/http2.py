@@ -62,7 +62,7 @@ from meshlb.net.stream import READ_BYTES, ReactorStream
 from meshlb.net.tls.failures import reason_with_backend
 from meshlb.outcomes import Reason
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.connections.http1 import CUT_OFF, BegunResponse, ResponseReceiver, Upstream
+from meshlb.upstream.connections.http1 import CUT_OFF, FastPathResponse, ResponseReceiver, Upstream
 from meshlb.upstream.outcome import BackendOutcome
 
 STREAMS_MAX: Final = 100
@@ -118,7 +118,7 @@ class EncodedHead(NamedTuple):
     """Whether the client has sent `TE: trailers`."""
 
 
-class BegunStream(NamedTuple):
+class FastPathStream(NamedTuple):
     """A stream on which the fast path has sent a request. C fills the fields in this order."""
 
     stream_id: int
@@ -233,18 +233,18 @@ class Http2Upstream(Upstream):
         self.client = client
         return super().send_request(client, head)
 
-    def take_back(self, begun: BegunStream) -> None:
+    def take_back(self, handoff: FastPathStream) -> None:
         """Take over the stream of the fast path's exchange in this place, before `resume`."""
-        self._stream.resume(begun)
+        self._stream.resume(handoff)
 
     def resume(self, client: ResponseReceiver, *, begun_in: int) -> None:
         """Receive the response for `client`; stream ids make the check of `begun_in` needless."""
         super().resume(client, begun_in=-1)
 
-    def resume_response(self, begun: BegunResponse, *, wants_plain_body: bool) -> None:
+    def resume_response(self, handoff: FastPathResponse, *, wants_plain_body: bool) -> None:
         """Continue with the response as well, after `resume`."""
-        self._stream.resume_response(begun)
-        super().resume_response(begun, wants_plain_body=wants_plain_body)
+        self._stream.resume_response(handoff)
+        super().resume_response(handoff, wants_plain_body=wants_plain_body)
 
     def end_request(self) -> None:
         """End the stream, if all of a body with a stated length has gone."""
@@ -359,32 +359,32 @@ class StreamChannel(StreamState):
 
     # Taking over from the fast path
 
-    def resume(self, begun: BegunStream) -> None:
+    def resume(self, handoff: FastPathStream) -> None:
         """Continue with a stream of which the backend has the head, and perhaps more."""
-        self.stream_id = begun.stream_id
+        self.stream_id = handoff.stream_id
         self._shared.session.take_back(self)
-        self.send_window, self.receive_window = begun.send_window, begun.receive_window
+        self.send_window, self.receive_window = handoff.send_window, handoff.receive_window
         self.window_bytes, self.unacknowledged_bytes = (
-            begun.window_bytes,
-            begun.unacknowledged_bytes,
+            handoff.window_bytes,
+            handoff.unacknowledged_bytes,
         )
-        self.has_sent_end = begun.has_sent_end
-        self._left_bytes = begun.left_bytes
-        if begun.is_chunked:
+        self.has_sent_end = handoff.has_sent_end
+        self._left_bytes = handoff.left_bytes
+        if handoff.is_chunked:
             self._chunks = ChunkedReader(decode=True)
-            self._chunks.resume(begun.left_bytes)
-        self._has_body, self._wants_trailers = not begun.is_head, begun.wants_trailers
-        if begun.last_piece is not None:
-            head_bytes = len(begun.last_piece) - begun.last_content_bytes
-            self._head = begun.last_piece[:head_bytes].removesuffix(b"\r\n")
-            self._body.append(begun.last_piece[head_bytes:])
+            self._chunks.resume(handoff.left_bytes)
+        self._has_body, self._wants_trailers = not handoff.is_head, handoff.wants_trailers
+        if handoff.last_piece is not None:
+            head_bytes = len(handoff.last_piece) - handoff.last_content_bytes
+            self._head = handoff.last_piece[:head_bytes].removesuffix(b"\r\n")
+            self._body.append(handoff.last_piece[head_bytes:])
             self._is_answered, self.stated_bytes = True, 0
 
-    def resume_response(self, begun: BegunResponse) -> None:
+    def resume_response(self, handoff: FastPathResponse) -> None:
         """Continue with a response of which the client has the head, and perhaps more."""
         if not self._is_answered:  # Otherwise it holds the last piece.
-            self._is_answered, self._is_chunked = True, begun.is_chunked
-            self.stated_bytes = UNSTATED if begun.is_chunked else begun.left_bytes
+            self._is_answered, self._is_chunked = True, handoff.is_chunked
+            self.stated_bytes = UNSTATED if handoff.is_chunked else handoff.left_bytes
 
     # The request
 

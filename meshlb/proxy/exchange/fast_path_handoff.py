@@ -1,7 +1,7 @@
 """Takes over an exchange that the fast path has begun.
 
-The C code describes how far it has got in a `BegunExchange`. The client's connection takes its own
-part from that, and calls `resume`, which puts its `Exchange` into the matching phase:
+The C code describes how far it has got in a `FastPathExchange`. The client's connection takes its
+own part from that, and calls `resume`, which puts its `Exchange` into the matching phase:
 
     the request                                  `upstream`   continues in phase
     waits for the cluster's pin (`claim`)        None         5, pin
@@ -24,12 +24,12 @@ from meshlb.proxy.exchange.retries import Retries
 from meshlb.proxy.exchange.room_streams import join_if_stream
 from meshlb.proxy.rewriting.body_changes import ChangedBody
 from meshlb.proxy.routing.route import Route
-from meshlb.upstream.connections.http1 import BegunResponse, Upstream
+from meshlb.upstream.connections.http1 import FastPathResponse, Upstream
 from meshlb.upstream.queueing import QueuedRequest
 from meshlb.upstream.waits import Wait, Waits
 
 
-class BegunExchange(NamedTuple):
+class FastPathExchange(NamedTuple):
     """A request that the fast path has routed. The fast path fills the fields in this order."""
 
     head: bytes
@@ -51,7 +51,7 @@ class BegunExchange(NamedTuple):
     """When the request arrived."""
     batch: int
     """The reactor's batch in which the request was sent."""
-    response: BegunResponse | None
+    response: FastPathResponse | None
     """None if the backend has not responded yet."""
     kept_body: bytearray | None
     """The body so far, if the request is not sent or may still be refused; see `Retries.keep`."""
@@ -82,37 +82,37 @@ class BegunExchange(NamedTuple):
     """The compressor for the rest of a response that has begun."""
 
 
-def resume(exchange: Exchange, request: RequestHead, begun: BegunExchange) -> None:
+def resume(exchange: Exchange, request: RequestHead, handoff: FastPathExchange) -> None:
     """Let `exchange` continue with `request`, which the fast path has usually sent to a backend.
 
     The caller has set `exchange.unreleased` before it parsed the request, so that the backend
     connection is released even if that raises.
     """
     state = exchange.state
-    state.reset(request, begun.asked_at)
-    state.received_bytes = begun.body_bytes
-    state.is_overdue = begun.is_overdue
-    state.take_over(request, begun.route, request_id=begun.request_id, user=begun.user)
-    waits = Waits(pin_s=begun.pin_s, queue_s=begun.queue_s, connect_s=begun.connect_s)
-    state.take_over_record(begun.session, begun.traceparent, waits)
+    state.reset(request, handoff.asked_at)
+    state.received_bytes = handoff.body_bytes
+    state.is_overdue = handoff.is_overdue
+    state.take_over(request, handoff.route, request_id=handoff.request_id, user=handoff.user)
+    waits = Waits(pin_s=handoff.pin_s, queue_s=handoff.queue_s, connect_s=handoff.connect_s)
+    state.take_over_record(handoff.session, handoff.traceparent, waits)
     exchange.context.recorder.resumed += 1
     exchange.method = request.method
     exchange.accepts_chunked = request.minor == 1
-    state.forwarded_at = begun.asked_at + begun.pin_s + begun.queue_s
-    state.connector = begun.session.connector
+    state.forwarded_at = handoff.asked_at + handoff.pin_s + handoff.queue_s
+    state.connector = handoff.session.connector
     exchange.decision_cache = None
-    if begun.response is None and begun.kept_body:  # The request may have to be sent again.
+    if handoff.response is None and handoff.kept_body:  # The request may have to be sent again.
         state.retries = Retries()
-        state.retries.body.append(bytes(begun.kept_body))
+        state.retries.body.append(bytes(handoff.kept_body))
 
-    upstream = begun.upstream
-    if upstream is None and begun.claim is not None:
-        BackendSearch(exchange, request, state.client_of(request).address).resume(begun.claim)
+    upstream = handoff.upstream
+    if upstream is None and handoff.claim is not None:
+        BackendSearch(exchange, request, state.client_of(request).address).resume(handoff.claim)
         return
-    if upstream is None or not begun.is_sent:
+    if upstream is None or not handoff.is_sent:
         wait = Wait.QUEUE if upstream is None else Wait.CONNECTION
         waits.change_to(wait, state.forwarded_at)
-        ConnectionSearch(exchange).resume(request, upstream, begun.queue_entry)
+        ConnectionSearch(exchange).resume(request, upstream, handoff.queue_entry)
         return
 
     state.enter(AWAITING_RESPONSE)
@@ -120,37 +120,39 @@ def resume(exchange: Exchange, request: RequestHead, begun: BegunExchange) -> No
     exchange.upstream = upstream
     exchange.changed_body = None
     exchange.wants_plain_body = not exchange.accepts_chunked
-    if begun.response is None and state.route.filters.change_body:
+    if handoff.response is None and state.route.filters.change_body:
         exchange.prepare_body_changes(request, upstream)
-    upstream.resume(exchange, begun_in=begun.batch)
-    _resume_learning(exchange, begun, upstream)
-    if begun.response is not None:
-        _resume_response(exchange, begun, begun.response, upstream)
-    elif begun.unsent and not upstream.send(begun.unsent):
+    upstream.resume(exchange, begun_in=handoff.batch)
+    _resume_learning(exchange, handoff, upstream)
+    if handoff.response is not None:
+        _resume_response(exchange, handoff, handoff.response, upstream)
+    elif handoff.unsent and not upstream.send(handoff.unsent):
         exchange.connection.watch_reading(False)
     join_if_stream(exchange)
 
 
-def _resume_learning(exchange: Exchange, begun: BegunExchange, upstream: Upstream) -> None:
+def _resume_learning(exchange: Exchange, handoff: FastPathExchange, upstream: Upstream) -> None:
     """Take over the fast path's wait for a response's pin, or for an event with its id."""
-    if (claim := begun.claim) is not None:
+    if (claim := handoff.claim) is not None:
         assert claim.response is not None
         exchange.state.wait_for(None).change_to(Wait.PIN, claim.began_at)
         upstream.hold_until_claimed(*claim.response())
         claim.successor = upstream
-    elif begun.awaits_first_event and begun.response is not None:
+    elif handoff.awaits_first_event and handoff.response is not None:
         upstream.watch_for(*rest_of_event_stream())
 
 
 def _resume_response(
-    exchange: Exchange, begun: BegunExchange, response: BegunResponse, upstream: Upstream
+    exchange: Exchange, handoff: FastPathExchange, response: FastPathResponse, upstream: Upstream
 ) -> None:
     """Continue with a response that the fast path has begun, and perhaps read to its end."""
-    exchange.changed_body = None if response.is_over else begun.compressor
+    exchange.changed_body = None if response.is_over else handoff.compressor
     exchange.wants_plain_body |= exchange.changed_body is not None
     exchange.state.answer_has_begun(response)
     upstream.resume_response(response, wants_plain_body=exchange.wants_plain_body)
-    is_flowing = exchange.connection.send(begun.unsent) if begun.unsent else not begun.is_stalled
+    is_flowing = (
+        exchange.connection.send(handoff.unsent) if handoff.unsent else not handoff.is_stalled
+    )
     if response.is_over:
         exchange.on_response_end(upstream, reusable=response.keep_alive)
         return
