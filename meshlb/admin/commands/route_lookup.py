@@ -138,7 +138,7 @@ def _tunnel_at(
         filters=tuple(text for text, applies in checks.items() if applies),
         action=f"at {listener.acceptor.address}, {action}",
         protocol="udp" if settings.protocol == "udp" else "tcp",
-        is_refused=bool(client) and not listener.context.gate.guards.has_place_for(client),
+        is_refused=bool(client) and not listener.context.gate.access_policy.has_place_for(client),
     )
 
 

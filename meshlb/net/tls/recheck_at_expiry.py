@@ -1,7 +1,7 @@
 """Rechecks a listener's connected clients when a client certificate or a CRL expires.
 
 A connection may outlive its certificate. Only the earliest expiry is stored: each recheck
-(`client_guards`) reports the expiry of every remaining client, so one that leaves needs no
+(`access_policy`) reports the expiry of every remaining client, so one that leaves needs no
 clean-up.
 """
 

@@ -32,7 +32,7 @@ from meshlb.errors import HandOverError
 from meshlb.model import POSITIONS, BackendName, PoolName, SessionKey
 from meshlb.net.containment import Contained, run_once
 from meshlb.net.fd_passing import FdChannel, FdMessage
-from meshlb.proxy.admission.client_guards import ClientCredentials
+from meshlb.proxy.admission.access_policy import ClientCredentials
 from meshlb.proxy.context.pins_during_upgrade import PinQuery
 from meshlb.proxy.data_plane.cutting_off import CutOffServer
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane

@@ -13,7 +13,7 @@ from meshlb.counters import ListenerCounters
 from meshlb.net.connection_rate import key_of_address
 from meshlb.net.reactor import Reactor
 from meshlb.outcomes import Reason
-from meshlb.proxy.admission.client_guards import Guards
+from meshlb.proxy.admission.access_policy import AccessPolicy
 from meshlb.proxy.admission.client_register import ListenerClients
 
 
@@ -21,7 +21,7 @@ class NewClientGate:
     """The admission checks of one listener, in one process.
 
     Attributes:
-        guards: the current access rules, which decide which clients may connect and stay.
+        access_policy: the current access rules, which decide which clients may connect and stay.
         judged_at: when the connected clients were last checked against changed access rules.
             It is infinite until all are checked, because a client may become a tunnel meanwhile.
         checks_address: whether `admit` may refuse a client.
@@ -42,20 +42,22 @@ class NewClientGate:
         self.judged_at, self._unchecked = -math.inf, 0
         self.connections_earlier = 0
 
-    def apply(self, guards: Guards, rate: Limit | None, *, max_connections: int) -> None:
+    def apply(
+        self, access_policy: AccessPolicy, rate: Limit | None, *, max_connections: int
+    ) -> None:
         """Use other rules from now on; `max_connections` is for the whole node."""
-        self.guards, self._rate = guards, rate
+        self.access_policy, self._rate = access_policy, rate
         self._clients_max = self._part_of(max_connections)
-        self.checks_address = guards.has_address_rules or rate is not None
+        self.checks_address = access_policy.has_address_rules or rate is not None
 
     def count_unchecked(self, change: int) -> None:
         """Add `change` to the number of clients that await a recheck of their access."""
         self._unchecked += change
         self.judged_at = math.inf if self._unchecked else self._reactor.now
 
-    def follow(self, guards: Guards) -> None:
+    def follow(self, access_policy: AccessPolicy) -> None:
         """Check tunnels that still begin here by the access rules of the replacing listener."""
-        self.guards = guards
+        self.access_policy = access_policy
         self.count_unchecked(1)
 
     @property
@@ -87,7 +89,7 @@ class NewClientGate:
         if not self.checks_address:
             return None
         address, rate = client.encode(), self._rate
-        if not self.guards.has_place_for(address):
+        if not self.access_policy.has_place_for(address):
             return Reason.ADDRESS_DENIED
         if rate is not None and not rate.admit(key_of_address(address), self._reactor.now):
             return Reason.RATE_LIMIT

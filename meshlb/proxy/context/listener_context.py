@@ -22,7 +22,7 @@ from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.net.reactor import Reactor
 from meshlb.net.stream import ReactorStream
 from meshlb.net.tls.recheck_at_expiry import RecheckAtExpiry
-from meshlb.proxy.admission.client_guards import ClientCredentials
+from meshlb.proxy.admission.access_policy import ClientCredentials
 from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.admission.new_client_gate import NewClientGate
 from meshlb.proxy.admission.overload_queue import OverloadQueue
@@ -279,7 +279,7 @@ class ListenerContext:
         self.clients.forget(client)
         # The access rules may have changed since the request was admitted.
         if asked_at <= self.gate.judged_at:
-            self.gate.guards.review_tunnel(tunnel)
+            self.gate.access_policy.review_tunnel(tunnel)
 
     def adopt_tunnel(
         self,
@@ -306,7 +306,7 @@ class ListenerContext:
         if leads_to(tunnel, params.backend.cut_off_at):
             tunnel.abort()
             return
-        self.gate.guards.review_tunnel(tunnel)
+        self.gate.access_policy.review_tunnel(tunnel)
 
     def _log_open_tunnels(self) -> None:
         """Arrange a log line for each tunnel that opened before the access log was turned on."""

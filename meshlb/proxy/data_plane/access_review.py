@@ -54,7 +54,7 @@ class AccessReview:
         rules = self.rules_in_force()
         # A listener that is missing from `old_rules` is new.
         changed = {name for name in rules if old_rules.get(name) not in (None, rules[name])}
-        changed |= {name for name, each in change.answering.items() if each.has_new_guards}
+        changed |= {name for name, each in change.answering.items() if each.has_new_access_rules}
         self.review_clients(changed)
 
     def review_expired(self, listener: str) -> None:
@@ -74,6 +74,6 @@ class AccessReview:
         stream_listeners = [each for each in self._listeners if isinstance(each, StreamListener)]
         for each in stream_listeners:
             if (successor := changed.get((each.name, type(each)), each)) is not each:
-                each.context.gate.follow(successor.context.gate.guards)
+                each.context.gate.follow(successor.context.gate.access_policy)
         for listener in changed.values():
             listener.review(*self._clients.of_listener(listener.name))

@@ -61,7 +61,12 @@ from meshlb.net.stream import (
     SocketChannel,
 )
 from meshlb.net.tls.to_clients import identify_client
-from meshlb.proxy.admission.client_guards import ClientCredentials, Farewell, Guards, credentials_of
+from meshlb.proxy.admission.access_policy import (
+    AccessPolicy,
+    ClientCredentials,
+    Farewell,
+    credentials_of,
+)
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange import fast_path_handoff, reporting
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
@@ -458,7 +463,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         context = self._context
         if not (self._is_new and context.settings.http2):
             return False
-        if context.gate.has_unchecked and not context.gate.guards.admit_connection(
+        if context.gate.has_unchecked and not context.gate.access_policy.admit_connection(
             self._credentials
         ):
             self.close()  # The running recheck of access rules would miss the new object.
@@ -779,26 +784,29 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._leave_fast_path()
         return [self.exchange] if self.phase is EXCHANGE else []
 
-    def review(self, guards: Guards) -> None:
-        """Disconnect a client that `guards` refuse. A response in progress gets time to finish."""
+    def review(self, access_policy: AccessPolicy) -> None:
+        """Disconnect a client that is now refused. A response in progress gets time to finish."""
         self._leave_fast_path()
         if self.closed:
             return
         credentials = self._credentials
         has_request = self.phase is EXCHANGE
-        if not guards.admit_connection(credentials):
+        if not access_policy.admit_connection(credentials):
             self._keep_alive = False
             request = self.exchange.state.request if has_request else None
             may_switch = request is not None and (request.upgrade or request.method == b"CONNECT")
-            # A new tunnel is checked by the listener's rules, which may be laxer than `guards`.
-            if has_request and (guards is self._context.gate.guards or not may_switch):
+            # A new tunnel is checked by the listener's rules, which may be laxer than
+            # `access_policy`.
+            if has_request and (
+                access_policy is self._context.gate.access_policy or not may_switch
+            ):
                 Farewell(self._reactor, self.cut)
             else:
                 self.close()
         elif has_request:
-            guards.review_request(credentials, self.exchange.state, self.cut)
+            access_policy.review_request(credentials, self.exchange.state, self.cut)
             if self.exchange.is_in_room:
-                follow_route(self.exchange, guards.pools_for(credentials))
+                follow_route(self.exchange, access_policy.pools_for(credentials))
 
     # The end of the connection
 

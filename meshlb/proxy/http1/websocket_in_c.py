@@ -12,7 +12,7 @@ from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.net.sockets.connecting import pack_sockaddr
 from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.to_clients import proof_of
-from meshlb.proxy.admission.client_guards import ClientCredentials
+from meshlb.proxy.admission.access_policy import ClientCredentials
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.request_state import RequestState

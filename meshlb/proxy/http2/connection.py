@@ -35,7 +35,12 @@ from meshlb.net.deadlines import TICK_S
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import identify_client
-from meshlb.proxy.admission.client_guards import ClientCredentials, Farewell, Guards, credentials_of
+from meshlb.proxy.admission.access_policy import (
+    AccessPolicy,
+    ClientCredentials,
+    Farewell,
+    credentials_of,
+)
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.fast_path_handoff import FastPathExchange
@@ -461,11 +466,11 @@ class Http2Connection(ReactorStream):
         """The requests in progress; they are taken back from the fast path."""
         return [stream.exchange for stream in self.streams]
 
-    def review(self, guards: Guards) -> None:
-        """End the connection if `guards` refuse the client; open responses get time to finish."""
-        if guards.admit_connection(self.credentials()):
+    def review(self, access_policy: AccessPolicy) -> None:
+        """End the connection if the client is now refused; open responses get time to finish."""
+        if access_policy.admit_connection(self.credentials()):
             for stream in self.streams:
-                stream.review(guards)
+                stream.review(access_policy)
             return
         self.session.is_closing = True
         self.session.send_goaway()

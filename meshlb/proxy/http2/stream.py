@@ -30,7 +30,7 @@ from meshlb.core.protocols.http2.translation import (
 )
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
-from meshlb.proxy.admission.client_guards import ClientCredentials, Guards
+from meshlb.proxy.admission.access_policy import AccessPolicy, ClientCredentials
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange import fast_path_handoff, reporting, soap_header
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
@@ -534,14 +534,14 @@ class Http2Stream(RequestStream, ClientConnection):
 
     # Changes of the access rules
 
-    def review(self, guards: Guards) -> None:
-        """Limit the time of a request in progress that `guards` would refuse."""
+    def review(self, access_policy: AccessPolicy) -> None:
+        """Limit the time of a request in progress that `access_policy` would refuse."""
         state = self.exchange.state
         if self._pipe is None:  # Tunnels are judged separately.
             credentials = self._connection.credentials(state)
-            guards.review_request(credentials, state, self.cut)
+            access_policy.review_request(credentials, state, self.cut)
             if self.exchange.is_in_room:
-                follow_route(self.exchange, guards.pools_for(credentials))
+                follow_route(self.exchange, access_policy.pools_for(credentials))
 
     def end_tunnel(self) -> None:
         """Reset the stream if it is a tunnel."""

@@ -2,7 +2,7 @@
 
 Its `Acceptor` has the listening socket, `ProtocolChoice` sets up new connections, and the
 `ListenerContext` holds what clients share. After that, the listener only acts on its clients when
-its access rules (`Guards`) change, when it drains, and when the node is upgraded.
+its access rules (`AccessPolicy`) change, when it drains, and when the node is upgraded.
 """
 
 import socket
@@ -13,7 +13,7 @@ from meshlb.config.schema import ListenerSettings
 from meshlb.net.containment import end_failed
 from meshlb.net.owned_clients import OwnedClient, take_from_c
 from meshlb.net.tls.to_clients import ServerTls
-from meshlb.proxy.admission.client_guards import ClosedGuards, Guards
+from meshlb.proxy.admission.access_policy import AccessPolicy, ClosedPolicy
 from meshlb.proxy.admission.client_register import Client
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.http1.connection import Http1Connection
@@ -71,8 +71,10 @@ class StreamListener:
             take_from_c(self.clients.owned)
         self.tls, self.pools = tls, pools
         self.context.apply(settings, pools, address=self.acceptor.address, has_tls=tls is not None)
-        guards = Guards(self.context, tls, pools.passed_through)
-        self.context.gate.apply(guards, pools.limit, max_connections=settings.max_connections)
+        access_policy = AccessPolicy(self.context, tls, pools.passed_through)
+        self.context.gate.apply(
+            access_policy, pools.limit, max_connections=settings.max_connections
+        )
         self.protocol_choice.apply(settings, pools, tls=tls)
 
     @property
@@ -81,9 +83,9 @@ class StreamListener:
         return self.context.settings
 
     @property
-    def guards(self) -> Guards:
+    def access_policy(self) -> AccessPolicy:
         """The access rules in force."""
-        return self.context.gate.guards
+        return self.context.gate.access_policy
 
     # Changes of the access rules
 
@@ -99,24 +101,26 @@ class StreamListener:
             # Connections do not record their `proxy_protocol` setting, so refuse all of them, and
             # at once: one that first became a tunnel would record the new setting.
             self._reviewed_proxy_protocol = self.settings.proxy_protocol
-            guards = ClosedGuards(self.context, self.tls)
+            access_policy = ClosedPolicy(self.context, self.tls)
             for client in clients:
                 try:
-                    self._review_client(guards, client)
+                    self._review_client(access_policy, client)
                 except Exception:
                     end_failed(client)
         self._reactor.in_turns(tunnels, self._review_tunnel)
 
-    def _review_client(self, guards: Guards | None, found: Client | OwnedClient) -> None:
+    def _review_client(
+        self, access_policy: AccessPolicy | None, found: Client | OwnedClient
+    ) -> None:
         self.context.gate.count_unchecked(-1)
         client = found.to_python() if hasattr(found, "to_python") else found
         # The others are in a handshake, after which `ProtocolChoice` checks them.
         if isinstance(client, (Http1Connection, Http2Connection, TcpClient)):
-            client.review(guards or self.guards)
+            client.review(access_policy or self.access_policy)
 
     def _review_tunnel(self, found: Tunnel | OwnedClient) -> None:
         if (tunnel := tunnel_of(found)) is not None:
-            self.guards.review_tunnel(tunnel)
+            self.access_policy.review_tunnel(tunnel)
 
     # Upgrades and drains
 

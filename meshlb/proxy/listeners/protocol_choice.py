@@ -18,7 +18,7 @@ from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel, openssl_of_python
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.outcomes import Reason
-from meshlb.proxy.admission.client_guards import credentials_of
+from meshlb.proxy.admission.access_policy import credentials_of
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.proxy.http2.connection import Http2Connection
@@ -167,7 +167,7 @@ class ProtocolChoice:
         if began_at > self._context.gate.judged_at:
             return True
         shown = credentials_of(self._context, client.encode(), sock, secure=self._tls is not None)
-        if not self._context.gate.guards.admit_connection(shown._replace(target=name)):
+        if not self._context.gate.access_policy.admit_connection(shown._replace(target=name)):
             self._turn_away(sock, client)
             return False
         return True
@@ -286,7 +286,7 @@ class ProtocolChoice:
         """
         self._context.clients.accept_credit = 0
         shown = credentials_of(self._context, client.encode(), sock, secure=False)
-        if self._tls is not None or not self._context.gate.guards.admit_connection(shown):
+        if self._tls is not None or not self._context.gate.access_policy.admit_connection(shown):
             sock.close()
             return
 

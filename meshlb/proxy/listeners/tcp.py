@@ -27,7 +27,7 @@ from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import identify_client
 from meshlb.outcomes import WAITED_S, Reason
-from meshlb.proxy.admission.client_guards import Guards, credentials_of
+from meshlb.proxy.admission.access_policy import AccessPolicy, credentials_of
 from meshlb.proxy.listeners.handshakes import ServerNameResult
 from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once, route_to
 from meshlb.proxy.listeners.tcp_plan import ConnectAttempt, FailedAttempt, TcpPlan
@@ -240,7 +240,9 @@ class TcpClient(ReactorStream):
     def _current_target(self) -> Pool | Split[Pool] | None:
         """Return where the current settings send the client; None if they refuse it."""
         gate = self._context.gate
-        if self._asked_at <= gate.judged_at and not gate.guards.admit_connection(self._credentials):
+        if self._asked_at <= gate.judged_at and not gate.access_policy.admit_connection(
+            self._credentials
+        ):
             return None
         return self._plan.find_target(self._credentials.target)
 
@@ -273,9 +275,9 @@ class TcpClient(ReactorStream):
             on_failed=self._failed.append,
         )
 
-    def review(self, guards: Guards) -> None:
-        """Disconnect the client if the access rules in `guards` refuse it."""
-        if not guards.admit_connection(self._credentials):
+    def review(self, access_policy: AccessPolicy) -> None:
+        """Disconnect the client if the access rules in `access_policy` refuse it."""
+        if not access_policy.admit_connection(self._credentials):
             self._failure = Reason.DENIED
             self.close()
 

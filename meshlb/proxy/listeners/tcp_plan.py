@@ -22,7 +22,7 @@ from meshlb.native import c_struct
 from meshlb.net.sockets.connecting import pack_sockaddr
 from meshlb.net.stream import SocketChannel
 from meshlb.outcomes import Reason
-from meshlb.proxy.admission.client_guards import ClientCredentials
+from meshlb.proxy.admission.access_policy import ClientCredentials
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.records import dataclass

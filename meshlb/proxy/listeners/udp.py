@@ -46,7 +46,7 @@ from meshlb.net.sockets.udp import (
     unpack_address_pair,
 )
 from meshlb.outcomes import Reason
-from meshlb.proxy.admission.client_guards import Guards
+from meshlb.proxy.admission.access_policy import AccessPolicy
 from meshlb.proxy.admission.client_register import scan
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
 from meshlb.proxy.listeners.reopening import reopen
@@ -138,11 +138,11 @@ class UdpListener:
         self.sum_up()
         self.context.apply(settings, pools, address=self.address, has_tls=False)
         self.timeouts = settings.timeouts
-        guards = Guards(self.context, None)
+        access_policy = AccessPolicy(self.context, None)
         self.ports.read_limits()
         self.flow_limit = self.ports.limit_of_listener(settings.max_connections)
         self.evictions: Counter[FlowLimit] = Counter()
-        self.context.gate.apply(guards, pools.limit, max_connections=self.flow_limit.most)
+        self.context.gate.apply(access_policy, pools.limit, max_connections=self.flow_limit.most)
         self.recheck_s = min(
             RECHECK_S_MAX,
             settings.timeouts.idle_s,
@@ -157,7 +157,7 @@ class UdpListener:
     def review(self, clients: Sequence[object], tunnels: Sequence[object]) -> None:
         """End the flows among `clients` that are no longer admitted."""
         flows = [client for client in clients if isinstance(client, UdpFlow)]
-        self.reactor.in_turns(flows, lambda flow: flow.review(self.context.gate.guards))
+        self.reactor.in_turns(flows, lambda flow: flow.review(self.context.gate.access_policy))
 
     @property
     def flows(self) -> list[UdpFlow]:

@@ -61,7 +61,7 @@ from meshlb.net.sockets.udp import (
     is_mapped,
 )
 from meshlb.outcomes import SILENT_S, WAITED_S, Reason
-from meshlb.proxy.admission.client_guards import Guards
+from meshlb.proxy.admission.access_policy import AccessPolicy
 from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
 from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once, route_to
@@ -899,7 +899,7 @@ class UdpFlow:
         self._counted_bytes = self._received_bytes, self._sent_bytes
         for datagram in state["waiting"]:
             self._enqueue(bytearray(datagram))
-        self.review(self._listener.context.gate.guards)
+        self.review(self._listener.context.gate.access_policy)
         if sock is not None:
             drops = dropped_by_kernel(sock)
             uncounted = (drops - state.get("unread", drops)) % DROPS_MODULUS
@@ -948,9 +948,9 @@ class UdpFlow:
 
     # The end
 
-    def review(self, guards: Guards) -> None:
-        """End the flow if the access rules in `guards` refuse its client."""
-        if is_mapped(self.source[0]) or not guards.has_place_for(self._client):
+    def review(self, access_policy: AccessPolicy) -> None:
+        """End the flow if the access rules in `access_policy` refuse its client."""
+        if is_mapped(self.source[0]) or not access_policy.has_place_for(self._client):
             self._listener.count_dropped("refused", len(self._waiting.take_all()))
             self.close()
 

@@ -76,7 +76,7 @@ class ListenerPools:
         own: the routes of a forward proxy, which has no pools; otherwise None.
         limit: limits the rate at which each client opens connections; None: there is no limit.
         passes_through: TLS is passed through for some names; see `passed_through`.
-        has_new_guards: a site that has changed may refuse clients that were admitted before.
+        has_new_access_rules: a site that has changed may refuse clients that were admitted before.
         outdated: how many routes of `before` are no longer used.
         lineage: a token that stays the same while only sites change, so that caches can be kept.
     """
@@ -239,8 +239,10 @@ class ListenerPools:
                 self._by_host[host] = made
                 if any(route.closes for route in made):
                     self._closing.add(host)
-        self.has_new_guards = before is not None and before[0].passes_through and bool(changed)
-        self.has_new_guards |= has_new_checks or any(
+        self.has_new_access_rules = (
+            before is not None and before[0].passes_through and bool(changed)
+        )
+        self.has_new_access_rules |= has_new_checks or any(
             route.action.refuses or route.login is not None or route.conditions is not None
             for host in changed
             for key in _keys_at(

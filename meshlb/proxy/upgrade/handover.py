@@ -40,7 +40,7 @@ from meshlb.errors import HandOverError
 from meshlb.model import Address, BackendName, PoolName, SessionKey, UnixAddress
 from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.net.sockets.tcp import RESET_ON_CLOSE
-from meshlb.proxy.admission.client_guards import ClientCredentials
+from meshlb.proxy.admission.access_policy import ClientCredentials
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.records import dataclass

@@ -2,7 +2,7 @@
 
 A WebSocket over TLS, for example, may stay here for days. This module collects what the new process
 must know about such connections: how many there are, which backends and pins they use, and what
-their clients presented, so that it can check them against its access rules (`Guards`).
+their clients presented, so that it can check them against its access rules (`AccessPolicy`).
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -19,7 +19,7 @@ from meshlb.config.schema import ListenerSettings
 from meshlb.config.schema.sites import Sites
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.net.sockets.tcp import is_receive_queue_empty
-from meshlb.proxy.admission.client_guards import ClientCredentials, Guards
+from meshlb.proxy.admission.access_policy import AccessPolicy, ClientCredentials
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.http1.connection import Http1Connection
@@ -89,7 +89,7 @@ def _fingerprint_of(settings: ListenerSettings) -> bytes:
     return hashlib.sha256(repr(options).encode()).digest()
 
 
-class DelegatedGuards(Guards):
+class DelegatedPolicy(AccessPolicy):
     """The old process's access checks, which it delegates to the new process and its rules.
 
     A client is admitted until that process has judged it.
@@ -129,15 +129,18 @@ class DelegatedGuards(Guards):
 def judge(
     plane: DataPlane, listener: str, credentials: ClientCredentials, revoke: Callable[[], None]
 ) -> tuple[bool, bool, Sequence[str]]:
-    """Return the decision of `plane` for `DelegatedGuards`; a removed listener refuses nobody.
+    """Return the decision of `plane` for `DelegatedPolicy`; a removed listener refuses nobody.
 
     `revoke` is called if the client's password later turns out to be wrong.
     """
     for each in plane.stream_listeners:
         if each.name == listener:
-            guards = each.guards
-            admits = guards.admit_connection(credentials), guards.admit_request(credentials, revoke)
-            return *admits, guards.pools_for(credentials)
+            access_policy = each.access_policy
+            admits = (
+                access_policy.admit_connection(credentials),
+                access_policy.admit_request(credentials, revoke),
+            )
+            return *admits, access_policy.pools_for(credentials)
     return True, True, ()
 
 
@@ -147,7 +150,7 @@ class StayingConnections:
     def __init__(self, plane: DataPlane) -> None:
         """Change nothing yet, as the upgrade may still fail."""
         self._plane = plane
-        self._guards: dict[str, DelegatedGuards] = {}
+        self._access_policies: dict[str, DelegatedPolicy] = {}
         self._fingerprints = Fingerprints()
         self._since = math.inf
         self._refs = {
@@ -162,8 +165,10 @@ class StayingConnections:
         self._since = trio.current_time()
         for listener in self._plane.stream_listeners:
             listener.clients.announce_upgrade()
-            guards = self._guards.setdefault(listener.name, DelegatedGuards(listener))
-            listener.context.gate.guards = guards
+            access_policy = self._access_policies.setdefault(
+                listener.name, DelegatedPolicy(listener)
+            )
+            listener.context.gate.access_policy = access_policy
             listener.clients.unpark()
 
     def send_off(self) -> None:
@@ -241,26 +246,30 @@ class StayingConnections:
 
     def forget_access_decisions(self) -> None:
         """Have every client checked again, because the access rules may have changed."""
-        for guards in self._guards.values():
-            guards.access_decisions.clear()
+        for access_policy in self._access_policies.values():
+            access_policy.access_decisions.clear()
         self.review()
 
     def review(self) -> None:
         """Disconnect the clients that are known to be refused, and note those not yet judged."""
-        self._plane.access_review.review_clients(self._guards)
+        self._plane.access_review.review_clients(self._access_policies)
 
     def take_queries(self) -> list[tuple[str, ClientCredentials]]:
         """Return some credentials that have to be judged, with the names of their listeners."""
-        every = ((name, each) for name, guards in self._guards.items() for each in guards.queries)
+        every = (
+            (name, each)
+            for name, access_policy in self._access_policies.items()
+            for each in access_policy.queries
+        )
         taken = list(islice(every, QUERIES_MAX))
         for name, credentials in taken:
-            self._guards[name].queries.remove(credentials)
+            self._access_policies[name].queries.remove(credentials)
         return taken
 
     def note_access_decision(
         self, listener: str, credentials: ClientCredentials, access_decision: Sequence[Any]
     ) -> None:
         """Store the answer to a query; `review` acts on it."""
-        guards = self._guards[listener]
-        guards.access_decisions[credentials] = access_decision
-        guards.queries.discard(credentials)
+        access_policy = self._access_policies[listener]
+        access_policy.access_decisions[credentials] = access_decision
+        access_policy.queries.discard(credentials)

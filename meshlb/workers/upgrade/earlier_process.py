@@ -30,7 +30,7 @@ from meshlb.logs.bugs import bugs
 from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.fd_passing import FdMessage
 from meshlb.net.memory import give_back
-from meshlb.proxy.admission.client_guards import ClientCredentials
+from meshlb.proxy.admission.access_policy import ClientCredentials
 from meshlb.proxy.data_plane import address_draining
 from meshlb.proxy.data_plane.cutting_off import CutOffServer
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane

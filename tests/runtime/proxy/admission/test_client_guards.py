@@ -20,7 +20,7 @@ from meshlb.config.loader import load
 from meshlb.core.protocols.http2.frames import PREFACE
 from meshlb.net.reactor import ENDS_MAX
 from meshlb.net.scheduler import Stage
-from meshlb.proxy.admission.client_guards import GRACE_S, ClientCredentials
+from meshlb.proxy.admission.access_policy import GRACE_S, ClientCredentials
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade.staying_connections import judge
 from tests.runtime.proxy.fast_path.traffic import WEBSOCKET, switching
@@ -443,9 +443,9 @@ async def test_a_tunnel_of_a_removed_listener_is_not_judged_by_another_one(tmp_p
 async def test_clients_of_an_earlier_process_are_judged_by_the_guards_of_their_listener(
     tmp_path, listener, is_announced, path, verdict
 ):
-    guards = 'routes = [{ path = "/closed", refuse = 403 }]'
+    access_policy = 'routes = [{ path = "/closed", refuse = 403 }]'
     credentials = ClientCredentials(b"127.0.0.1", is_announced, False, None, get(path), "app")
-    async with scripted(tmp_path, listener=guards) as rig:
+    async with scripted(tmp_path, listener=access_policy) as rig:
         *admits, pools = judge(rig.plane, listener, credentials, pytest.fail)
         assert (tuple(admits), list(pools)) == (verdict, ["app"] * (path == b"/open"))
 
@@ -457,7 +457,7 @@ async def test_a_websocket_of_a_release_that_does_not_record_upgrade_is_known_as
     )
     route = ELSE_REFUSED.format('header = { Upgrade = "websocket" }')
     async with scripted(tmp_path, listener=route) as rig:
-        assert rig.plane.stream_listeners[0].guards.admit_request(credentials, pytest.fail)
+        assert rig.plane.stream_listeners[0].access_policy.admit_request(credentials, pytest.fail)
 
 
 async def test_connections_from_a_release_without_admissions_stay_open(tmp_path):

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshlb.core.protocols.http2.frames import ErrorCode
-from meshlb.proxy.admission import client_guards
+from meshlb.proxy.admission import access_policy
 from meshlb.proxy.data_plane.address_draining import cut_addresses
 from tests.runtime.proxy.buffers.bodies import BOTH, LARGE
 from tests.runtime.proxy.http2_client import Http2Client
@@ -210,7 +210,7 @@ async def test_a_forward_proxy_follows_the_same_rule(tmp_path, is_reused):
 
 
 async def test_revoked_access_cuts_and_counts_requests_in_the_same_way(tmp_path, monkeypatch):
-    monkeypatch.setattr(client_guards, "GRACE_S", 0.0)
+    monkeypatch.setattr(access_policy, "GRACE_S", 0.0)
     routes = 'http2 = true\nroutes = [{ path = "/", pool = "app" }]'
     async with scripted(tmp_path, listener=routes) as rig:
         client, _ = await rig.asked(post(b"pay"))

@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.net.tls.to_clients import TlsProof
-from meshlb.proxy.admission.client_guards import GRACE_S, ClientCredentials, Farewell, Guards
+from meshlb.proxy.admission.access_policy import GRACE_S, AccessPolicy, ClientCredentials, Farewell
 
 HEAD = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 WEBSOCKET = HEAD[:-2] + b"Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\r\n"
@@ -29,8 +29,10 @@ def test_an_admission_reaches_another_process_unchanged(head):
 def review(options: dict[str, Any], presented: dict[str, Any], rule: str) -> str:
     """Return what a listener with `options` does to a tunnel to the pool `app`."""
     settings = ListenerSettings.model_construct(**{"protocol": "tcp", "pool": "app", **options})
-    guards = Guards(SimpleNamespace(settings=settings), settings.tls, PASSED_THROUGH.get)
-    assert guards.has_address_rules == ("from_" in options or "not_from" in options)
+    access_policy = AccessPolicy(
+        SimpleNamespace(settings=settings), settings.tls, PASSED_THROUGH.get
+    )
+    assert access_policy.has_address_rules == ("from_" in options or "not_from" in options)
     done = []
     tunnel: Any = SimpleNamespace(
         credentials=ClientCredentials(b"10.0.0.1", False, False, None)._replace(**presented),
@@ -40,7 +42,7 @@ def review(options: dict[str, Any], presented: dict[str, Any], rule: str) -> str
         cut=lambda: done.append("cut"),
         reroute=lambda: done.append("reroute"),
     )
-    guards.review_tunnel(tunnel)
+    access_policy.review_tunnel(tunnel)
     return " and ".join(done) or "keep"
 
 

@@ -4,7 +4,7 @@ Suppose alice has a WebSocket open, and a reload removes her from the `users_fil
 checked only at the handshake, so she could stay for days. Hence the rule: **a connection stays only
 as long as its client would be admitted now.** For expiring certificates, see `recheck_at_expiry`.
 
-`Guards` are a listener's current access rules: addresses, client certificates and logins.
+An `AccessPolicy` has a listener's current access rules: addresses, client certificates and logins.
 `ClientCredentials` record what a client presented: its address, certificates and request head. They
 are checked by the code that admits new clients, so a rule that is merely reworded refuses nobody.
 
@@ -58,8 +58,8 @@ _WEBSOCKET_LINES: Final = (
 """The fields of a WebSocket's head that releases up to 0.2.0.dev0 leave out of credentials."""
 
 
-class GuardedListener(Protocol):
-    """The part of a `ListenerContext` that `Guards` uses."""
+class PolicyListener(Protocol):
+    """The part of a `ListenerContext` that `AccessPolicy` uses."""
 
     settings: ListenerSettings
     reactor: Reactor
@@ -71,7 +71,7 @@ class GuardedListener(Protocol):
 
 
 class RequestInHand(Protocol):
-    """The part of a `RequestState` that `Guards` uses."""
+    """The part of a `RequestState` that `AccessPolicy` uses."""
 
     request: RequestHead | None
     asked_at: float
@@ -126,7 +126,7 @@ class ClientCredentials(NamedTuple):
 
 
 def credentials_of(
-    context: GuardedListener,
+    context: PolicyListener,
     client: bytes,
     channel: SocketChannel | None,
     *,
@@ -171,12 +171,12 @@ def _head_of(request: RequestHead, *, is_forwarded: bool) -> bytes:
     return b"%b %b HTTP/1.1\r\n%b\r\n" % (request.method, target, fields)
 
 
-class Guards:
+class AccessPolicy:
     """The current access rules of one listener."""
 
     def __init__(
         self,
-        context: GuardedListener,
+        context: PolicyListener,
         tls: ServerTls | None,
         passes_through: Callable[[str], Pool | Split[Pool] | None] = lambda name: None,
     ) -> None:
@@ -349,8 +349,8 @@ class Guards:
         )
 
 
-class ClosedGuards(Guards):
-    """Guards that refuse every connection."""
+class ClosedPolicy(AccessPolicy):
+    """A policy that refuses every connection."""
 
     def admit_connection(self, credentials: ClientCredentials) -> bool:
         return False
