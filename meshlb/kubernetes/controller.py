@@ -35,7 +35,7 @@ from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.failures import PART
 from meshlb.kubernetes.gateway.backend_tls import unlisted_in
 from meshlb.kubernetes.gateway.objects import ROUTE_KINDS, ObjectId
-from meshlb.kubernetes.gateway.sites import bypassed_guard
+from meshlb.kubernetes.gateway.sites import bypassed_access_rule
 from meshlb.kubernetes.gateway.summary import GatewaySummary
 from meshlb.kubernetes.hosts import HostTranslator, login_secrets
 from meshlb.kubernetes.ingresses import ChangedObjects, IngressFindings, IngressTranslator
@@ -385,7 +385,8 @@ class IngressController:
     def _may_restrict_all(self) -> bool:
         """Return whether the controller's ConfigMap is pending, and has an access rule."""
         return any(
-            kind is config_map_named(name.name) and bypassed_guard((), ControllerConfig.of(obj))
+            kind is config_map_named(name.name)
+            and bypassed_access_rule((), ControllerConfig.of(obj))
             for (kind, name), obj in self._pending.items()
             if str(name) == self._settings.config_map
         )
@@ -402,7 +403,7 @@ class IngressController:
         with Contained(PART), suppress(OSError):
             if keys and not self._may_restrict_all():
                 changed = self._pending_objects()
-                return await in_own_thread(self._translator.guarded_among, keys, changed)
+                return await in_own_thread(self._translator.restricted_among, keys, changed)
         return keys
 
     async def _apply_usable(self, wanted: IngressRoutes, apply: _Apply) -> bool:

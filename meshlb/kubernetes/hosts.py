@@ -83,14 +83,14 @@ class IngressEntry(NamedTuple):
     Attributes:
         match: the options for its path.
         path: None if it is for the whole host, or redirects to HTTPS.
-        is_guarded: whether it may refuse clients, as by an access rule or a rate limit.
+        is_restricted: whether it may refuse clients, as by an access rule or a rate limit.
     """
 
     owner: Name
     settings: RouteSettings
     match: Options
     path: IngressPath | None = None
-    is_guarded: bool = True
+    is_restricted: bool = True
 
 
 def _entry_of(draft: RouteDraft, route: RouteSettings) -> IngressEntry:
@@ -98,10 +98,12 @@ def _entry_of(draft: RouteDraft, route: RouteSettings) -> IngressEntry:
         match: Options = {
             key: draft.options[key] for key in ("path", "exact") if key in draft.options
         }
-        return IngressEntry(draft.owner, route, match, is_guarded=not route.redirect)
+        return IngressEntry(draft.owner, route, match, is_restricted=not route.redirect)
     owner, path = location.owner, None if route.redirect == TO_HTTPS else location.path
-    is_guarded = bool(owner.guards or owner.rejected or "limit" in owner.policy.options)
-    return IngressEntry(draft.owner, route, location.match, path, is_guarded)
+    is_restricted = bool(
+        owner.restricts_access or owner.rejected or "limit" in owner.policy.options
+    )
+    return IngressEntry(draft.owner, route, location.match, path, is_restricted)
 
 
 @dataclass(slots=True)

@@ -156,7 +156,7 @@ class _Host:
     sites: Mapping[str, Site]
     """Its own site, and one for each alias; none if it has no routes."""
     has_only_solvers: bool
-    guards: Sequence[Age]
+    restricting: Sequence[Age]
     """The ages of its objects with access rules; empty unless it is a wildcard or has aliases."""
     is_outdated: bool = False
     """Whether settings for all hosts have changed since."""
@@ -303,13 +303,13 @@ class IngressTranslator:
             keys |= _hosts_in(obj) if is_ingress else self.gateway.sites_asked_by(name, obj)
         return keys
 
-    def guarded_among(self, keys: set[str], objects: Mapping[ObjectId, Object]) -> set[str]:
+    def restricted_among(self, keys: set[str], objects: Mapping[ObjectId, Object]) -> set[str]:
         """Return those of the sites at which one of the objects may have an access rule."""
-        guards_all = gateway_sites.bypassed_guard((), self._translator.config)
+        restricts_all = gateway_sites.bypassed_access_rule((), self._translator.config)
         guarding = {
             name: obj
             for name, obj in objects.items()
-            if guards_all
+            if restricts_all
             or (_may_restrict(name.name, obj) if name.kind == _INGRESS else may_restrict(obj))
         }
         sites = self.sites_named_by(guarding)
@@ -602,7 +602,7 @@ class IngressTranslator:
             return 0
         parts = ingresses.parts if ingresses and routes else ()
         why_refused = (
-            "" if scope_name else gateway_sites.bypassed_guard(parts, self._translator.config)
+            "" if scope_name else gateway_sites.bypassed_access_rule(parts, self._translator.config)
         )
         refusals = self._refusals_at(key, routes, owner, why_refused)
         self.gateway.refuse(key, refusals)
@@ -641,7 +641,9 @@ class IngressTranslator:
         if tls_part := next((each for each in parts if each.spec["tls"] or self._default), None):
             for each, note in gateway_sites.https_notes(key, routes, tables.shared, tls_part):
                 notes.setdefault(each, []).insert(0, note)  # A status is cut at its end.
-        elif scope_name and (unapplied := gateway_sites.guard_of_all(self._translator.config)):
+        elif scope_name and (
+            unapplied := gateway_sites.global_access_rule(self._translator.config)
+        ):
             note = f"`{unapplied}` in the controller's ConfigMap does not protect {scope.gateway}"
             notes = {each: [note] for each in routes}
         if notes:
@@ -649,15 +651,17 @@ class IngressTranslator:
         return len(tables.shared.plain) + len(tables.shared.secure)
 
     def _refusals_at(
-        self, key: str, routes: Mapping[ObjectId, GatewayRoute], owner: str, guard: str
+        self, key: str, routes: Mapping[ObjectId, GatewayRoute], owner: str, access_rule: str
     ) -> dict[ObjectId, Fault]:
-        """Return the routes refused at a site. A non-empty `guard` refuses all but ACME solvers."""
-        unserved = gateway_sites.unserved_guards(self._kept_out(hostname_of(key)) if routes else ())
+        """Return the routes refused at a site. An `access_rule` refuses all but ACME solvers."""
+        unserved = gateway_sites.unserved_access_rules(
+            self._kept_out(hostname_of(key)) if routes else ()
+        )
         refusals = {}
         for each, route in routes.items():
             why = _why_foreign(split_key(key)[1], each.name, owner)
             if not route.is_solver:
-                why = guard or why or unserved.get(each.name.namespace, "")
+                why = access_rule or why or unserved.get(each.name.namespace, "")
                 why = why or self._why_guarded(key, each)
             if why and not (route.is_solver and self._owns_gateway(key, each.name)):
                 refusals[each] = Fault("HostnameConflict", why)
@@ -676,7 +680,7 @@ class IngressTranslator:
         has_listener = any((tls, key) in self.gateway.scopes[""].listeners for tls in (False, True))
         wider = () if has_listener else (wildcard, *sorted(self._aliases.keys_of([wildcard])))
         for other in (*aliased, *wider):
-            for age in self._hosts[other].guards if other in self._hosts else ():
+            for age in self._hosts[other].restricting if other in self._hosts else ():
                 name = age[1]
                 is_older = age < self.gateway.age(route)
                 is_own = name.namespace == route.name.namespace
@@ -709,7 +713,9 @@ class IngressTranslator:
 
     def _why_reserved(self, key: str, name: Name) -> str:
         """Return why a listener keeps an object from a site; empty if none does."""
-        if not split_key(key)[0] and gateway_sites.bypassed_guard((), self._translator.config):
+        if not split_key(key)[0] and gateway_sites.bypassed_access_rule(
+            (), self._translator.config
+        ):
             return ""  # No route is served.
         return self.gateway.why_reserved(key, name.namespace)
 
@@ -720,7 +726,7 @@ class IngressTranslator:
         names = [each for each in names if each not in solvers]
         if owner or not names:
             return {name: why for name in names if (why := _why_foreign(host, name, owner))}
-        if gateway_sites.bypassed_guard((), self._translator.config):
+        if gateway_sites.bypassed_access_rule((), self._translator.config):
             return {}  # No route is served.
         routes = self.gateway.routes_at(host_of(host))
         ages = {each: self.gateway.age(each) for each in routes if not routes[each].is_solver}
@@ -755,7 +761,11 @@ class IngressTranslator:
                 made,
                 sites,
                 all(is_solver(host, e) for e in parts),
-                [self._ingresses[each.name].age for each in wide if gateway_sites.has_guard(each)],
+                [
+                    self._ingresses[each.name].age
+                    for each in wide
+                    if gateway_sites.has_access_rule(each)
+                ],
             )
             rejected |= made.rejected
         else:
@@ -766,7 +776,9 @@ class IngressTranslator:
             self._host_faults[host] = rejected, new.made.notes if new else {}
         aliases = self._aliases.relate(host, new.sites.keys() - {host} if new else ())
         self._stale_sites |= {host, *aliases}
-        was, now = ((e.guards, {*e.sites}) if e and e.guards else None for e in (old, new))
+        was, now = (
+            (e.restricting, {*e.sites}) if e and e.restricting else None for e in (old, new)
+        )
         if was != now and self.gateway.scopes:
             # Access rules decide which routes are refused at these names; see `_why_guarded`.
             for each in {host, *aliases}:
@@ -797,7 +809,7 @@ class IngressTranslator:
             return part
         if before and not before.fault:
             is_unchanged = replace(part, services=before.services) == before
-            if is_unchanged or not gateway_sites.has_guard(part):
+            if is_unchanged or not gateway_sites.has_access_rule(part):
                 return before
         return replace(part, fault=BUG_REASON)
 
@@ -828,7 +840,7 @@ class IngressTranslator:
             elif known and not (
                 site.client_check
                 or site.passthrough
-                or gateway_sites.bypassed_guard(known.parts, self._translator.config)
+                or gateway_sites.bypassed_access_rule(known.parts, self._translator.config)
             ):
                 site = gateway_sites.with_certificates(other.tables.shared, site)
         site = with_challenges(site, other.tables.challenges if other else None)
@@ -953,7 +965,7 @@ def _aliases_in(ingress: Object) -> list[str]:
 
 
 def _may_restrict(name: Name, obj: Object) -> bool:
-    return gateway_sites.has_guard(HostIngress(name, obj["annotations"], obj["spec"], {}, {}))
+    return gateway_sites.has_access_rule(HostIngress(name, obj["annotations"], obj["spec"], {}, {}))
 
 
 def _substitute(

@@ -167,12 +167,12 @@ class IngressRoutes:
         }
 
     def holding_back(
-        self, keys: Collection[str], good: "IngressRoutes", guarded: Collection[str]
+        self, keys: Collection[str], good: "IngressRoutes", restricted: Collection[str]
     ) -> "IngressRoutes":
         """Return these routes, but with the sites `keys` as they were in `good`.
 
-        A site answers 503 instead if it is `guarded`, as it may have got a stricter access rule, or
-        if it is new, as a wildcard would otherwise get its requests.
+        A site answers 503 instead if it is `restricted`, as it may have got a stricter access rule,
+        or if it is new, as a wildcard would otherwise get its requests.
         """
         if not keys:
             return self
@@ -181,7 +181,7 @@ class IngressRoutes:
         pools = {name: pool for name, pool in self.pools.items() if name in used}
         for key in keys:
             site = good.sites.hosts.get(key)
-            if site is None or key in guarded:
+            if site is None or key in restricted:
                 site = _closed(key, site or self.sites.hosts.get(key, Site()))
             hosts[key] = site
             pools |= {name: good.pools[name] for name in site.pools if name not in pools}

@@ -10,7 +10,7 @@ at every Gateway, and only wildcards of that namespace and of the Gateway's foll
 `hostname` takes its names from Ingress objects with a wider host, or none.
 
 An Ingress without a host gets no requests for hosts that routes name. Its paths with access rules
-still precede routes without `hostnames`; see `table.guards_among`.
+still precede routes without `hostnames`; see `table.access_rules_among`.
 """
 
 from collections import Counter
@@ -34,7 +34,7 @@ from meshlb.kubernetes.gateway.attachment import (
 from meshlb.kubernetes.gateway.matches import Precedence, outranks_patterns
 from meshlb.kubernetes.gateway.objects import Fault, ObjectId
 from meshlb.kubernetes.gateway.routes import GatewayRoute
-from meshlb.kubernetes.gateway.table import Notes, RouteEntry, guards_among, merged
+from meshlb.kubernetes.gateway.table import Notes, RouteEntry, access_rules_among, merged
 from meshlb.kubernetes.hosts import IngressEntry
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.config_map import ControllerConfig
@@ -43,13 +43,13 @@ from meshlb.kubernetes.translation.host import PATHS_MAX
 from meshlb.kubernetes.translation.objects import HostIngress
 from meshlb.kubernetes.translation.routes import TO_HTTPS
 
-_GUARDS_OF_ALL: Final = (
+_GLOBAL_ACCESS_RULES: Final = (
     "whitelist-source-range",
     "denylist-source-range",
     "block-cidrs",
     "global-auth-url",
 )
-_GUARDS_OF_A_HOST: Final = ("auth-tls-secret", "server-snippet")
+_HOST_ACCESS_RULES: Final = ("auth-tls-secret", "server-snippet")
 _IS_CALL: Final = ("content-type", "^application/grpc(?:[+;].*)?$")
 
 
@@ -127,7 +127,7 @@ def tables_of(
         challenges.append(tuple(first))
         shared.append(table := merged(of_ingresses, rest, notes))
         if host == ANY_HOST:
-            table = merged([*guards_among(of_ingresses, rest)], rest, {})
+            table = merged([*access_rules_among(of_ingresses, rest)], rest, {})
         own.append(table if routes else ())
         # Even routes that no request reaches cost time, and they may be another namespace's.
         is_complete = any(_takes_all(each.settings) for each in rest)
@@ -214,38 +214,38 @@ def _wildcards_for(host: str, scope: Scope, *, has_tls: bool) -> Iterator[str]:
         yield from (each for each in wider_hosts(host) if covers(widest, each))
 
 
-def guard_of_all(config: ControllerConfig) -> str:
+def global_access_rule(config: ControllerConfig) -> str:
     """Return a key of the ConfigMap that guards all Ingress objects; empty if it has none."""
-    return next(filter(config.values.get, _GUARDS_OF_ALL), "")
+    return next(filter(config.values.get, _GLOBAL_ACCESS_RULES), "")
 
 
-def bypassed_guard(ingresses: Iterable[HostIngress], config: ControllerConfig) -> str:
+def bypassed_access_rule(ingresses: Iterable[HostIngress], config: ControllerConfig) -> str:
     """Return why no route may share a host with these Ingress objects; empty if routes may."""
     if config.fault:
         return f"the controller's ConfigMap: {config.fault}"
-    if key := guard_of_all(config):
+    if key := global_access_rule(config):
         return f"it would bypass `{key}` in the controller's ConfigMap; use another Gateway"
     for each in ingresses:
         asked = Annotations(each.annotations, {})
-        key = next(filter(asked.has, _GUARDS_OF_A_HOST), "")
+        key = next(filter(asked.has, _HOST_ACCESS_RULES), "")
         if key or asked.flag(key := "ssl-passthrough"):
             return f"`{key}` of the Ingress {each.name} applies to the whole host; use another one"
     return ""
 
 
-def unserved_guards(rejected: Iterable[HostIngress]) -> dict[str, str]:
+def unserved_access_rules(rejected: Iterable[HostIngress]) -> dict[str, str]:
     """Map each namespace with a rejected, access-restricted Ingress to why its routes fail too."""
     return {
         each.name.namespace: f"it would bypass the access rule of the Ingress {each.name}, which is"
         " rejected; use another host, or delete that Ingress"
-        for each in filter(has_guard, rejected)
+        for each in filter(has_access_rule, rejected)
     }
 
 
-def has_guard(ingress: HostIngress) -> bool:
+def has_access_rule(ingress: HostIngress) -> bool:
     """Return whether the annotations of an Ingress refuse some clients."""
     read = HostObject(ingress, Annotations(ingress.annotations, {}), None)
-    return read.guards or read.guards_host
+    return read.restricts_access or read.restricts_host
 
 
 def with_certificates(shared: Site, of_ingresses: Site) -> Site:

@@ -87,7 +87,7 @@ def _why_kept(entry: IngressEntry, route: RouteEntry) -> str:
     """Return why an Ingress path keeps the requests that `route` matches; empty if it does not."""
     if entry.owner.namespace != route.owner.name.namespace:
         return "it is in another namespace"
-    if entry.is_guarded:
+    if entry.is_restricted:
         return "it restricts access there"
     if (path := entry.path) is None:
         return "it redirects these requests"
@@ -96,7 +96,7 @@ def _why_kept(entry: IngressEntry, route: RouteEntry) -> str:
     return "" if is_narrower else "it has the same path"
 
 
-def guards_among(
+def access_rules_among(
     paths: Sequence[IngressEntry], routes: Sequence[RouteEntry]
 ) -> Iterator[IngressEntry]:
     """Yield the access-restricted `paths` of hostless Ingresses, which `routes` must not bypass.
@@ -105,7 +105,7 @@ def guards_among(
     """
     namespaces = {each.owner.name.namespace for each in routes if each.settings.pools}
     for each in paths if namespaces else ():
-        if each.is_guarded and each.owner.namespace in namespaces:
+        if each.is_restricted and each.owner.namespace in namespaces:
             yield each
-        elif each.is_guarded:
+        elif each.is_restricted:
             yield each._replace(settings=RouteSettings.model_validate(each.match | {"refuse": 403}))

@@ -297,13 +297,15 @@ class Annotations:
             # It may be misspelt, or for another controller that uses the same prefix.
             is_harmless = name.endswith("-snippets") and not may_refuse(value)
             if not is_harmless and (why := other_controllers.why_open(name, value)):
-                self.add(Finding(name, why, is_guard=True))
+                self.add(Finding(name, why, is_access_rule=True))
             elif value.lower() not in _OFF:
                 self.add(Finding(name, "is not an annotation of ingress-nginx; ignored"))
         elif (
             rule.advice and self._asks_for_something(name) and self._asks_for_something(rule.needs)
         ):
-            self.add(Finding(name, rule.advice, is_guard=rule.treatment is Treatment.REJECTED))
+            self.add(
+                Finding(name, rule.advice, is_access_rule=rule.treatment is Treatment.REJECTED)
+            )
 
     def _asks_for_something(self, name: str) -> bool:
         """Return whether an annotation has a value that is not harmless; True without a name."""
@@ -353,21 +355,21 @@ class Annotations:
             text = self._defaults.get(name, "")
         return int(text) if _is_number(text) else None
 
-    def note(self, name: str, advice: str, *, is_guard: bool = False) -> None:
+    def note(self, name: str, advice: str, *, is_access_rule: bool = False) -> None:
         """Add a finding about the value of an annotation."""
-        self.add(Finding(name, advice, self.text(name), is_guard))
+        self.add(Finding(name, advice, self.text(name), is_access_rule))
 
     def add(self, finding: Finding | None) -> None:
         """Add a finding, unless it is known or there are too many."""
         if finding is None or finding in self.findings:
             return
-        if len(self.findings) < FINDINGS_MAX or (finding.is_guard and not self.unenforced):
+        if len(self.findings) < FINDINGS_MAX or (finding.is_access_rule and not self.unenforced):
             self.findings.append(finding)
-        elif finding.is_guard and (first := self.unenforced):
+        elif finding.is_access_rule and (first := self.unenforced):
             # There is no room for this guard, so widen the first one to all requests.
             self.findings[self.findings.index(first)] = first._replace(where="[{}]")
 
     @property
     def unenforced(self) -> Finding | None:
         """The first finding about an access rule that meshlb cannot enforce."""
-        return next((each for each in self.findings if each.is_guard), None)
+        return next((each for each in self.findings if each.is_access_rule), None)

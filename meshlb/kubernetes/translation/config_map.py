@@ -98,8 +98,8 @@ class ControllerConfig:
             return cls(fault="it does not exist, and may restrict access; create it, even if empty")
         values = {key: keys[key].strip() for key in APPLIED if key in keys}
         findings = [found for each in keys.items() if (found := _finding_of(*each))]
-        guard = next((str(each) for each in findings if each.is_guard), "")
-        return cls(values, tuple(map(str, findings)), guard, is_read=True)
+        access_rule = next((str(each) for each in findings if each.is_access_rule), "")
+        return cls(values, tuple(map(str, findings)), access_rule, is_read=True)
 
     def listed(self, key: str, default: str = "") -> tuple[str, ...]:
         """Return the items of a key that is a list."""
@@ -115,7 +115,7 @@ def _finding_of(key: str, value: str) -> Finding | None:
     if key in APPLIED or not text or (text in _OFF and key not in _ON_IN_MESHLB):
         return None
     if (key in GUARDS and text != "get") or (key.endswith("-snippet") and may_refuse(value)):
-        return Finding(key, "meshlb cannot enforce it; remove it", is_guard=True)
+        return Finding(key, "meshlb cannot enforce it; remove it", is_access_rule=True)
     if key in OPTIONS:
         return Finding(key, f"has no effect here; use {OPTIONS[key]}")
     rule = TABLE.get(key.removeprefix("global-"))

@@ -27,7 +27,7 @@ from meshlb.kubernetes.translation.pools import pool_of
 from meshlb.records import dataclass
 
 CLOSED: Final = {"refuse": 503}
-_GUARDS: Final = (
+_ACCESS_RULES: Final = (
     *("auth-type", "auth-url"),
     *("allowlist-source-range", "whitelist-source-range", "denylist-source-range"),
 )
@@ -112,17 +112,17 @@ class HostObject:
         return self.pool | self.inherited.get(service_of(path), {})
 
     @cached_property
-    def guards(self) -> bool:
+    def restricts_access(self) -> bool:
         """Whether ingress-nginx refuses some clients at its paths."""
         return bool(
-            any(map(self.annotations.text, _GUARDS))
+            any(map(self.annotations.text, _ACCESS_RULES))
             or may_refuse(self.annotations.text("configuration-snippet"))
             or self.annotations.unenforced
             or self.service
         )
 
     @cached_property
-    def guards_host(self) -> bool:
+    def restricts_host(self) -> bool:
         """Whether ingress-nginx applies a restriction of this object to the whole host."""
         text = self.annotations.text
         return bool(text("auth-tls-secret") or may_refuse(text("server-snippet")))

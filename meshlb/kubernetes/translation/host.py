@@ -102,9 +102,9 @@ def _read(host: Host, ingress: HostIngress, rejected: Finding | None) -> None:
         _read_annotations(host, each)
     except RejectedError as error:
         each.rejected = each.rejected or error.finding
-    if not host.surroundings.is_reviewed and (guard := asked.unenforced):
-        each.rejected = each.rejected or guard._replace(
-            subject=f"meshlb cannot enforce {guard.subject}"
+    if not host.surroundings.is_reviewed and (access_rule := asked.unenforced):
+        each.rejected = each.rejected or access_rule._replace(
+            subject=f"meshlb cannot enforce {access_rule.subject}"
         )
 
 
@@ -124,7 +124,7 @@ def _read_annotations(host: Host, each: HostObject) -> None:
     each.policy.login = password_login(ingress, asked, surroundings)
     if each.service and each.policy.login:
         advice = "a route can ask for only one login, and there is a login service too"
-        asked.note("auth-type", advice, is_guard=True)
+        asked.note("auth-type", advice, is_access_rule=True)
         each.policy.login = {}
     if asked.flag("service-upstream") and not surroundings.is_in_cluster:
         asked.note("service-upstream", "a node with `kubernetes.api` connects to the pods")

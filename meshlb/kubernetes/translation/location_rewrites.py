@@ -38,11 +38,13 @@ def reject_unconfined(host: Host) -> None:
     # Only the first `server-snippet` of a host is applied, so a later one closes no path.
     for later in [each for each in host.objects if snippets.SERVER in each.snippets][1:]:
         later.rejected = later.rejected or later.annotations.confined
-    guarded = [e for e in host.objects if e.guards or e.rejected or e.annotations.confined]
+    restricted = [
+        e for e in host.objects if e.restricts_access or e.rejected or e.annotations.confined
+    ]
     server = [route for e in host.objects for route in e.snippets.get(snippets.SERVER, ())]
     has_rules = any(route.keys() & {"refuse", *_LOGINS} for route in server)
-    if any(_rewrites(e) and (has_rules or {*guarded} - {e}) for e in host.objects):
-        for each in guarded:
+    if any(_rewrites(e) and (has_rules or {*restricted} - {e}) for e in host.objects):
+        for each in restricted:
             each.rejected = each.rejected or each.annotations.confined
 
 
@@ -114,13 +116,13 @@ def _refusals(
             if fault_of(RouteSettings, "path", place["path"]):
                 place = None
         further = {key: route[key] for key in ("host", *FURTHER_CONDITIONS) if route.get(key)}
-        is_guard = "refuse" in route or any(
+        is_access_rule = "refuse" in route or any(
             route[e] != moving.get(e) for e in {*_LOGINS} & {*route}
         )
         if location and location.owner is owner:  # The route has these rules already.
-            is_guard &= _path_of(route) not in {*own_paths, _path_of(location.match)}
+            is_access_rule &= _path_of(route) not in {*own_paths, _path_of(location.match)}
         repeated = None
-        if is_guard:
+        if is_access_rule:
             exceptions = [each for at, each in served if at.startswith(stem) or stem.startswith(at)]
             are_known = None not in exceptions and len(exceptions) <= EXCEPTIONS_MAX
             if place is not None and are_known and _may_repeat(host, draft, owner):
@@ -138,7 +140,7 @@ def _may_repeat(host: Host, rule: RouteDraft, owner: HostObject) -> bool:
         return True
     other = rule.location.owner
     if other.rejected is not None:
-        return other.guards
+        return other.restricts_access
     # A login that needs HTTPS must not be asked for in plain text.
     return "refuse" in rule.options or host.wants_https(owner) or not host.wants_https(other)
 

@@ -59,7 +59,7 @@ def password_login(ingress: HostIngress, asked: Annotations, surroundings: Surro
     kind = asked.text("auth-type")
     if kind != "basic":
         if kind:
-            asked.note("auth-type", "expected basic", is_guard=True)
+            asked.note("auth-type", "expected basic", is_access_rule=True)
         return {}
     form, secret = asked.text("auth-secret-type"), asked.text("auth-secret")
     if form not in ("", "auth-file", "auth-map"):
@@ -92,13 +92,13 @@ def login_service(host: str, asked: Annotations, config: ControllerConfig) -> Lo
     else:
         if asked.flag("enable-global-auth") and not config.is_read:
             advice = "set `kubernetes.config_map` to the ConfigMap with `global-auth-url`"
-            asked.add(Finding("enable-global-auth", advice, is_guard=True))
+            asked.add(Finding("enable-global-auth", advice, is_access_rule=True))
         return None
     match = _URL.fullmatch(with_placeholders(url)) if len(url) <= URL_CHARACTERS_MAX else None
     path = "" if match is None else match[3] if match[3].startswith(("/", "{")) else f"/{match[3]}"
     if match is None or "{" in url.replace("${", "") or fault_of(RouteSettings, "auth.path", path):
         advice = "expected a URL with no other variables than scheme, host, method and request_uri"
-        asked.add(Finding("auth-url", advice, url, is_guard=True))
+        asked.add(Finding("auth-url", advice, url, is_access_rule=True))
         return None
     options: Options = {"path": path}
     if not (
@@ -109,7 +109,7 @@ def login_service(host: str, asked: Annotations, config: ControllerConfig) -> Lo
         options["cookies_on_errors"] = False
     if method.upper() not in ("", "GET"):
         if fault := fault_of(RouteSettings, "auth.method", method):
-            asked.add(Finding("auth-method", fault, method, is_guard=True))
+            asked.add(Finding("auth-method", fault, method, is_access_rule=True))
         else:
             options["method"] = method
     if names := _granted(fields):

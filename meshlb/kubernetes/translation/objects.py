@@ -64,7 +64,8 @@ class Finding(NamedTuple):
     Attributes:
         subject: the name of an annotation, `path /a`, or `service app`.
         value: the value of the annotation, if it matters.
-        is_guard: it is an access rule, so ignoring it would let in clients that nginx refused.
+        is_access_rule: it is an access rule, so ignoring it would let in clients that nginx
+            refused.
         line: the line within a snippet; 0 for anything else.
         where: a guard concerns only requests that meet one of these tables of `also`, in JSON.
     """
@@ -72,7 +73,7 @@ class Finding(NamedTuple):
     subject: str
     advice: str
     value: str = ""
-    is_guard: bool = False
+    is_access_rule: bool = False
     line: int = 0
     where: str = "[{}]"
 

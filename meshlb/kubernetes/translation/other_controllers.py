@@ -87,7 +87,7 @@ def finding_of(key: str, value: str) -> Finding | None:
         return None
     name = name.removeprefix("ingress.")
     if why := why_open(name, value):
-        return Finding(key, why, value, is_guard=True)
+        return Finding(key, why, value, is_access_rule=True)
     if name.endswith("static-ip-name"):
         return Finding(key, "give this address to the Service of the nodes")
     if _CONTROLLERS.search(domain) and not _is_off(value.strip().lower()):

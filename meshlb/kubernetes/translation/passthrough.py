@@ -58,9 +58,13 @@ def _obstacle_to_passthrough(host: Host, namespace: str) -> str:
     if blocked_networks(host.config):
         return "clients could bypass `block-cidrs` of the ConfigMap"
     own = (each for each in host.objects if each.name.namespace == namespace)
-    guards = (each for each in own if each.guards or each.guards_host)
-    guard = next((each for each in guards if not is_solver(host.name, each.ingress)), None)
-    return "" if guard is None else f"clients could bypass the access rule of {guard.name}"
+    restricting = (each for each in own if each.restricts_access or each.restricts_host)
+    access_rule = next(
+        (each for each in restricting if not is_solver(host.name, each.ingress)), None
+    )
+    return (
+        "" if access_rule is None else f"clients could bypass the access rule of {access_rule.name}"
+    )
 
 
 def _encrypt_again(host: Host, owner: HostObject) -> None:

@@ -72,7 +72,12 @@ def _locations_of(host: Host, each: HostObject) -> Iterator[Location]:
             target = target_of(host, each, path, match, pools)
             yield Location(each, path, match, target)
             is_prefix = path.kind != EXACT and not each.wants_expression(path.text)
-            if "path_regex" in match and is_prefix and each.guards and path.text[-1] != "/":
+            if (
+                "path_regex" in match
+                and is_prefix
+                and each.restricts_access
+                and path.text[-1] != "/"
+            ):
                 # ingress-nginx also emits `/api/` for the prefix `/api`. That longer path keeps
                 # `/(.*)` from hiding the access rule of `/api`.
                 below = path._replace(text=f"{path.text}/")
@@ -138,9 +143,9 @@ def _settle_wildcards(host: Host) -> None:
             for each in host.locations
             if each.owner is not owner and path.text.startswith(each.path.text)
         ]
-        is_open = not (owner.rejected or owner.guards)
+        is_open = not (owner.rejected or owner.restricts_access)
         if any(e.name.namespace != owner.name.namespace for e in shorter) or (
-            is_open and any(each.rejected or each.guards for each in shorter)
+            is_open and any(each.rejected or each.restricts_access for each in shorter)
         ):
             advice = "needs `use-regex`, or a shorter path of another object applies; left out"
             host.locations.remove(location)
@@ -161,11 +166,11 @@ def _widen_guards(host: Host) -> None:
         owner, text = location.owner, location.match.get("path", "")
         if location.path.kind != UNSPECIFIED or location.path.text != text or "*" in text:
             continue
-        if not owner.guards:
+        if not owner.restricts_access:
             continue
         later = host.locations[index + 1 :]
         broader = next((e for e in later if text.startswith(_below(e.match))), None)
-        if broader is None or broader.owner.guards or broader.owner.rejected:
+        if broader is None or broader.owner.restricts_access or broader.owner.rejected:
             continue
         if "pool" in broader.target and broader.owner.name.namespace == owner.name.namespace:
             wider = Location(owner, location.path, {"path": f"{text}*"}, broader.target)
@@ -194,7 +199,7 @@ def _auth_of(host: Host, each: HostObject, service: LoginService) -> Options:
             # The application itself might answer, and so let everybody in.
             advice = f"expected an object without a login that serves {path} of this host"
             raise RejectedError("auth-url", advice)
-        if there.target.keys() == {"pool"} and not there.owner.guards:
+        if there.target.keys() == {"pool"} and not there.owner.restricts_access:
             return {**service.options, **there.target}
     return service.elsewhere(each.ingress, host.surroundings)
 

@@ -234,7 +234,9 @@ def _request_fields(asked: Annotations) -> dict[str, str]:
             continue
         if {*"${"} & {*value} or fault_of(RouteSettings, "headers.set_request", {header: value}):
             # Another `Host` may select another site of the pods.
-            asked.note(name, "expected printable text without variables", is_guard=header == "Host")
+            asked.note(
+                name, "expected printable text without variables", is_access_rule=header == "Host"
+            )
         else:
             fields[header] = value
     return fields

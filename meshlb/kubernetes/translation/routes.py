@@ -217,14 +217,14 @@ def _close_neighbours(host: Host) -> None:
     """
     namespaces: dict[str, HostObject] = {}
     for each in host.objects:
-        if each.rejected and (each.guards_host or (each.is_unplaced and each.guards)):
+        if each.rejected and (each.restricts_host or (each.is_unplaced and each.restricts_access)):
             namespaces.setdefault(each.name.namespace, each)
     whole_host = None
     for each in host.objects if namespaces else ():
         if each.rejected is not None:
-            whole_host = whole_host or (each if each.guards_host else None)
-        elif guard := whole_host or namespaces.get(each.name.namespace):
-            subject = f"{guard.name} restricts access to all of {host.name or 'any host'}"
+            whole_host = whole_host or (each if each.restricts_host else None)
+        elif access_rule := whole_host or namespaces.get(each.name.namespace):
+            subject = f"{access_rule.name} restricts access to all of {host.name or 'any host'}"
             each.rejected = Finding(subject, "it is rejected, so this object is closed too")
 
 

@@ -5,7 +5,7 @@ a `server` block whose one location proxies to `_PODS`, a stand-in for the objec
 converts that block to meshlb routes. `combined` then puts the object's own routes in place of the
 stand-in. For example, `location /admin { deny all; }` becomes a *refusal* (a route with `refuse`)
 in front of the route to the pods. A directive that cannot be translated becomes a `Finding`, which
-is added to `asked`, the object's annotations; `is_guard` marks a lost access rule.
+is added to `asked`, the object's annotations; `is_access_rule` marks a lost access rule.
 
 An exact or longer path wins over a prefix `location` of a `server-snippet`. If that location is a
 refusal, only paths from the snippet's own namespace can win, and regular expressions only if that
@@ -115,7 +115,7 @@ def _routes_for(
     try:
         draft = _read(name, text, scheme, _variables(name, ingress))
     except (UnreadableError, RecursionError) as error:
-        asked.add(Finding(name, f"left out: {error}", is_guard=bool(may_refuse(text))))
+        asked.add(Finding(name, f"left out: {error}", is_access_rule=bool(may_refuse(text))))
         return [{"pool": _PODS}]
     # `server_rewrites` translates these directives, so drop the reader's notes about them.
     elsewhere = tuple(f"{each.text}: " for each in rewrites_in(text)) if name == SERVER else ()
@@ -172,15 +172,17 @@ def _findings(
             draft.lost.append(rule)
             if name != SERVER or not all("path" in each for each in places):
                 subject = f"meshlb cannot enforce {name}"
-                asked.confined = Finding(subject, note, is_guard=True, line=rule.place.line)
+                asked.confined = Finding(subject, note, is_access_rule=True, line=rule.place.line)
         else:
             tables = [
                 {key: each[key] for key in each if key not in _NOT_IN_ALSO} for each in places
             ]
-            yield Finding(name, note, is_guard=True, line=rule.place.line, where=json.dumps(tables))
+            yield Finding(
+                name, note, is_access_rule=True, line=rule.place.line, where=json.dumps(tables)
+            )
     close_places(draft)
-    for place, note, is_guard in draft.notes.each():
-        yield Finding(name, note, is_guard=is_guard, line=place.line)
+    for place, note, is_access_rule in draft.notes.each():
+        yield Finding(name, note, is_access_rule=is_access_rule, line=place.line)
 
 
 def directives_in(text: str) -> Sequence[Directive]:

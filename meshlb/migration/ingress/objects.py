@@ -363,7 +363,9 @@ class _Reader:
         for key, value in known.at("metadata", "annotations").items():
             if found := other_controllers.finding_of(key, value.text):
                 instead = _label_of(found, value) + found.advice
-                note = partial(self._close, ingress.name) if found.is_guard else self.notes.add
+                note = (
+                    partial(self._close, ingress.name) if found.is_access_rule else self.notes.add
+                )
                 note(value.place, found.quoted, instead)
         if pool.keys() & {"sticky", "hash_by"} and not is_headless:
             instead = (
@@ -426,7 +428,7 @@ class _Reader:
             places = [each for each, _ in node.lines()]
             place = places[min(finding.line, len(places)) - 1]
             what, _, instead = instead.partition(": ")
-        if finding.is_guard:
+        if finding.is_access_rule:
             self._close(name, place, what, instead, finding)
         elif is_rejected:
             self.notes.add(place, what, ROUTE_LOST + instead)

@@ -60,17 +60,17 @@ class Cluster:
         self.put(plural, {"metadata": metadata, **parts})
 
     def ingress(
-        self, place: str, service: str, says: Object | None = None, *, is_guarded: bool = False
+        self, place: str, service: str, says: Object | None = None, *, is_restricted: bool = False
     ) -> None:
         host, _, path = place.partition("/")
         backend = {"service": {"name": service, "port": {"number": 80}}}
         paths = [{"path": f"/{path}", "pathType": "Prefix", "backend": backend}]
         spec = {**self.class_field, "rules": [{"host": host, "http": {"paths": paths}}]}
-        self.add("ingresses", host + path, GUARD if is_guarded else says, spec=spec)
+        self.add("ingresses", host + path, GUARD if is_restricted else says, spec=spec)
 
-    def route(self, place: str, service: str, *, is_guarded: bool = False) -> None:
+    def route(self, place: str, service: str, *, is_restricted: bool = False) -> None:
         host, _, path = place.partition("/")
-        more = {"method": "GET"} if is_guarded else {}
+        more = {"method": "GET"} if is_restricted else {}
         rule = gateways.to(service, gateways.prefix(f"/{path}") | more)
         whole = gateways.route(f"shop/{host}{path}", "shop/own", rule, hostnames=[host])
         self.put("httproutes", whole)
@@ -169,7 +169,7 @@ async def test_a_failed_object_keeps_its_routes_unless_it_is_new_or_guarded(
         cluster.refused = set() if function else set(hosts[1:])
         cause = plant(monkeypatch, function) if function else cluster.refused
         for host in hosts:
-            put(host, "new", is_guarded="guarded" in host)
+            put(host, "new", is_restricted="guarded" in host)
         await trio.sleep(1)
         assert cluster.answers(*hosts) == ["new", "old", 503, 503]
         assert "faulty-" in cluster.controller.fault
@@ -188,7 +188,7 @@ async def test_an_object_that_fails_at_the_start_closes_only_its_own_paths(
 ):
     plant(monkeypatch, function)
     getattr(cluster, kind)("shop.test", "old")
-    getattr(cluster, kind)("shop.test/faulty", "new", is_guarded=True)
+    getattr(cluster, kind)("shop.test/faulty", "new", is_restricted=True)
     async with cluster.running():
         assert cluster.answers("shop.test", "shop.test/faulty") == ["old", 503]
 
@@ -206,13 +206,13 @@ async def test_a_new_access_rule_closes_its_host_at_once_while_rounds_fail(
     autojump_clock, cluster, monkeypatch, kind, function
 ):
     put, hosts = getattr(cluster, kind), ("unchanged.test", "changed.test")
-    put(hosts[0], "old", is_guarded=True)
+    put(hosts[0], "old", is_restricted=True)
     put(hosts[1], "old")
     async with cluster.running():
         (cause := plant(monkeypatch, function)).append("")
         cluster.ingress("other.test", "new")
         await trio.sleep(10)
-        put(hosts[1], "new", is_guarded=True)
+        put(hosts[1], "new", is_restricted=True)
         await trio.sleep(1)
         assert cluster.answers(*hosts) == ["old", 503]
         cause.clear()
@@ -316,7 +316,7 @@ async def test_an_access_rule_that_comes_with_the_default_class_closes_a_held_ho
 ):
     cluster.ingress("shop.test", "old")
     cluster.class_field = {}
-    cluster.ingress("shop.test/admin", "new", is_guarded=True)
+    cluster.ingress("shop.test/admin", "new", is_restricted=True)
     async with cluster.running():
         assert cluster.answers("shop.test/admin") == ["old"]
         plant(monkeypatch, function).append("")
@@ -334,7 +334,7 @@ async def test_a_failed_round_after_a_lasting_failure_closes_only_outdated_hosts
     async with cluster.running():
         cause = plant(monkeypatch, "ingresses.IngressTranslator._read_ingress")
         for host in hosts:
-            cluster.ingress(host, "new", is_guarded=True)
+            cluster.ingress(host, "new", is_restricted=True)
         await trio.sleep(PAUSE_S_MAX)
         assert cluster.answers(*hosts) == ["new", 503]
         cause.clear()
