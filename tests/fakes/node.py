@@ -221,7 +221,7 @@ class FakeNode:
             inviter=SimpleNamespace(invitation=self.invitation, turn=None),
             keys=self.keys,
             metrics=make_registry(self.metrics),
-            orders=SimpleNamespace(note=lambda request, body, by: None),
+            audit_log=SimpleNamespace(note=lambda request, body, by: None),
             pins=SimpleNamespace(search=self.pins, explain=self.explain, unpin=self.unpin),
             rollouts=SimpleNamespace(record=self._refuse_rollouts),
             splits=SimpleNamespace(
