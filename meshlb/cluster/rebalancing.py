@@ -4,8 +4,8 @@ After a restart, a node has no WebSockets while the others keep theirs. A rebala
 the busier nodes, so that clients reconnect elsewhere.
 
 The node that got the command leads. At each step it *surveys* all nodes for their counts, and
-broadcasts the progress with a command for each: how many to close (see `core.load.rebalancing`).
-Nothing is closed without a command, so a rebalance ends with its leader. Every node has the
+broadcasts the progress with an `order` for each: how many to close (see `core.load.rebalancing`).
+Nothing is closed without an order, so a rebalance ends with its leader. Every node has the
 progress, so any node can show or stop the rebalance.
 
 Spec: protocol/spec/broadcast.md, B25 to B28, B90 and B91.

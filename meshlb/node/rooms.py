@@ -263,9 +263,8 @@ class Rooms:
             room_backend.key in self._void
             or self._register.find_rule(room_backend.pool, room_backend.rule) is None
         ):
-            return self._register.is_shared(
-                room_backend.pool, room_backend.rule
-            )  # It may get another key.
+            # It may get another key.
+            return self._register.is_shared(room_backend.pool, room_backend.rule)
         if pin is None:
             return False
         if pin.backend != room_backend.backend:

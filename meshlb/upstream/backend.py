@@ -136,7 +136,7 @@ class Backend:
         sockaddr: the address to connect to; None if `is_named`.
         endpoints: the addresses of the host name; empty before it has been looked up.
         configured_backend: for an endpoint, the backend that it belongs to; else the backend
-            itself.
+            itself. That may also be a discovered backend.
         has_many_endpoints: whether the name has ever had several addresses (IPv6 ones count only
             without IPv4), so that each session is pinned to one of them.
         pick_count: counts requests without a session, which use the endpoints in turn; None before
@@ -155,7 +155,7 @@ class Backend:
         reserved: the HTTP/2 connections in use, by the client that may send more requests there.
 
     Attributes for passive health checks:
-        failures: how many uses in a row have failed, not counting those without a `HealthSignal`.
+        failures: how many uses in a row have failed, not counting those with `HealthSignal.NONE`.
         failure_threshold: `on_failure` is called after this many failures in a row, and after each
             further multiple of it; 0: never.
         outage: the time in which the backend refuses connections, for instance while it restarts.

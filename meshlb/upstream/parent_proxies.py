@@ -88,7 +88,7 @@ class Parent:
         self._has_failed, self._cooldown_until = True, trio.current_time() + PARENT_COOLDOWN_S
 
     def note_unreachable(self, reason: str) -> None:
-        """Let the parent rest until a probe connects, so that no further client waits for it."""
+        """Try the parent last until a probe connects, so that no further client waits for it."""
         if self.settings.url is not None:
             self.note_failure(reason)
             self._probe_at = trio.current_time()

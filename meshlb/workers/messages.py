@@ -225,7 +225,6 @@ class SendConnections(NamedTuple):
     """A command to hand all connections to other processes in `timeout_s`, and answer `Done`."""
 
     lines: int
-    """How many handover sockets are attached."""
     """The number of sockets that come with the message, each connected to one of these
     processes."""
     timeout_s: float

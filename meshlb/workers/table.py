@@ -149,7 +149,7 @@ class WorkerTable:
             self._local_pins.add(key, pin, stored, until=self._now() + LOCAL_PIN_S)
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
-        """Pin a key that nobody else can be claiming; the main process stores and replicates it."""
+        """Pin a key that nobody else can be claiming; the main process stores the pin."""
         assert epoch is not None or not self.is_strict
         now = self._now()
         known = self._read(proposal.key)

@@ -60,7 +60,7 @@ def _next_worker(commands: socket.socket) -> socket.socket | None:
 
 
 def _fork() -> bool:
-    """Fork twice, so that the main process adopts the grandchild; return True only there."""
+    """Fork twice, so that the main process adopts the worker; return True only in the worker."""
     try:
         between = os.fork()
     except OSError:

@@ -427,7 +427,10 @@ class Overrides:
         return tuple([entry.override for entry in self._latest.values()])
 
     def known_in_use(self) -> list[Override]:
-        """Return the overrides for a new stream; the others would never expire if sent."""
+        """Return the overrides that were in use, or whose targets this node has or may discover.
+
+        A new stream gets only these; the others would never expire if sent.
+        """
         return [
             entry.override
             for entry in self._latest.values()

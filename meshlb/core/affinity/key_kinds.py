@@ -56,7 +56,7 @@ class KeyOptions(Protocol):
     def is_by_host(self) -> bool: ...
 
 
-_Given = Callable[[KeyOptions, Iterable[SetCookie], Mapping[str, bytes]], list[bytes]]
+_Issued = Callable[[KeyOptions, Iterable[SetCookie], Mapping[str, bytes]], list[bytes]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ class KeyKind:
     """Returns the key of a client's connection instead, so that the kind works without HTTP."""
     parameter: bytes = b"%b"
     """A pattern that finds the key in a target, from its start, in linear time. `%b`: the name."""
-    issued: _Given | None = None
+    issued: _Issued | None = None
     """Returns the keys that a response issues, see `extract_issued`; None if it issues none."""
     decode: Callable[[bytes], bytes] | None = None
     """Removes the percent-encoding of a shared key; None if it has none."""

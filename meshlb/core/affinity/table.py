@@ -2,8 +2,8 @@
 
 It maps each session key to a *pin*, which names the backend. In a node's main process, it is
 implemented by the replica and the claim machine of the process; in a worker process, by the shared
-store and a socket to the member; in a test, by a dict. The proxy must not know which. `ClosedTable`
-is for a data plane that serves nobody.
+store and a socket to the main process; in a test, by a dict. The proxy must not know which.
+`ClosedTable` is for a data plane that serves nobody.
 
 Spec: protocol/spec/pins.md.
 """

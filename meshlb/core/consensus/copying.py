@@ -186,7 +186,7 @@ class Copying:
         """Store the received records that are newer; they show that more may be missing."""
         unapplied, self.unapplied, self.due_at = self.unapplied, (), math.inf
         for record in unapplied:
-            # Once caught up, a newer record without a stamp may be of a change under way.
+            # With `state.is_whole`, a newer record without a stamp may be of a change under way.
             is_missed = record.accepted.stamp or not self._member.state.is_whole
             if self._acceptor.learn(record) and is_missed and not self.is_caught_up():
                 self._member.is_behind = True

@@ -117,7 +117,7 @@ class CheckRule:
     """How long another node must have been fitter. Nodes notice a common fault at different times,
     and this covers the difference."""
     over_s: float = 30.0
-    """How long the check must pass before its fault counts as over, as many come and go.
+    """How long the check must pass before its fault counts as over, as many faults come and go.
     It is 0 for checks that explain another finding, and have to end together with it."""
     may_be_load: bool = False
     """Whether clients can cause the fault, which might then follow them to the next node."""

@@ -8,7 +8,7 @@ node that holds a duty is *fit* if none of its failing checks costs that duty. T
 `HOLD_DOWN_S`, doubled by each relapse up to `HOLD_DOWN_S_MAX`.
 
     held      → given up   a check has cost the duty for some seconds, and another holder is fit
-    given up  → held       not so for the hold-down time; or at once, if no fit holder is left
+    given up  → held       that has not held for the hold-down time, or no fit holder is left
 
 A node decides only about itself. Failing checks are not ranked: between two sick nodes nothing
 moves, so some node always keeps each duty.
@@ -223,7 +223,7 @@ class Judge:
     # Load.
 
     def _is_of_start(self, failing_check: Diagnosis) -> bool:
-        """Return whether a starting member's first table sync explains `failing_check`."""
+        """Return whether the load of a member's first table sync explains `failing_check`."""
         return depends_on_load(failing_check.check) and any(
             not (self._members[name].synced or self._members[name].is_witness)
             for name in failing_check.members

@@ -165,7 +165,7 @@ class TieBreaker:
     def _note_absences(
         self, keepers: Collection[NodeName], cut: Collection[NodeName], now: float
     ) -> tuple[NodeName, ...]:
-        """Return the members to report; an absence is held down, as the link may flap."""
+        """Return the members to report; keep absences for the hold-down time, as links flap."""
         me, unreached = self._view.me.name, []
         self._absences = {
             name: absence

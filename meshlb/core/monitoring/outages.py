@@ -838,7 +838,7 @@ class OutageDetector:
             or (scope.route == EVERY_ROUTE and scope in self._failures.episodes)
         }
         self._delivered_at = {
-            label_set: at for label_set, at in self._delivered_at.items() if now - at < FORGET_S
+            key: at for key, at in self._delivered_at.items() if now - at < FORGET_S
         }
         self._partial.forget_unused_rates()
         self._history.forget_old_proofs(now)

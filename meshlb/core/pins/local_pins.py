@@ -5,9 +5,8 @@ node picks another backend, and remembers it in a *local pin*: a pin that one pr
 place of the record in the table, and that is not replicated.
 
 A local pin ends when it expires, or when the table has a higher epoch (version) of the key, because
-the cluster has moved the pin or an operator has removed it. That applies to the member and to its
-worker processes. `replica` decides when to make one, and a worker learns of it from the main
-process.
+the cluster has moved the pin or an operator has removed it. That applies to the main process and
+its workers. `replica` decides when to make one, and a worker learns of it from the main process.
 
 Spec: protocol/spec/pins.md, "Without agreement".
 """
@@ -25,7 +24,7 @@ looked up in the table again."""
 
 LOCAL_PIN_S = 5.0
 """How long a local pin lasts in a majority: the cluster should have moved the pin by then. A worker
-does not know whether there is a majority, so it always asks its member again after this time."""
+does not know whether there is a majority, so it asks the main process again after this time."""
 
 LOCAL_PIN_MINORITY_S = 600.0
 """How long a local pin lasts in a minority. Pins must stay as they are until the partition heals,

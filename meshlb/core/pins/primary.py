@@ -623,9 +623,8 @@ class HolderQueries:
     def ask(self, key: SessionKey, pin: Pin, now: float) -> None:
         """Ask each connected member that may hold `pin`, which this node has proposed."""
         for holder in sorted(self._unconfirmed.possible_holders(key)):
-            if (
-                self._node.connected_peers.get(holder.name) != holder
-            ):  # That process is not connected.
+            if self._node.connected_peers.get(holder.name) != holder:
+                # That process is not connected.
                 if self._is_gone(holder):
                     self._unconfirmed.give_up(key, holder)
                 continue

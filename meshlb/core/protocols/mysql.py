@@ -54,7 +54,7 @@ class Detector:
             return math.inf
         if port == PORT:
             return GREETING_S_MAX
-        # The second probe looks, because a start waits for the first.
+        # The second probe waits for a greeting, because a start waits for the first.
         return min(GREETING_WAIT_S_MAX, interval_s) if self._connections % WAIT_EVERY == 2 else 0.0
 
 

@@ -95,7 +95,7 @@ class Routable(Candidate, Protocol):
 
     @property
     def has_many_endpoints(self) -> bool:
-        """Whether the backend has several addresses, so that a session needs a pin to one."""
+        """Whether the backend has ever had several addresses, so a session needs a pin to one."""
 
 
 N = TypeVar("N", bound=str)

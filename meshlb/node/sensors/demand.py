@@ -45,6 +45,7 @@ _FAILED: Final = labels(
 )
 
 _FailingCheck = tuple[Check, str]
+"""A check and its subject."""
 
 _NO_POOL: Final = ""
 _PARENTS_OF: Final = "/"

@@ -176,9 +176,8 @@ def may_leave_stand_in(listener: "FlowHost", pool: Pool, stand_in: Backend, clie
     configured_backend = stand_in.configured_backend
     if (own := _pinned_backend(listener, pool, client)) is not None:
         usable = [each for each in _endpoints_of(own) if each not in listener.closed_ports]
-        if (
-            configured_backend.is_sticky
-        ):  # It serves the client fully, so the flow need not take a risk.
+        if configured_backend.is_sticky:
+            # It serves the client fully, so the flow need not take a risk.
             usable = [each for each in usable if not each.udp_port.may_still_refuse]
         return own is not configured_backend and bool(usable)
     if configured_backend.is_sticky:

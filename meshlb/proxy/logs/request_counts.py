@@ -227,7 +227,7 @@ def still_there(named: Mapping[str, T], pools: Mapping[PoolName, Pool]) -> dict[
 
 
 def labels_of(pool: Pool | None, backend: Backend | None, route: str = "") -> str:
-    """Return the label "pool/backend/route" for `ListenerCounters.count`; parts may be empty."""
+    """Return the labels "pool/backend/route" for `ListenerCounters.count`; parts may be empty."""
     return f"{name_of(pool, backend if pool else None)}/{route}"
 
 

@@ -26,8 +26,7 @@ A commit is one *group* (entry) of the journal. Each cycle of the journal has a 
     emptying   The batch is large enough (`_is_emptying`). The tables get it in slices, in the order
                of keys.
     switching  The last slice brings the counts and checksums, and names a generation in the other
-    file
-               (`_next_batch`). Until it is on the disk, each commit goes to both files, so the
+               file (`_next_batch`). Until it is on the disk, each commit goes to both files, so the
                generation that a worker or the next start finds in the tables is complete.
 
 The second file, the *bridge*, is emptied at once. A thread waits for the flushes of this cycle

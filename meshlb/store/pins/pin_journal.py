@@ -8,7 +8,7 @@ not differences, so a group may be applied to tables that have it already:
     names     key: value, as in the table of that name
     counts    the same
     notes     the same, for the table `meta`
-    checksums number of a bucket: its value
+    checksums number of a bucket: its checksum
     flushed   how many groups were on the disk when this one was written
 
 Nobody waits for a flush, so a power cut may keep a group and lose an earlier one. The journal then

@@ -48,7 +48,7 @@ RENEW_S_MAX: Final = 60.0
 """The longest time between two reports of the pins that are in use."""
 
 SESSIONS_AT_A_TIME_MAX: Final = 4_096
-"""The most keys in one message, so that no message comes near the size limit of a message."""
+"""The most keys in one message, which keeps it far below `fd_passing.MESSAGE_BYTES_MAX`."""
 
 ORPHAN_S: Final = 1.0
 """The drain time once the node has exited. It is short, as no change of access rules would reach

@@ -43,7 +43,7 @@ ALLOWED = {
     # Once for each copy of a peer's table, which is adopted only if the disk has just been fast.
     "pins/lmdb_pins.py:_adopt": "pwrite* writev fdatasync",
     "pins/lmdb_pins.py:drop_replaced": "pwrite* writev fdatasync",
-    # A worker reads what its member has just written, so the kernel has it in its cache.
+    # A worker reads what the main process has just written, so the kernel has it in its cache.
     "store/journal.py:read": "pread*",
     # It has RWF_NOWAIT.
     "buffers/spool.py:_read_cached": "preadv*v2",

@@ -251,7 +251,7 @@ def strays_keep_their_records(put: Patch) -> None:
 
 @mutation
 def lists_follow_before_records_are_copied(put: Patch) -> None:
-    """Nobody waits until a majority is whole."""
+    """Nobody waits until a majority has caught up."""
     put(Electorate, "_caught_up", lambda self: {*self._under_this_list()})
 
 

@@ -1,4 +1,4 @@
-"""A worker serves by what was in the files of its member, whatever has become of them."""
+"""A worker serves by what was in the main process's files, whatever has become of them."""
 
 import pickle
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A worker's stick table against a store that is a dict and the main process that is a list."""
+"""A worker's stick table against a store that is a dict and a main process that is a list."""
 
 from array import array
 

@@ -14,8 +14,8 @@ enum { DATAGRAMS_PER_READ = 16 };
 
 /* The result of `UdpPlan.envelope_for`. */
 typedef struct {
-    PyObject
-        *address_pair; /* NULL until Python has been asked; None if the flow has no envelope. */
+    /* NULL until Python has been asked; None if the flow has no envelope. */
+    PyObject *address_pair;
     uint16_t client_port, backend_port, partial_sum;
 } Envelope;
 
@@ -165,8 +165,8 @@ flow_is_due(FastPath *self, Owned *client, double now)
         if (stays != Py_True)
             return end_flow_by(self, flow, 0);
     }
-    if (flow->envelope.address_pair ==
-        Py_None) /* The cause may have passed, so ask Python again. */
+    /* The cause may have passed, so ask Python again. */
+    if (flow->envelope.address_pair == Py_None)
         Py_CLEAR(flow->envelope.address_pair);
     /* Flows that last are checked together at whole seconds, which saves wake-ups. */
     double due_at = Py_MIN(flow->progress_at + udp->idle_s, now + flow->recheck_s);
@@ -175,8 +175,7 @@ flow_is_due(FastPath *self, Owned *client, double now)
 
 /* Datagrams of a flow -------------------------------------------------------------------------- */
 
-/* Sends the `parts` of a datagram between the addresses in `address_pair`; see `pack_address_pair`.
- */
+/* Sends the `parts` of a datagram between the two addresses; see `pack_address_pair`. */
 static ssize_t
 send_between(int fd, PyObject *address_pair, struct iovec *parts, size_t count)
 {

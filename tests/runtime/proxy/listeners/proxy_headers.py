@@ -22,10 +22,8 @@ async def announced(rig: Rig, name: str = "s1") -> tuple[Wire, AddressPair]:
         begun = b""
         while (header := read_header(begun)) is None:
             begun += await backend.exactly(1)
-        if header.address_pair not in (
-            None,
-            address_pair_of(backend),
-        ):  # A probe's has none, or its own.
+        # A probe's header has no addresses, or its own.
+        if header.address_pair not in (None, address_pair_of(backend)):
             return backend, header.address_pair
 
 

@@ -472,9 +472,8 @@ def test_the_session_behind_a_first_visit_is_found_for_its_limits():
 def test_a_decision_holds_until_its_pin_or_its_cookie_has_to_be_renewed():
     pool = FakePool(COOKIE)
     first = pool.ask()
-    assert (
-        pool.chooser.cache_policy.validity(first, NOW) is None
-    )  # The client has yet to get its cookie.
+    # The client has yet to get its cookie.
+    assert pool.chooser.cache_policy.validity(first, NOW) is None
     again = pool.ask(cookie_field(first))
     until, check_logins_from, moves = pool.chooser.cache_policy.validity(again, NOW)
     assert NOW < until < again.pin.expires_at

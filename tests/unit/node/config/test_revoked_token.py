@@ -40,7 +40,7 @@ def test_invitations_that_were_made_with_the_token_stay_invalid(node: MagicMock)
 
 async def test_the_next_process_refuses_the_token(node: MagicMock) -> None:
     sent = msgpack.packb(Node._state(node).pack(), default=lambda mock: None)
-    node.parts.state = NodeState.of(MagicMock(facts=msgpack.unpackb(sent)))
+    node.parts.state = NodeState.of(MagicMock(payload=msgpack.unpackb(sent)))
     assert Node._new_reloader(node).credentials.admin_token not in (None, "first")
 
 
