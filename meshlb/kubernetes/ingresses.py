@@ -651,9 +651,9 @@ class IngressTranslator:
         return len(tables.shared.plain) + len(tables.shared.secure)
 
     def _refusals_at(
-        self, key: str, routes: Mapping[ObjectId, GatewayRoute], owner: str, access_rule: str
+        self, key: str, routes: Mapping[ObjectId, GatewayRoute], owner: str, why_refused: str
     ) -> dict[ObjectId, Fault]:
-        """Return the routes refused at a site. An `access_rule` refuses all but ACME solvers."""
+        """Return the routes refused at a site. `why_refused` refuses all but ACME solvers."""
         unserved = gateway_sites.unserved_access_rules(
             self._kept_out(hostname_of(key)) if routes else ()
         )
@@ -661,7 +661,7 @@ class IngressTranslator:
         for each, route in routes.items():
             why = _why_foreign(split_key(key)[1], each.name, owner)
             if not route.is_solver:
-                why = access_rule or why or unserved.get(each.name.namespace, "")
+                why = why_refused or why or unserved.get(each.name.namespace, "")
                 why = why or self._why_guarded(key, each)
             if why and not (route.is_solver and self._owns_gateway(key, each.name)):
                 refusals[each] = Fault("HostnameConflict", why)

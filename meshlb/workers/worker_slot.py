@@ -213,7 +213,7 @@ class WorkerSlot:
                 self.kill()
 
     def close_rooms(self, room_backends: Sequence[RoomBackend]) -> None:
-        """Make the worker end its connections to these rooms, unless it is behind with reading."""
+        """Make the worker close these rooms at these backends, unless it is behind with reading."""
         if self.channel is not None and self.channel.outbox_bytes < UNSENT_BYTES_MAX:
             self.send(messages.CloseRooms(tuple(room_backends)))
 

@@ -51,7 +51,7 @@ class StickTable(Protocol):
 
     @property
     def change_counters(self) -> memoryview:
-        """Counters of 8 bytes; `change_count_of` a key changes when `key` gets a new pin.
+        """Counters of 8 bytes; a key's count (`change_count_of`) changes when it gets a new pin.
 
         New keys, touches and expiries do not change it. So a caller that reads it before a look-up
         may follow the pin without another look-up, until it changes or the pin expires. The first

@@ -59,12 +59,8 @@ def _obstacle_to_passthrough(host: Host, namespace: str) -> str:
         return "clients could bypass `block-cidrs` of the ConfigMap"
     own = (each for each in host.objects if each.name.namespace == namespace)
     restricting = (each for each in own if each.restricts_access or each.restricts_host)
-    access_rule = next(
-        (each for each in restricting if not is_solver(host.name, each.ingress)), None
-    )
-    return (
-        "" if access_rule is None else f"clients could bypass the access rule of {access_rule.name}"
-    )
+    owner = next((each for each in restricting if not is_solver(host.name, each.ingress)), None)
+    return "" if owner is None else f"clients could bypass the access rule of {owner.name}"
 
 
 def _encrypt_again(host: Host, owner: HostObject) -> None:

@@ -223,8 +223,8 @@ def _close_neighbours(host: Host) -> None:
     for each in host.objects if namespaces else ():
         if each.rejected is not None:
             whole_host = whole_host or (each if each.restricts_host else None)
-        elif access_rule := whole_host or namespaces.get(each.name.namespace):
-            subject = f"{access_rule.name} restricts access to all of {host.name or 'any host'}"
+        elif restricting := whole_host or namespaces.get(each.name.namespace):
+            subject = f"{restricting.name} restricts access to all of {host.name or 'any host'}"
             each.rejected = Finding(subject, "it is rejected, so this object is closed too")
 
 

@@ -192,7 +192,7 @@ class AccessPolicy:
             else None
         )
         make_parser = ForwardRequestParser if settings.protocol == "forward" else RequestParser
-        self._parser = make_parser(head_bytes_max=sys.maxsize)  # `max_head` is not a guard.
+        self._parser = make_parser(head_bytes_max=sys.maxsize)  # `max_head` is not an access rule.
         self._undecided: dict[tuple[ClientCredentials, Callable[[], None]], None] = {}
         """The credentials that wait for a password check, each with its refusal callback."""
 

@@ -101,7 +101,7 @@ class DataPlane:
         surplus: closes tunnels for a rebalance.
         backend_closing: closes the tunnels to a drained backend.
         limits: count clients' requests for routes with a rate limit.
-        splits: the overrides and turns of the routes that split their sessions.
+        splits: the overrides and draw counts of the routes that split their sessions.
         round_offset: the rank of this node's first process among all processes of the cluster; see
             `core.upstream.balancing.RoundRobin`.
     """

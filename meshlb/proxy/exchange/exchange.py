@@ -323,7 +323,7 @@ class Exchange(ResponseReceiver):
         # A reload may have moved a repeated request to a route that edits it.
         if request is not self._sent_request or state.route.filters.edits_requests:
             self._write_head(request)
-            if request.is_login_or_upgrade:  # It logs in, or asks for an upgrade that is dropped.
+            if request.is_login_or_dropped_upgrade:
                 self._note_login_or_dropped_upgrade(request, upstream)
         if request.expect_continue:
             self._expectation = ExpectContinue(self, request, upstream)

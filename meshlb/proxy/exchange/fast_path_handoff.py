@@ -5,7 +5,7 @@ own part from that, and calls `resume`, which puts its `Exchange` into the match
 
     the request                                  `upstream`   continues in phase
     waits for the cluster's pin (`claim`)        None         5, pin
-    waits for its backend (`queue_entry`)        None         6, connection
+    is queued at its backend (`queue_entry`)     None         6, connection
     has a connection, but nothing is sent yet    set          7, response, by being sent
     has been sent, at least in part              set          7, response
 """

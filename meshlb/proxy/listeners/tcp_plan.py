@@ -128,7 +128,7 @@ class TcpTunnelPlan(TunnelPlan):
         client = socket_of(sock)
         try:
             if self.backend is not self.backend.configured_backend and not self.params.ttl_s:
-                # The task takes a turn.
+                # The task makes its own pick.
                 self._pool.connector.endpoints.put_back(self.backend.configured_backend)
             if isinstance(attempt, ConnectAttempt):
                 attempt.take_back(client, waited_s)

@@ -394,7 +394,7 @@ FastPath_after_queue(FastPath *self, PyObject *queue_entry)
 {
     Exchange *exchange = find_queued(self, queue_entry);
     if (exchange == NULL)
-        return PyErr_Format(PyExc_ValueError, "expected the turn of an exchange, found %R",
+        return PyErr_Format(PyExc_ValueError, "expected an exchange's queue entry, found %R",
                             queue_entry);
     int done = AS(QueuedRequest, queue_entry)->result == ROOM_OBJECT
                    ? send_waiting_request(self, exchange)

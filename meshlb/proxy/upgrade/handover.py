@@ -260,7 +260,7 @@ def _adopt_client(plane: DataPlane, state: PackedState, sock: socket) -> None:
                 break
             listener.protocol_choice.adopt(sock, state["client"], address_pair, state["begun"])
             return
-    sock.close()  # Its listener has been removed from the configuration, or has other guards.
+    sock.close()  # Its listener has been removed from the configuration, or has other access rules.
 
 
 def _adopt_tunnel(

@@ -160,7 +160,9 @@ async def test_a_queued_request_follows_its_room_to_another_pool(tmp_path, by_re
             await reload_with_green(rig, tmp_path, SPLIT)
         first, backend = await rig.asked()
         queued = await rig.exchange(get())
-        await eventually(lambda: any(e.state.turn for c in rig.downstreams for e in c.exchanges))
+        await eventually(
+            lambda: any(e.state.queue_entry for c in rig.downstreams for e in c.exchanges)
+        )
         if by_reload:
             await reload_with_green(rig, tmp_path, 'pool = "green"')
         else:

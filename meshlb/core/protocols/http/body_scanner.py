@@ -76,7 +76,7 @@ class _Decompressor:
 
 
 class BodyScanner:
-    """The start of a request's or response's body, which may contain a session key.
+    """Searches the start of a request's or response's body for a session key.
 
     Removes the framing and the compression for its `BodyReader`.
     """

@@ -492,7 +492,7 @@ class RequestHead:
             requested.
         upgrade_forward: the lines to send after `forward` for an upgrade; else empty.
         logs_in: whether it logs in the connection on which it is sent (NTLM, Negotiate).
-        is_login_or_upgrade: whether it has an `upgrade_fault` or `logs_in`.
+        is_login_or_dropped_upgrade: whether it has an `upgrade_fault` or `logs_in`.
         cookies: the values of the Cookie fields, as they are forwarded.
         lb_cookies: the values of the load-balancer cookies; the pools of one host may have one
             each.
@@ -514,7 +514,7 @@ class RequestHead:
         "forwarded",
         "host",
         "is_final_recipient",
-        "is_login_or_upgrade",
+        "is_login_or_dropped_upgrade",
         "is_repeatable",
         "is_without_id",
         "keep_alive",
@@ -557,7 +557,7 @@ class RequestHead:
         self.upgrade = self.upgrade_forward = b""
         self.upgrade_fault = controls.upgrade_fault
         self.logs_in = controls.logs_in
-        self.is_login_or_upgrade = controls.logs_in or controls.upgrade_fault != ""
+        self.is_login_or_dropped_upgrade = controls.logs_in or controls.upgrade_fault != ""
         self.cookies = cookies.passed
         self.lb_cookies = cookies.lb_cookies
         self.forwarded = controls.forwarded
@@ -714,7 +714,7 @@ class RequestParser:
         request.keep_alive = controls.keeps and not controls.closes
         if controls.upgrade:
             request.upgrade_fault = NOT_BY_HTTP10
-            request.is_login_or_upgrade = True
+            request.is_login_or_dropped_upgrade = True
         if controls.host is None:
             request.forward = b"Host: %b\r\n%b" % (self._default_host, request.forward)
 

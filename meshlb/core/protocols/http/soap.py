@@ -193,7 +193,7 @@ def _media_type(content_type: bytes) -> bytes:
 
 
 def soap_scanner(head: RequestHead | ResponseHead, names: Iterable[str]) -> BodyScanner | None:
-    """Return the body that follows `head`, to be searched for the elements with `names`.
+    """Return a scanner that searches the body after `head` for the elements with `names`.
 
     Return None if it cannot be a SOAP message, or cannot be unpacked.
     """

@@ -205,8 +205,7 @@ begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer,
     return failed ? -1 : 1;
 }
 
-/* The client as Python sees it: a `QueuedClient`
- * ----------------------------------------------------*/
+/* The client as Python sees it: a `QueuedClient` ----------------------------------------------- */
 
 static int
 end_wait(FastPath *self, HttpClient *client)

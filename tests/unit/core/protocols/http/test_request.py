@@ -408,7 +408,7 @@ class TestUpgrade:
         request = parse(*(line for n, line in enumerate(HANDSHAKE) if n != missing))
         assert not request.websocket
         assert request.upgrade_forward == b""
-        assert request.is_login_or_upgrade == bool(missing)
+        assert request.is_login_or_dropped_upgrade == bool(missing)
 
     def test_an_upgrade_to_another_protocol_may_have_a_body_and_expect_continue(self):
         lines = ("Connection: Upgrade", "Upgrade: tcp", "Content-Length: 2", "Expect: 100-continue")
@@ -423,7 +423,7 @@ class TestUpgrade:
 )
 def test_some_schemes_log_in_the_connection(value, logs_in):
     request = parse(f"authorization: {value}", "A: 1")
-    assert request.logs_in == request.is_login_or_upgrade == logs_in
+    assert request.logs_in == request.is_login_or_dropped_upgrade == logs_in
     assert request.forward == f"Host: a\r\nauthorization: {value}\r\nA: 1\r\n".encode()
 
 
