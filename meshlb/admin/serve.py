@@ -56,7 +56,7 @@ replace_api_if_needed()  # Releases up to 0.3.1 import this module just before t
 
 
 class _AdminConnection:
-    """A connection that counts as unauthenticated, except during an operator's request.
+    """A connection that is treated as unauthenticated, except during an operator's request.
 
     Attributes:
         scope: cancelled when the connection has to end.

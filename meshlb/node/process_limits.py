@@ -75,7 +75,7 @@ class ProcessLimits:
     def report_admitted(self, send: Callable[[Sequence[Payload]], None]) -> None:
         """Call `send` with the requests that this process has admitted since the last call.
 
-        From the first call on, workers report theirs on their own.
+        After the first call, workers report their admitted requests without being asked.
         """
         self._send_to_nodes = send
         if payloads := self._plane.limits.news():

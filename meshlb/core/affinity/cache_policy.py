@@ -32,7 +32,7 @@ class CachePolicy(Generic[B]):
         """Take the `rules` that can route a request, and `SessionFinder.id_rules`."""
         self._table = table
         self._rules_without_ids = {id(rule) for rule in rules if rule not in id_rules}
-        """The identities of the rules that are not among `id_rules`, whose ids outrank a cookie."""
+        """The identities of the rules that are not among `id_rules`."""
 
     def validity(
         self, decision: Decision[B], now: float, *, with_id: bool = False

@@ -45,7 +45,7 @@ class PinKeeper(Generic[B]):
     def restore(self, rule: KeyRule, cookie: LbCookie, now: float) -> Pin | None:
         """Store the pin that the cookie describes; return None if it has expired or was unpinned.
 
-        That is done even if the backend cannot be used. The pin then moves like any other, to a
+        The pin is stored even if its backend cannot be used. It then moves like any other, to a
         later epoch, so it cannot conflict with that of a node which still reaches the backend.
         """
         if is_over(rule, cookie, now):
@@ -58,7 +58,7 @@ class PinKeeper(Generic[B]):
     def restore_outranked(self, other: FoundSession, now: float) -> bool:
         """Store the missing pin of a cookie that an id has outranked; return whether it was.
 
-        With its pin the cookie may decide after all, and that decision can be cached.
+        Once it has a pin, the cookie may decide after all, and that decision can be cached.
         """
         if other.pin is not None or other.cookie is None:
             return False

@@ -8,7 +8,7 @@ node that holds a duty is *fit* if none of its failing checks costs that duty. T
 `HOLD_DOWN_S`, doubled by each relapse up to `HOLD_DOWN_S_MAX`.
 
     held      → given up   a check has cost the duty for some seconds, and another holder is fit
-    given up  → held       that has not held for the hold-down time, or no fit holder is left
+    given up  → held       the above has been false for the hold-down time, or no fit holder is left
 
 A node decides only about itself. Failing checks are not ranked: between two sick nodes nothing
 moves, so some node always keeps each duty.

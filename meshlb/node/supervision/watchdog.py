@@ -52,8 +52,8 @@ async def feed_watchdog(is_handing_over: Callable[[], bool]) -> None:
     timeout_s = watchdog_timeout_s()
     if not timeout_s:
         return
-    # These print a stack even if C code hangs. Our unit sends SIGALRM, and others SIGABRT. Unless
-    # the process is stopped, the kernel gives the signal to the event loop's thread. The other
+    # These print a stack even if C code hangs. Our unit sends SIGALRM, and others SIGABRT. They
+    # print only that of the thread which gets the signal, normally the event loop's. The other
     # threads keep running meanwhile, so reading their stacks could crash the handler.
     faulthandler.register(signal.SIGALRM, STDERR, all_threads=False, chain=True)
     faulthandler.enable(STDERR, all_threads=False)
