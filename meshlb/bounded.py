@@ -81,7 +81,9 @@ class _Emptied(dict[K, V]):
     kept_s: ClassVar[float] = BRIEF_S
 
     def __init__(self) -> None:
-        self.size_bytes, self.room_bytes, self._is_old = 0, GRANT_BYTES, False
+        self.size_bytes = 0
+        self.room_bytes = GRANT_BYTES
+        self._is_old = False
 
     def forget(self) -> None:
         """Forget everything."""
@@ -125,7 +127,8 @@ class Memo(_Emptied[bytes, V]):
         """Remember `value` for `key`, unless the key is too long."""
         if len(key) > MEMO_KEY_BYTES_MAX:
             return
-        entries, entry_bytes = len(self) + 1, ENTRY_BYTES + MEMO_COPIES * len(key)
+        entries = len(self) + 1
+        entry_bytes = ENTRY_BYTES + MEMO_COPIES * len(key)
         size = self.size_bytes = self.size_bytes + entry_bytes
         if (
             entries > MEMO_ENTRIES_MAX
@@ -184,7 +187,9 @@ class RecentCache(Generic[K, V]):
             unused_s: a record goes when it was not used for this long, or for half of it.
         """
         self._room = size_max // 2
-        self._size_of, self._unit_bytes, self._unused_s = size_of, unit_bytes, unused_s
+        self._size_of = size_of
+        self._unit_bytes = unit_bytes
+        self._unused_s = unused_s
         self._size = self.size_bytes = 0
         self.room_bytes = GRANT_BYTES
         self.current: dict[K, V] = {}
@@ -224,4 +229,6 @@ class RecentCache(Generic[K, V]):
     def shrink(self, by_bytes: float = 0) -> None:
         """Drop the previous generation, and begin a new one."""
         self.size_bytes = self._size * self._unit_bytes
-        self._previous, self.current, self._size = self.current, {}, 0
+        self._previous = self.current
+        self.current = {}
+        self._size = 0

@@ -68,7 +68,9 @@ class CacheBudget:
         """Drop what has ended, and take back unused room; return whether more is to be dropped."""
         if not (self._tables or self._due_at or self._granted_bytes):
             return False
-        caches, due_at, self._due_at = list(self._caches.values()), self._due_at, {}
+        caches = list(self._caches.values())
+        due_at = self._due_at
+        self._due_at = {}
         for key, table in list(self._tables.items()):
             if (at := due_at.get(key, now)) <= now:
                 at = table.age(now)

@@ -161,7 +161,8 @@ class ListenerCounters:
 
     def count(self, reason: Reason, labels: str = AT_LISTENER, times: int = 1) -> None:
         """Count an outcome under `labels`, which are `pool/backend/route`."""
-        key, outcomes = f"{reason.label}/{labels}", self.outcomes
+        key = f"{reason.label}/{labels}"
+        outcomes = self.outcomes
         if key not in outcomes and len(outcomes) >= OUTCOMES_MAX:
             key = "/".join([*key.split("/")[:3], ""])
         outcomes[key] += times

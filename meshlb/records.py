@@ -62,7 +62,8 @@ class _Unwritten:
     __slots__ = ("_cls", "_name")
 
     def __init__(self, cls: type[Any], name: str) -> None:
-        self._cls, self._name = cls, name
+        self._cls = cls
+        self._name = name
 
     def __set_name__(self, owner: type[Any], name: str) -> None:
         """Move to `owner`, a copy of the class that another decorator has made."""

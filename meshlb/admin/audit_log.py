@@ -57,7 +57,8 @@ class AuditLog:
 
     def note_page(self, request: Request, token_name: str | None, by: str) -> None:
         """Log a step of a backup, restore or rebalance, once a minute per token and path."""
-        key, now = (request.scope["path"], token_name), time.monotonic()
+        key = (request.scope["path"], token_name)
+        now = time.monotonic()
         self._quiet_until = {each: end for each, end in self._quiet_until.items() if end > now}
         if key not in self._quiet_until:
             self._quiet_until[key] = now + PAGES_QUIET_S

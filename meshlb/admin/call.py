@@ -31,9 +31,14 @@ class Call:
     """
 
     def __init__(self, parts: AdminParts, request: Request) -> None:
-        self.parts, self.monitor = parts, parts.monitor
-        self.mesh, self.serving, self.config = parts.mesh, parts.serving, parts.config
-        self.request, self.path, self.query = request, request.path_params, request.query_params
+        self.parts = parts
+        self.monitor = parts.monitor
+        self.mesh = parts.mesh
+        self.serving = parts.serving
+        self.config = parts.config
+        self.request = request
+        self.path = request.path_params
+        self.query = request.query_params
         self.parsed_body: dict[str, Any] = {}
         self.status = 200
         self.change_query: ChangeQuery | None = None

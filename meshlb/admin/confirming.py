@@ -120,8 +120,10 @@ class Confirmations:
     def __init__(
         self, mesh: Mesh, serving: Serving, reloader: Reloader, addresses: FloatingAddresses
     ) -> None:
-        self._mesh, self._serving = mesh, serving
-        self._reloader, self._addresses = reloader, addresses
+        self._mesh = mesh
+        self._serving = serving
+        self._reloader = reloader
+        self._addresses = addresses
         self._changes = Inquiry(
             mesh, "change", ChangeQuery, ChangeReport, self._check, in_lockdown=True
         )
@@ -177,7 +179,9 @@ class Confirmations:
             late = answer.get("waiting_for", ())  # The command has waited for them already.
             timeout_s = TRAVEL_S + (0 if change.drains_node else CAUGHT_UP_S_MAX)
             found = await self._changes.ask(query, timeout_s=timeout_s, ignored=late)
-            reports, unconfirmed, older = found.answers, found.missing, found.older
+            reports = found.answers
+            unconfirmed = found.missing
+            older = found.older
             for name in (unconfirmed.keys() & late) - unreachable_nodes(self._mesh).keys():
                 unconfirmed[name] = "it is late; its disk or network may be slow"
         unconfirmed |= {name: each.doubt for name, each in reports.items() if each.doubt}
@@ -204,7 +208,8 @@ class Confirmations:
 
     async def _carry_over(self, before: consequences.OverridesInForce) -> list[str]:
         """Copy a split's override to its new name, unless that has a later one; return notes."""
-        mesh, notes = self._mesh, []
+        mesh = self._mesh
+        notes = []
         for old, new, weights in list(before.extended_splits()):
             source, target = (mesh.overrides.setting(SPLIT, name, "") for name in (old, new))
             with suppress(OverrideLimitError):  # A warning then says that the weights have ended.
@@ -215,7 +220,8 @@ class Confirmations:
         return notes
 
     def _of_overrides(self, before: StateBefore, answer: Mapping[str, Any]) -> list[str]:
-        plane, reloader = self._serving.plane, self._reloader
+        plane = self._serving.plane
+        reloader = self._reloader
         is_pushed = "taken_by" in answer and reloader.loaded_at != before.loaded_at
         found = [
             *consequences.overruled(plane, self._mesh.overrides, answer),

@@ -91,7 +91,8 @@ class Guard:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass the request on, or refuse it."""
         if scope["type"] == "http":
-            path, headers = scope["path"], Headers(scope=scope)
+            path = scope["path"]
+            headers = Headers(scope=scope)
             token = None if path in OPEN_PATHS else self._token_in(headers)
             refusal = self._refusal(scope["method"], path, headers, token)
             if refusal is not None:
@@ -103,7 +104,8 @@ class Guard:
         await self._app(scope, receive, send)
 
     def _token_in(self, headers: Headers) -> AdminToken | None:
-        secret, given = self._current_token(), headers.get("authorization", "")
+        secret = self._current_token()
+        given = headers.get("authorization", "")
         if secret is None:
             return None
         known = (*self._named_tokens(), AdminToken("", AdminRole.EVERYTHING, secret))

@@ -41,12 +41,22 @@ class AdminParts:
         upgrade: Callable[[], Awaitable[Successor]],
         leave: Callable[[], None],
     ) -> None:
-        own, ahead_s = monitor.own, wall_clocks.ahead_s
-        mesh, store, serving = own.mesh, own.store, own.serving
-        self.monitor, self.mesh, self.serving, self.config = monitor, mesh, serving, own.config
-        self.stores, self.readiness, self.addresses = stores, own.readiness, own.addresses
-        self.programs, self.upgrades_on_request = programs, upgrades_on_request
-        self.upgrade, self.leave = upgrade, leave
+        own = monitor.own
+        ahead_s = wall_clocks.ahead_s
+        mesh = own.mesh
+        store = own.store
+        serving = own.serving
+        self.monitor = monitor
+        self.mesh = mesh
+        self.serving = serving
+        self.config = own.config
+        self.stores = stores
+        self.readiness = own.readiness
+        self.addresses = own.addresses
+        self.programs = programs
+        self.upgrades_on_request = upgrades_on_request
+        self.upgrade = upgrade
+        self.leave = leave
         self.confirmations = Confirmations(mesh, serving, own.config.reloader, own.addresses)
         self.draining = DrainCommands(
             mesh, store, monitor.pools.usage.survey, ahead_s, serving.rooms.waits.left_s

@@ -70,7 +70,9 @@ class _AdminConnection:
         token: Callable[[], str | None],
         scope: "own_time.Timeout",
     ) -> None:
-        self._stream, self._app, self._token = stream, app, token
+        self._stream = stream
+        self._app = app
+        self._token = token
         self._unauthenticated = unauthenticated
         self._operator_requests = 0
         self._places: list[Callable[[], None]] = [self.close]
@@ -96,7 +98,8 @@ class _AdminConnection:
         async def checked(scope: Scope, receive: Receive, send: Send) -> None:
             if scope["type"] == "http":
                 scope["scheme"] = "https" if self._secure else "http"
-                rules, stream = tls(), self._secure or self._stream
+                rules = tls()
+                stream = self._secure or self._stream
                 if rules and (refusal := rules.refusal(stream, scope["method"], scope["path"])):
                     response = error_response(403, *refusal, {"Connection": "close"})
                     return await response(scope, receive, send)
@@ -167,10 +170,12 @@ async def serve(
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve `app` on the caller's socket `door` until cancelled; for `token` see `Guard`."""
-    config, context = Config(), WorkerContext(None)
+    config = Config()
+    context = WorkerContext(None)
     config.errorlog = None
     config.include_server_header = False
-    unauthenticated, throttle = Strangers(UNAUTHENTICATED_MAX), LogThrottle(LOG_EVERY_S)
+    unauthenticated = Strangers(UNAUTHENTICATED_MAX)
+    throttle = LogThrottle(LOG_EVERY_S)
 
     async def answer(stream: trio.SocketStream, connection: _AdminConnection) -> None:
         guarded = Guard(

@@ -138,7 +138,9 @@ class AdminClient:
             CommandUsageError: `address` or `token` is malformed.
             NodeRefusedError: there is no such Unix socket.
         """
-        self.address, self._token, self._for_programs = address, token, for_programs
+        self.address = address
+        self._token = token
+        self._for_programs = for_programs
         self._socket_path = ""
         self.is_change_incomplete = False
         """Whether the answer to any change has named members that had not applied it yet."""
@@ -157,7 +159,8 @@ class AdminClient:
         try:
             parts = urlsplit(url)
             self._is_secure = parts.scheme == "https"
-            self._host, self._port = in_ascii(parts.hostname or ""), parts.port
+            self._host = in_ascii(parts.hostname or "")
+            self._port = parts.port
             self._host.encode("idna")
         except ValueError as error:
             raise CommandUsageError(f"--admin {address}: {error}") from None
@@ -274,7 +277,8 @@ class AdminClient:
         self, method: str, path: str, body: object, timeout_s: float
     ) -> tuple[int, bytes]:
         target = self._base + path
-        fields, content = dict(self._fields), None
+        fields = dict(self._fields)
+        content = None
         if isinstance(body, bytes):
             kind = "toml" if method == "PUT" else "octet-stream"
             fields["Content-Type"], content = f"application/{kind}", body

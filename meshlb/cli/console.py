@@ -56,7 +56,8 @@ class TextTable:
     def __init__(self, *columns: str, title: str | None = None, has_header: bool = True) -> None:
         """Begin without rows; `Column` explains the marks in the names of `columns`."""
         self._columns = [Column(each) for each in columns]
-        self._title, self._has_header = title, has_header
+        self._title = title
+        self._has_header = has_header
         self._rows: list[Sequence[Text]] = []
 
     def add_row(self, *cells: str | Text) -> None:
@@ -128,7 +129,8 @@ class TextTable:
 
     def _widths(self, shown: Sequence[int], room: int) -> list[int] | None:
         """Return the width of each column in `shown`; None if they do not fit."""
-        least, most = [], []
+        least = []
+        most = []
         for number in shown:
             column = self._columns[number]
             cells = [row[number] for row in self._rows]

@@ -208,7 +208,8 @@ def _introduction(
         yield f"  {backend.name}  {server.address:<{width}}  {state}"
     yield ""
     yield "Try this:"
-    command, url = own_command(), f"http://127.0.0.1:{admin}"
+    command = own_command()
+    url = f"http://127.0.0.1:{admin}"
     steps = [
         ("open it", listen_at.url),
         ("see the dashboard", f"{url}/"),
@@ -225,7 +226,8 @@ def _introduction(
 
 def _tables(listen_at: ListenAddress, origins: Sequence[OriginServer], rule: str) -> str:
     """Return the configuration of the listener and of the pool."""
-    listener, pool = [], ['health = { interval = "1s", rise = 1 }']
+    listener = []
+    pool = ['health = { interval = "1s", rise = 1 }']
     if rule == ROOM_RULE:
         pool.append('balance = "rendezvous"')
     if origins[0].scheme == "https":
@@ -250,7 +252,8 @@ def _read_server(typed: str) -> OriginServer:
     text = f"localhost:{typed.removeprefix(':')}" if typed.removeprefix(":").isdigit() else typed
     try:
         url = urlsplit(text if "://" in text else f"http://{text}")
-        host, port = in_ascii(url.hostname or ""), url.port
+        host = in_ascii(url.hostname or "")
+        port = url.port
     except ValueError:
         raise CommandUsageError(f"{typed}: {expected}") from None
     scheme = SCHEMES.get(url.scheme)
@@ -303,7 +306,8 @@ def _read_listen(typed: str | None) -> tuple[str, int]:
     text = typed.removeprefix("http://").removesuffix("/")
     host, colon, port = text.rpartition(":")
     if text.endswith("]") or (not colon and not text.isdigit()):
-        host, port = text, "0"
+        host = text
+        port = "0"
     host = host.strip("[]")
     host = {"": "127.0.0.1", "localhost": "127.0.0.1", "*": "0.0.0.0"}.get(host, host)
     try:

@@ -51,7 +51,8 @@ def run(config: Path, log_level: str, log_format: str) -> None:
     from meshlb.config.file import ConfigFile
     from meshlb.logs import log_output
 
-    log, file = structlog.get_logger(), ConfigFile(config)
+    log = structlog.get_logger()
+    file = ConfigFile(config)
     file.recover()
     try:
         settings = file.load()
@@ -125,7 +126,8 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
         content = read_content(config.absolute())
     except ValueError as error:
         report(config, ConfigError([str(error)]))
-    path, checkout = folder / config.name if folder else config, Checkout() if is_checkout else None
+    path = folder / config.name if folder else config
+    checkout = Checkout() if is_checkout else None
     try:
         also = None if checkout else _obstacles_to_start
         settings = load(path, content, also=also, checkout=checkout)

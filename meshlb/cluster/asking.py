@@ -158,9 +158,13 @@ class Inquiry(Generic[Q, A]):
         """
         assert in_lockdown == (refusal is None), f"{name}: give either `in_lockdown` or `refusal`"
         self._refusal = refusal
-        self._feature, self._with_witnesses = feature, with_witnesses
-        self._mesh, self._check, self._survey = mesh, check, Survey[A]()
-        self._query, self._answer = PayloadCodec(query), PayloadCodec(answer)
+        self._feature = feature
+        self._with_witnesses = with_witnesses
+        self._mesh = mesh
+        self._check = check
+        self._survey = Survey[A]()
+        self._query = PayloadCodec(query)
+        self._answer = PayloadCodec(answer)
         self._query_topic = Topic(f"{name}-survey", tuple[int, Payload], in_lockdown=True)
         self._answer_topic = Topic(f"{name}-report", tuple[int, Payload], in_lockdown=True)
         self._checking: set[tuple[NodeName, int]] = set()
@@ -185,7 +189,8 @@ class Inquiry(Generic[Q, A]):
         self, query: Q, *, timeout_s: float, ignored: Collection[str] = ()
     ) -> InquiryResult[A]:
         """Ask all nodes. Suspect, dead, older and `ignored` ones are left out."""
-        mesh, older = self._mesh, tuple(self._mesh.lacking(self._feature))
+        mesh = self._mesh
+        older = tuple(self._mesh.lacking(self._feature))
 
         def silent() -> set[NodeName]:
             asked = mesh.proxies()
@@ -228,7 +233,8 @@ class Inquiry(Generic[Q, A]):
         return answer if (refusal := self._refused()) is None else refusal
 
     def _receive_query(self, sender: NodeName, message: tuple[int, Payload]) -> None:
-        number, query = message[0], self._query.unpack(message[1])
+        number = message[0]
+        query = self._query.unpack(message[1])
         if (sender, number) not in self._checking and len(self._checking) < QUERIES_MAX:
             self._checking.add((sender, number))
             self._queue.send_nowait((sender, number, query))

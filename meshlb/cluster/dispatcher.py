@@ -87,8 +87,10 @@ class MembershipTimers(Machine[swim.Effect]):
         perform: Callable[[Sequence[swim.Effect]], None],
     ) -> None:
         """Join `loop`; `perform` carries out the effects of timers, and calls `update`."""
-        self._membership, self._perform = membership, perform
-        self._lane, self._due_at = loop.add(self), math.inf
+        self._membership = membership
+        self._perform = perform
+        self._lane = loop.add(self)
+        self._due_at = math.inf
         self.update()
 
     def update(self) -> None:
@@ -135,7 +137,8 @@ class Dispatcher:
     ) -> None:
         """Store the dependencies; `now` reads monotonic seconds."""
         self._me = me
-        self._membership, self._is_witness = membership, membership.me.is_witness
+        self._membership = membership
+        self._is_witness = membership.me.is_witness
         self._pins, self._port = pins, port
         self.broadcasts = Broadcasts(
             lambda peer, message: self._send(peer, [message]),
@@ -252,7 +255,8 @@ class Dispatcher:
     @fatal("the member loop")
     def _update_seeds(self, *, size: int | None = None) -> None:
         """Pass the seed addresses to the membership; names may resolve to more of them later."""
-        now, seeds = self._now(), self._join_attempts.latest.addresses
+        now = self._now()
+        seeds = self._join_attempts.latest.addresses
         self._may_be_more = self._join_attempts.may_be_more(now)
         self._perform(
             self._membership.set_seeds(seeds, now, has_unresolved=self._may_be_more, size=size)

@@ -98,10 +98,13 @@ class Fitness:
     def __init__(
         self, membership: Membership, now: Callable[[], float], transport: Transport
     ) -> None:
-        self._membership, self._now, self._transport = membership, now, transport
+        self._membership = membership
+        self._now = now
+        self._transport = transport
         self._name = name = membership.me.name
         self._live = {name: membership.me}
-        self._judge, self._meter = Judge(name), LoadMeter()
+        self._judge = Judge(name)
+        self._meter = LoadMeter()
         self._peer_paths = PeerPathSensor(name, membership.timings, self._is_far)
         self._exchange = ReportExchange(membership.me, transport)
         self._sensors: list[Sensor] = [self._peer_paths.readings, self._cpu_readings]
@@ -111,7 +114,9 @@ class Fitness:
         self.tie = NO_TIE
         self.moves = dict.fromkeys(Duty, 0)
         self._round_at = self._review_at = self._tested_at = self._inherited_at = -math.inf
-        self._inherited, self._lag_s, self._is_resting = NO_REPORT, 0.0, False
+        self._inherited = NO_REPORT
+        self._lag_s = 0.0
+        self._is_resting = False
         self.zone_of: Callable[[NodeName], str | None] = lambda member: None
         self.only_reports: Callable[[], bool] = lambda: False
 
@@ -178,7 +183,8 @@ class Fitness:
         """Read the sensors and judge now, ahead of the next tick."""
         if self._is_resting:
             return
-        now, judge = self._now(), self._judge
+        now = self._now()
+        judge = self._judge
         self._review_at = now + REVIEW_S
         is_joining = now < self._inherited_at + JOINING_S
         if is_joining and not (self._membership.me.synced or self._membership.me.is_witness):
@@ -201,7 +207,8 @@ class Fitness:
 
     def _disregard_tie(self, reports: dict[NodeName, Report]) -> None:
         """Blame neither side of a tie for its link; leave no duty to members that stand aside."""
-        ends, cuts = self.tie.winners | self.tie.losers, (Check.LINE_CUT, Check.NO_STREAM)
+        ends = self.tie.winners | self.tie.losers
+        cuts = (Check.LINE_CUT, Check.NO_STREAM)
         for name in ends & reports.keys():
             report = reports[name]
             others = (it for it in report.readings if it.check not in cuts or it.member not in ends)
@@ -252,7 +259,8 @@ class Fitness:
 
     def _follow_reports(self, *, is_news: bool = True) -> None:
         """Bring `given_up` up to date, and tell the log and the watchers of any change."""
-        reports, before = self._exchange.reports, self._given_up
+        reports = self._exchange.reports
+        before = self._given_up
         self._given_up = {
             name: report.given_up
             for name, report in reports.items()
@@ -261,7 +269,8 @@ class Fitness:
         if self._given_up == before:
             return
         for name in self._live if is_news else ():
-            old, new = before.get(name, NO_DUTY), self.given_up(name)
+            old = before.get(name, NO_DUTY)
+            new = self.given_up(name)
             for duty in old ^ new if name == self._name else ():
                 self.moves[duty] += 1
             if lost := new & ~old:
@@ -278,7 +287,8 @@ class Fitness:
         """Do what is due; call it at least twice a second."""
         if (now := self._now()) < self._round_at or self._is_resting:
             return
-        self._round_at, transport = now + ROUND_S, self._transport
+        self._round_at = now + ROUND_S
+        transport = self._transport
         self._meter.note_lag(self._lag_s, now)
         self._lag_s = 0.0
         for member, way, seq in self._peer_paths.next_round(transport.is_linked, now):
@@ -339,7 +349,8 @@ class Fitness:
         members = self._membership.members()
         peers = {each.name: each for each in members[1:] if each.is_live}
         arrived = [it for name, it in peers.items() if not _is_same(it, self._live.get(name))]
-        self._live, self._review_at = {self._name: members[0], **peers}, -math.inf
+        self._live = {self._name: members[0], **peers}
+        self._review_at = -math.inf
         self._peer_paths.set_peers(peers)
         self._exchange.keep_only(members)
         for member in arrived:
@@ -365,7 +376,8 @@ class Fitness:
 
     def pack(self) -> dict[str, Any]:
         """Return what the next process needs to continue."""
-        now, usual = self._now(), self._peer_paths.usual
+        now = self._now()
+        usual = self._peer_paths.usual
         return {
             "report": FITNESS.pack(self._exchange.own),
             "timers": self._judge.timers(),
@@ -403,7 +415,8 @@ class ReportExchange:
     """
 
     def __init__(self, me: Member, transport: Transport) -> None:
-        self._transport, self._sent_at = transport, -math.inf
+        self._transport = transport
+        self._sent_at = -math.inf
         self._authors: dict[NodeName, Member] = {}
         self._postings: dict[NodeName, WireReport] = {}
         self.own = WireReport(me.name, me.boot_id, 0, *NO_REPORT)
@@ -417,7 +430,8 @@ class ReportExchange:
 
     def keep(self, posting: WireReport) -> bool:
         """Keep `posting` if it is news from its author's present process; return whether it is."""
-        author, known = self._authors.get(posting.author), self._postings.get(posting.author)
+        author = self._authors.get(posting.author)
+        known = self._postings.get(posting.author)
         if author is None or author.boot_id != posting.boot_id:
             return False
         if known is not None and not posting.replaces(known):
@@ -427,7 +441,8 @@ class ReportExchange:
 
     def publish(self, report: Report, live: Collection[NodeName], now: float) -> None:
         """Send this node's report to all members if it has changed enough."""
-        me, sent = self.own.author, self.reports[self.own.author]
+        me = self.own.author
+        sent = self.reports[self.own.author]
         if report == sent or (
             report.urgent_parts() == sent.urgent_parts()
             and (now < self._sent_at + DRIFT_S or not report.has_drifted_from(sent))
@@ -448,7 +463,8 @@ class ReportExchange:
         self, live: Collection[NodeName], under_test: Collection[NodeName], now: float
     ) -> None:
         """Repeat this node's report by UDP where TCP may fail; relay reports of cut-off peers."""
-        me, short = self.own.author, _posted(self.own.shortened(SHORT_BYTES_MAX))
+        me = self.own.author
+        short = _posted(self.own.shortened(SHORT_BYTES_MAX))
         peers = [name for name in self._authors if name in live]
         is_for_all = bool(under_test and self.own.given_up) and now < self._sent_at + DRIFT_S
         for name in peers:

@@ -100,7 +100,9 @@ class Lane(Generic[E]):
     """
 
     def __init__(self, loop: "MemberLoop", machine: Machine[E], ahead_s: float) -> None:
-        self._loop, self.machine, self._ahead_s = loop, machine, ahead_s
+        self._loop = loop
+        self.machine = machine
+        self._ahead_s = ahead_s
         self.is_woken = False
         self.due_at = math.inf
         self.gathers_until = -math.inf
@@ -145,10 +147,12 @@ class Lane(Generic[E]):
 
     def run_round(self, now: float, late_s: float = 0.0) -> None:
         """Decide, commit and tell; `now` is the time on the loop's clock."""
-        self.is_woken, self._busy_until = False, None
+        self.is_woken = False
+        self._busy_until = None
         if self.due_at <= now:
             self.due_at = math.inf
-        machine, now = self.machine, now + self._ahead_s
+        machine = self.machine
+        now = now + self._ahead_s
         decided = machine.decide(now, late_s)
         if decided is not None:
             at_once, after_commit = decided
@@ -170,7 +174,8 @@ class Lane(Generic[E]):
         outcome = machine.commit()
         if outcome is FAILED:
             return
-        effects, self._uncommitted = self._uncommitted, []
+        effects = self._uncommitted
+        self._uncommitted = []
         if outcome is FLUSHING:
             self._unflushed = effects
         elif answers := machine.tell(effects, now):
@@ -187,7 +192,8 @@ class Lane(Generic[E]):
     def flushed(self, now: float, *, is_written: bool) -> None:
         """Send the effects that waited for the flush; if it failed, they await the next commit."""
         assert self._unflushed is not None, "no flush is under way"
-        effects, self._unflushed = self._unflushed, None
+        effects = self._unflushed
+        self._unflushed = None
         self.gathers_until = -math.inf
         if not is_written:
             self._uncommitted[:0] = effects
@@ -206,7 +212,8 @@ class MemberLoop(ABC):
         self, now: Callable[[], float], call_soon: Callable[[Callable[[], None]], None]
     ) -> None:
         """Start without machines; `call_soon` calls its argument after the present events."""
-        self.now, self._call_soon = now, call_soon
+        self.now = now
+        self._call_soon = call_soon
         self._lanes: list[Lane[Any]] = []
         self._is_scheduled = False
         self._alarm_at = math.inf

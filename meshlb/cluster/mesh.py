@@ -148,13 +148,18 @@ class Mesh:
             ListenError: the cluster address cannot be bound.
             StoreError: the saved secrets or overrides cannot be read.
         """
-        self.name, self._on_override, self._slots = name, on_override, SlotMap(())
-        self.clock, self.counters, self.disk = TableClock(), MeshCounters(), DiskQueue()
+        self.name = name
+        self._on_override = on_override
+        self._slots = SlotMap(())
+        self.clock = TableClock()
+        self.counters = MeshCounters()
+        self.disk = DiskQueue()
         self.boot_id = BootId(int.from_bytes(secrets.token_bytes(BOOT_ID_BYTES), "big"))
         label = NO_CLUSTER if cluster is None else cluster_label(cluster.name)
         files = overrides_file(data_dir, label), ages_file(data_dir, label)
         self.overrides = Overrides(name, *files, self.disk)
-        self._streams, self.value_streams = LinkStreams(), LinkStreams()
+        self._streams = LinkStreams()
+        self.value_streams = LinkStreams()
         self.loop = RealTimeLoop(reactor)
         is_strict = cluster is not None and cluster.is_strict
         self.pins = self._new_pins(store, last_contact, is_strict=is_strict)
@@ -169,7 +174,8 @@ class Mesh:
             self._member = member = ClusterMember(
                 self, cluster, data_dir, ports, reactor, on_override, on_keys, last_count, met
             )
-            self.keys, self.membership = member.keys, member.membership
+            self.keys = member.keys
+            self.membership = member.membership
             self.broadcasts = member.dispatcher.broadcasts
             self.best_effort = member.dispatcher.best_effort
             self.fitness = member.dispatcher.fitness
@@ -370,7 +376,8 @@ class Mesh:
     async def _tell_members(self, overrides: Sequence[Override]) -> Receipt:
         if self._member is None:
             return EMPTY_RECEIPT
-        gossip, receipts = self._member.dispatcher.override_gossip, list[Receipt]()
+        gossip = self._member.dispatcher.override_gossip
+        receipts = list[Receipt]()
         full: set[NodeName] = set()
 
         def alive() -> list[NodeName]:
@@ -478,17 +485,22 @@ class ClusterMember:
         met: Mapping[NodeName, float],
     ) -> None:
         """Bind the cluster port; for arguments and errors see `Mesh`."""
-        label, counters = cluster_label(cluster.name), mesh.counters
+        label = cluster_label(cluster.name)
+        counters = mesh.counters
         self.keys = _keys(mesh, cluster, data_dir, on_keys)
         self._known = KnownMembers(members_file(data_dir, label), mesh.disk)
         self._bound, self._listener, address = open_ports(cluster.bind, ports)
         me = Identity(mesh.name, mesh.boot_id, cluster.advertise or address)
         keyring = self.keys.keyring
-        self._loop, self._pins, self._join = mesh.loop, mesh.pins, cluster.join
-        self._reactor, self._upkeep_at = reactor, -math.inf
+        self._loop = mesh.loop
+        self._pins = mesh.pins
+        self._join = cluster.join
+        self._reactor = reactor
+        self._upkeep_at = -math.inf
         join = (*cluster.join, *self._known.addresses)
         self._discovery = SeedResolver(join, family=self._bound.family)
-        seeds, refusals = self._discovery.seeds(), RefusalLog(counters)
+        seeds = self._discovery.seeds()
+        refusals = RefusalLog(counters)
         self.membership = _membership(me, cluster, seeds, size_before, met)
         sealer = DatagramSealer(keyring, label=label, sender=me.name, boot_id=me.boot_id)
         opener = DatagramOpener(keyring, label=label)

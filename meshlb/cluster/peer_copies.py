@@ -72,7 +72,8 @@ class PeerSurvey:
         self, me: NodeName, cluster: ClusterOptions, keyring: Keyring, known: Iterable[Address]
     ) -> None:
         self._me = Identity(me, BootId(secrets.randbits(64)), cluster.advertise or cluster.bind)
-        self._cluster, self._keyring = cluster, keyring
+        self._cluster = cluster
+        self._keyring = keyring
         self._own = {cluster.bind, self._me.address}
         self._reported: set[Address] = set()
         join = [each for each in (*cluster.join, *known) if each not in self._own]
@@ -108,7 +109,10 @@ class PeerSurvey:
         stream, secure = await HandshakeChannel(self._cluster.tls).greet(raw, side, lambda _: None)
         if not isinstance(secure, SecureStream):
             raise WireError("the handshake has ended with a refusal")
-        name, chunk, has_pins, voting = secure.peer.name, secure.rest, None, None
+        name = secure.peer.name
+        chunk = secure.rest
+        has_pins = None
+        voting = None
         while True:
             for message in (it for plain in secure.opener.receive(chunk) for it in decode(plain)):
                 if isinstance(message, PushPull):

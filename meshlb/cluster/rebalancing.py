@@ -202,16 +202,22 @@ class Rebalancer:
             kinds_here: returns its other connections.
             close: closes the given number of this node's connections.
         """
-        self._mesh, self._settings, self._here, self._close = mesh, settings, here, close
+        self._mesh = mesh
+        self._settings = settings
+        self._here = here
+        self._close = close
         self.leader: NodeName | None = None
-        self.kind, self._kinds_here = ConnectionKind.WEBSOCKETS, kinds_here
+        self.kind = ConnectionKind.WEBSOCKETS
+        self._kinds_here = kinds_here
         self._progress: RebalanceProgress | None = None
         self._heard_at = -math.inf
         self._waiter = Waiter()
         self._nursery: trio.Nursery | None = None
         self._leading: trio.CancelScope | None = None
-        self._surveying, self._surveys = trio.Lock(), 0
-        self._loads, self._kinds = Survey[NodeLoad](), Survey[KindCounts]()
+        self._surveying = trio.Lock()
+        self._surveys = 0
+        self._loads = Survey[NodeLoad]()
+        self._kinds = Survey[KindCounts]()
         self._surveyed: dict[NodeName, KindCounts] = {}
         self._schedule = RebalanceSchedule()
         self._automatic_leader: tuple[NodeName | None, float] = None, -math.inf
@@ -429,7 +435,8 @@ class Rebalancer:
     async def _take_steps(
         self, scope: trio.CancelScope, plan: RebalanceProgress, first: ClusterLoad
     ) -> None:
-        outsiders, now = len(first.older), trio.current_time()
+        outsiders = len(first.older)
+        now = trio.current_time()
         with scope, Contained("rebalancing") as steps:
             rebalance = Rebalance(
                 first.counts, rate=plan.rate, outsiders=outsiders, now=now, kind=first.kind
@@ -473,7 +480,8 @@ class Rebalancer:
 
     def _end(self, ending: Ending) -> None:
         assert self._progress is not None
-        self._leading, last = None, self._progress
+        self._leading = None
+        last = self._progress
         counts = {self.kind.value: {node.name: node.connections for node in last.nodes}}
         if ending.outcome == "failed":
             log.warning("rebalance failed", reason=ending.reason, closed=last.closed, **counts)

@@ -53,7 +53,9 @@ class Reports(Generic[R]):
             greet: called with a member that may have missed this node's reports.
             on_end: called after each event of `until`, with the member and its last report.
         """
-        self._until, self._grace_s, self._on_end = until, grace_s, on_end
+        self._until = until
+        self._grace_s = grace_s
+        self._on_end = on_end
         self._by_member: dict[NodeName, R] = {}
         self._forget_at: dict[NodeName, float] = {}
         mesh.broadcasts.handle(topic, receive, gone=lambda name: self._end(name, Until.GONE))

@@ -110,7 +110,8 @@ class ClusterKeys:
             StoreError: the saved keyring cannot be read, or leaves no secret to start with.
         """
         self._me = me
-        self._file, self._disk = file, disk or DiskQueue()
+        self._file = file
+        self._disk = disk or DiskQueue()
         self._on_saved: Callable[[], None] = lambda: None
         self._wall_ms = self.clock_ms = wall_ms
         self._listeners = [on_change]
@@ -122,7 +123,8 @@ class ClusterKeys:
         latest = {record.key_id for record in kept.removed}
         earlier = (record for record in file.removals(by=me) if record.key_id not in latest)
         self._book = self._book.merge(replace(kept, removed=(*kept.removed, *earlier)))
-        self._secrets_file, self._is_witness = secrets_file, is_witness
+        self._secrets_file = secrets_file
+        self._is_witness = is_witness
         self.theft: Theft | None = None
         self.note: Theft | None = None
         self.is_locked_down = self._has_stolen_links = False
@@ -133,7 +135,8 @@ class ClusterKeys:
         self.keyring = keyring
         self._latest = self._book.state()
         self.state = self._for_peers(self._latest, self._update_file(self._book))
-        self._is_saved, self._has_complained = True, False
+        self._is_saved = True
+        self._has_complained = False
         self._on_disk = set(keyring.key_ids)
         """The secrets that the next start is sure to have, and that decrypt the values."""
         self.reencrypt: Callable[..., None] = lambda keyring, keeps_others: None
@@ -210,11 +213,13 @@ class ClusterKeys:
         if keyring is None:
             _log.error("ignored a keyring update that would remove the last secret", reason=reason)
             return
-        before, self._book = self._latest, book
+        before = self._latest
+        self._book = book
         state = self._latest = book.state(self.known())
         if state == before and keyring == self.keyring:
             return
-        self.keyring, self._is_saved = keyring, False
+        self.keyring = keyring
+        self._is_saved = False
         # The hash key of a backup is dated 1 ms before the one that it replaces.
         is_restored = state.hash_key_born_ms == before.hash_key_born_ms - 1
         if before.hash_key != state.hash_key and before.hash_key_born_ms and not is_restored:
@@ -238,14 +243,18 @@ class ClusterKeys:
 
         If a bug keeps it from being applied, it stays unconfirmed, and the next call tries again.
         """
-        listeners, self._unapplied = self._unapplied, []
+        listeners = self._unapplied
+        self._unapplied = []
         for listener in listeners:
             with Contained("cluster secrets") as applying:
                 listener()
             if applying.has_failed:
                 self._unapplied.append(listener)
         if not (self._is_saved or self._unapplied):
-            self._is_saved, state, keyring, book = True, self._latest, self.keyring, self._book
+            self._is_saved = True
+            state = self._latest
+            keyring = self.keyring
+            book = self._book
 
             def job() -> tuple[KeyId, ...] | None:
                 return self._update_file(book) if self._write(state, keyring) else None
@@ -259,7 +268,8 @@ class ClusterKeys:
             keyring = replace(book, configured=listed).keyring()
             return listed if keyring is None else keyring.secrets
 
-        listed, path = book.configured, self._secrets_file
+        listed = book.configured
+        path = self._secrets_file
         try:
             if path is not None and (book.has_removed(FILES_FOLLOW) or theft_in(path)):
                 listed = update(path, change, partial(self._is_over, book), self.note_for)
@@ -304,7 +314,8 @@ class ClusterKeys:
 
     def _report(self, state: KeyringState, in_file: tuple[KeyId, ...] | None) -> None:
         """Publish `state` after an attempt to save it; `in_file` is None if that has failed."""
-        is_saved, state = in_file is not None, self._for_peers(state, in_file or self.state.in_file)
+        is_saved = in_file is not None
+        state = self._for_peers(state, in_file or self.state.in_file)
         self._is_saved &= is_saved
         if not is_saved and self.state.sealing in state.held:
             # This keeps operators from removing the only secret that is on the disk.
@@ -372,7 +383,8 @@ class ClusterKeys:
     def drop_note(self) -> None:
         """Remove the note of a theft from the `secrets_file`, as the last push is trusted."""
         if self.note is not None:
-            self.note, self._is_saved = None, False
+            self.note = None
+            self._is_saved = False
             self.save()
 
     @property
@@ -402,7 +414,9 @@ class ClusterKeys:
 
     def end_theft(self, *, needed_by: Iterable[NodeName]) -> None:
         """Drop the stolen secrets once this node and all of `needed_by` have the new one."""
-        theft, by, wall_ms = self.theft, self._me, self._wall_ms()
+        theft = self.theft
+        by = self._me
+        wall_ms = self._wall_ms()
         mark = theft and self._end_mark(self._book, theft)
         if theft is None or not mark or self.waiting_for(needed_by):
             return

@@ -66,7 +66,8 @@ def _named(table: type[Table], document: object) -> Iterator[str]:
 def _options(table: type[Table]) -> tuple[_Option, ...]:
     found = []
     for name, field in table.model_fields.items():
-        kind, key = paths.option(field), paths.toml_key(name, field)
+        kind = paths.option(field)
+        key = paths.toml_key(name, field)
         if isinstance(kind, ValueKind) and kind.is_attached:
             found.append(_Option(key, None, is_map=False))
         elif isinstance(kind, type) and issubclass(kind, Table) and _options(kind):
@@ -100,7 +101,8 @@ def needed_by(config: Path) -> list[str]:
 
     Included files are listed even if one of them is broken.
     """
-    folder, names = config.absolute().parent, list[str]()
+    folder = config.absolute().parent
+    names = list[str]()
     with suppress(ConfigError, ValueError):
         main = includes.document_of(read_content(config, open_to_read))
         names += includes.find(patterns_in(main), folder)

@@ -157,7 +157,8 @@ class SitesChange:
     @classmethod
     def between(cls, old: Settings, new: Settings) -> "SitesChange | None":
         """Return the change; None if the file, or a file that it names, may have changed."""
-        before, after = old.sites, new.sites
+        before = old.sites
+        after = new.sites
         listeners = differing(_listeners_of(old), _listeners_of(new))
         if any(SCOPE_MARK not in name for name in listeners) or (before is after and not listeners):
             return None
@@ -173,7 +174,8 @@ class SitesChange:
 
     def applied_to(self, old: Settings) -> Settings:
         """Return the new settings, for a process that has its own copy of the old ones."""
-        hosts, names = patched(old.sites.hosts, self.hosts), old.sites.pools ^ self.site_pools
+        hosts = patched(old.sites.hosts, self.hosts)
+        names = old.sites.pools ^ self.site_pools
         sites = Sites(hosts, names, self.default_certificate)
         if self.listeners:
             listeners = tuple(patched(_listeners_of(old), self.listeners).values())
@@ -197,7 +199,8 @@ def differences(old: Settings, new: Settings) -> tuple[Difference, ...]:
 def _tables(old: Table, new: Table, option_path: OptionPath) -> Iterator[Difference]:
     for name, field in type(new).model_fields.items():
         here = (*option_path, paths.toml_key(name, field))
-        before, after = getattr(old, name), getattr(new, name)
+        before = getattr(old, name)
+        after = getattr(new, name)
         if before == after:
             continue
         if _is_private(paths.option(field)):
@@ -221,7 +224,8 @@ def _values(name: str, old: Any, new: Any, option_path: OptionPath) -> Iterator[
         for index, (before, after) in enumerate(zip(old, new, strict=True)):
             yield from _tables(before, after, (*option_path, index))
     else:
-        was, now = _shown(name, old), _shown(name, new)
+        was = _shown(name, old)
+        now = _shown(name, new)
         # The content of a file may have changed, but only its name is shown.
         yield Difference(option_path, "changed" if was == now else f"{was} → {now}")
 

@@ -148,8 +148,10 @@ def _shared_sessions(document: Document) -> Iterator[str]:
 def _fault_of_sharing(pool: Document, owner: Document) -> str:
     if "sessions_of" in owner:
         return "expected a pool without `sessions_of`; let all the others name the same one"
-    own, other = _recognized_by(pool), _recognized_by(owner)
-    forms, other_forms = _key_forms(pool), _key_forms(owner)
+    own = _recognized_by(pool)
+    other = _recognized_by(owner)
+    forms = _key_forms(pool)
+    other_forms = _key_forms(owner)
     if not (common := forms.keys() & other_forms.keys()):
         return (
             "expected a `sticky` rule with the same `by` and `name` in both pools, but this one"
@@ -236,7 +238,8 @@ def _routes(document: Document) -> Iterator[str]:
         for index, route in enumerate(map(_keys, routes)):
             here = (*option_path, "routes", index)
             yield from _route(here, route)
-            written, path = route.get("host", ""), str(route.get("path", ""))
+            written = route.get("host", "")
+            path = str(route.get("path", ""))
             host = str(_value((*here, "host"), written) or written).lower()
             if not (route.get("exact") or is_pattern(path)):
                 path = path.rstrip("/")
@@ -340,7 +343,8 @@ def _route(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
     yield from _login(option_path, route)
     if _keys(route.get("cors")).get("origins") == []:
         yield f'{paths.show(option_path, "cors", "origins")}: is empty; expected an origin, or "*"'
-    prefix, path = route.get("strip_prefix"), str(route.get("path", ""))
+    prefix = route.get("strip_prefix")
+    path = str(route.get("path", ""))
     if isinstance(prefix, str) and route.keys() & TARGETS:
         begun = f"{path.partition('*')[0].rstrip('/')}/"
         if not begun.startswith(prefix.rstrip("/") + "/"):
@@ -454,7 +458,8 @@ def _old_proxies(document: Document) -> Iterator[str]:
     for option_path, pool in paths.find(document, "pool.*"):
         if not isinstance(old := _keys(pool).get("old_proxy"), Mapping):
             continue
-        shown, name = paths.show(option_path, "old_proxy"), old.get("cookie")
+        shown = paths.show(option_path, "old_proxy")
+        name = old.get("cookie")
         rules = _recognized_by(pool).split(", ")
         if name is None and "hash" not in old:
             if "key_length" in old:
@@ -479,7 +484,8 @@ def _old_proxies(document: Document) -> Iterator[str]:
 
 
 def _sticky_name(option_path: OptionPath, by: object, name: object) -> Iterator[str]:
-    shown, kind = paths.show(option_path, "name"), KINDS.get(str(by))
+    shown = paths.show(option_path, "name")
+    kind = KINDS.get(str(by))
     if kind is None:
         return
     if name is None:
@@ -492,7 +498,8 @@ def _sticky_name(option_path: OptionPath, by: object, name: object) -> Iterator[
 
 
 def _sticky_key(option_path: OptionPath, rule: Document, earlier: list[Document]) -> Iterator[str]:
-    by, shown = rule.get("by"), paths.show(option_path)
+    by = rule.get("by")
+    shown = paths.show(option_path)
     for option in rule:
         if (kinds := kinds_with(option)) and by not in kinds:
             allowed = " or ".join(f'`by = "{each}"`' for each in kinds)
@@ -823,7 +830,8 @@ def _udp_listeners(document: Document) -> Iterator[str]:
 def _health_checks(document: Document) -> Iterator[str]:
     of_body = ("expect", "expect_regex", "reject", "reject_regex")
     for option_path, health in paths.find(document, "pool.*.health"):
-        health, shown = _keys(health), paths.show(option_path)
+        health = _keys(health)
+        shown = paths.show(option_path)
         for option in (
             "method",
             "headers",
@@ -864,7 +872,8 @@ def _drains_always(option_path: OptionPath, health: Document) -> bool:
 
 def _http2_pools(document: Document) -> Iterator[str]:
     for option_path, pool in paths.find(document, "pool.*"):
-        pool, shown = _keys(pool), paths.show(option_path)
+        pool = _keys(pool)
+        shown = paths.show(option_path)
         if pool.get("protocol") != "h2":
             if _keys(pool.get("health")).get("protocol") == "grpc":
                 yield f'{shown}.health.protocol = "grpc": requires `protocol = "h2"`'

@@ -55,7 +55,8 @@ def new_credential(label: str, seed: bytes) -> bytes:
 
 def why_irreplaceable(config: Path, settings: Settings, file: CredentialFile) -> str:
     """Return why meshlb must leave a credential alone, and what to do; empty if it need not."""
-    path, folder = file.path, config.absolute().parent
+    path = file.path
+    folder = config.absolute().parent
     if _is_provided(path):
         return f"{path} is read-only or a mount: {AT_ITS_SOURCE}"
     if place_of(str(path), Path(os.path.normpath(folder))) is None:
@@ -111,7 +112,8 @@ def changed_files(
     Raises:
         ValueError, OSError: one of them cannot keep its owner, or cannot be found.
     """
-    path, files = after.path, dict[Path, NewFile]()
+    path = after.path
+    files = dict[Path, NewFile]()
     if after != before:
         files[history_path(path)] = _like(path, history_content(after.history))
         files[path] = _like(path, after.content)
@@ -128,7 +130,8 @@ def changed_files(
 
 def _like(path: Path, content: bytes) -> NewFile:
     """Return a new file that all readers of `path` can read; `ValueError` if that needs root."""
-    about, user = path.stat(), os.geteuid()
+    about = path.stat()
+    user = os.geteuid()
     mode = about.st_mode & 0o777
     if user == 0:
         return NewFile(content, mode, (about.st_uid, about.st_gid))
@@ -156,7 +159,8 @@ def after_theft(
     Raises:
         ValueError: a file cannot be read.
     """
-    files, lines = dict[Path, NewFile](), []
+    files = dict[Path, NewFile]()
+    lines = []
     for label, named in credential_paths(settings):
         path = Path(str(named))
         before = CredentialFile(label, path, read_content(path, open_to_read), read_history(path))

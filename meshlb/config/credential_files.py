@@ -79,7 +79,8 @@ class CredentialFile:
 
 def credential_paths(settings: Settings) -> Iterator[tuple[str, Path]]:
     """Yield (label, file) for each credential; the admin and Redis ports may each have a CA."""
-    admin, redis = settings.admin, settings.redis_clients
+    admin = settings.admin
+    redis = settings.redis_clients
     if admin.token_file is not None:
         yield TOKEN, admin.token_file
     yield from ((f"{TOKEN} {each.name}", each.token_file) for each in admin.tokens)
@@ -140,7 +141,8 @@ def read_revoked(files: Sequence[CredentialFile]) -> frozenset[tuple[str, bytes]
     Kinds are kept apart, so that rotating a token does not end a password that equals it.
     """
     histories = [(each.kind, each.history) for each in files]
-    paths, kinds = {each.path for each in files}, {each.kind for each in files}
+    paths = {each.path for each in files}
+    kinds = {each.kind for each in files}
     for folder in {path.parent for path in paths}:
         for unused in {each.with_suffix("") for each in folder.glob(f"*{_SUFFIX}")} - paths:
             histories += [(kind, read_history(unused)) for kind in kinds]

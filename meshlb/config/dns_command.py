@@ -61,7 +61,8 @@ def check_push(before: Settings, after: Settings, config: Path, written: Iterabl
                 " run `meshlb reload` there, and push again"
             ]
         )
-    former, own = before.node.own_file, after.node.own_file
+    former = before.node.own_file
+    own = after.node.own_file
     if own is not None and str(own) != str(former) and not _is_harmless(own):
         raise ConfigError(
             [f"node.own_file: expected {own} to be a file on that node, without `{OPTION}`"]

@@ -93,7 +93,8 @@ class Drafts:
 
     def __init__(self, first: Path, files: Mapping[Path, FileChange]) -> None:
         """Prepare to change `files`; the journal will be written next to `first`."""
-        self._first, self._files = first.absolute(), files
+        self._first = first.absolute()
+        self._files = files
         self._folders: list[Path] = []
         """The folders that were created for the drafts, the innermost last."""
         self._places: dict[str, str] = {}
@@ -243,7 +244,8 @@ def _take_places(places: Mapping[str, str]) -> None:
         try:
             for draft, place in places.items():
                 if os.path.dirname(place) == folder:
-                    old, new = os.path.basename(draft), os.path.basename(place)
+                    old = os.path.basename(draft)
+                    new = os.path.basename(place)
                     with suppress(FileNotFoundError):  # It was renamed before.
                         os.replace(old, new, src_dir_fd=descriptor, dst_dir_fd=descriptor)
             os.fsync(descriptor)

@@ -17,7 +17,9 @@ from meshlb.text.host_port import in_brackets
 
 def follow_admin(config: Path, settings: Settings) -> None:
     """Correct the port and the scheme, unless an operator has chosen another host than `bind`."""
-    path, bind, tls = config.with_name("environment"), settings.admin.bind, settings.admin.tls
+    path = config.with_name("environment")
+    bind = settings.admin.bind
+    tls = settings.admin.tls
     if config.name != "node.toml" or not isinstance(bind, Address) or not bind.port:
         return
     with suppress(OSError, UnicodeError):

@@ -92,12 +92,16 @@ class ConfigFile:
         texts = _texts(path.absolute(), content, included, settings) if settings.cluster else {}
         if self.digest and os.path.exists(self._pending) and self.has(content):
             self._drop_spare()  # The file was repaired, and the next start must not undo that.
-        self._read, self._tables_read, self._texts_read = digest, tables, texts
+        self._read = digest
+        self._tables_read = tables
+        self._texts_read = texts
         return settings
 
     def mark_applied(self) -> None:
         """Record that the node now uses the settings that were loaded last."""
-        self.digest, self.tables, self.texts = self._read, self._tables_read, self._texts_read
+        self.digest = self._read
+        self.tables = self._tables_read
+        self.texts = self._texts_read
 
     def has(self, content: bytes) -> bool:
         """Return whether the file has this content now."""
@@ -139,7 +143,8 @@ class ConfigFile:
 
     def _replace_in_place(self, target: Path, content: bytes) -> None:
         """Overwrite the file. If a failure leaves it damaged, a spare copy stays for `recover`."""
-        was_whole, before = not self._pending.exists(), target.read_bytes()
+        was_whole = not self._pending.exists()
+        before = target.read_bytes()
         spare = {self._pending: NewFile(content, 0o600)}
         with suppress(OSError), drafts(self._pending, spare) as made:
             made.commit()
@@ -163,7 +168,8 @@ class ConfigFile:
         Raises:
             OSError: neither copy can be written.
         """
-        content, mode = self.path.read_bytes(), self.path.stat().st_mode & 0o777
+        content = self.path.read_bytes()
+        mode = self.path.stat().st_mode & 0o777
         beside = copy_of(self.path.absolute(), number)
         try:
             write_new(beside, NewFile(content, mode))
@@ -202,7 +208,8 @@ def _texts(
     path: Path, content: bytes, shared: dict[str, bytes], settings: Settings
 ) -> dict[Path, bytes]:
     """Return `ConfigFile.texts`; the main file and the `shared` includes are already read."""
-    folder, own = path.parent, settings.node.own_file
+    folder = path.parent
+    own = settings.node.own_file
     with suppress(ValueError):
         names = find([each for each in settings.include if not is_shared(each)], folder)
         names += [] if own is None else [str(own)]

@@ -140,7 +140,8 @@ class Merger:
         self, file: IncludedFile, here: paths.OptionPath, stated: Mapping[str, Any]
     ) -> Iterator[str]:
         yield from _misplaced(here, stated, ("name", "routes"))
-        name, added = stated.get("name"), stated.get("routes", [])
+        name = stated.get("name")
+        added = stated.get("routes", [])
         if not isinstance(name, str) or name not in self._listeners:
             known = ", ".join(self._listeners) or "it has none"
             yield f"{paths.show(here, 'name')}: expected a listener of the main file: {known}"

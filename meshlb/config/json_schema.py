@@ -57,7 +57,8 @@ def _table(table: type[Table], tables: dict[str, Schema]) -> Schema:
 
 
 def _option(field: FieldInfo, docstring: str, tables: dict[str, Schema]) -> Schema:
-    kind, text = paths.option(field), prose(docstring)
+    kind = paths.option(field)
+    text = prose(docstring)
     if isinstance(kind, ValueKind):
         schema = dict(kind.shape)
         text += f"\n\nAllowed: {kind.allowed}. Default: {default_of(field, kind)}."
@@ -77,9 +78,11 @@ def _required(table: type[Table], *, is_merged: bool, is_named: bool = False) ->
         is_merged: the node's `own_file` may add options to this table.
         is_named: that file finds the table by its `name`.
     """
-    required, within = [], {}
+    required = []
+    within = {}
     for name, field in table.model_fields.items():
-        key, kind = paths.toml_key(name, field), paths.option(field)
+        key = paths.toml_key(name, field)
+        kind = paths.option(field)
         if field.is_required() and (not is_merged or (is_named and key == "name")):
             required.append(key)
         if not isinstance(kind, ValueKind):

@@ -79,7 +79,8 @@ def load(
         text = text_of(path, read_content(path, open_file) if content is None else content)
     except ValueError as error:
         raise ConfigError([str(error)]) from None
-    document, own = _document(text), None
+    document = _document(text)
+    own = None
     included = _include(document, path.parent, open_own, main=path.name)
     files = list(included.values())
     try:
@@ -154,8 +155,10 @@ def _include(
         names = includes.find(patterns, directory)
     except ValueError as error:
         raise ConfigError([f"include: {error}"]) from None
-    merger, read = includes.Merger(document), partial(read_content, open_file=open_file)
-    files, faults = dict[str, IncludedFile](), list[str]()
+    merger = includes.Merger(document)
+    read = partial(read_content, open_file=open_file)
+    files = dict[str, IncludedFile]()
+    faults = list[str]()
     for name in names:
         path = directory / name
         try:

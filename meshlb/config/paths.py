@@ -93,7 +93,8 @@ def _walk(table: type[Table], option_path: OptionPath) -> tuple[Any, str]:
         if part not in fields:
             return None, ""
         field = fields[str(part)]
-        current, many = option(field), is_many(field)
+        current = option(field)
+        many = is_many(field)
     return current, many
 
 

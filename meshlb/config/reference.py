@@ -68,7 +68,8 @@ def tables(
     table: type[Table] = Settings, title: str = "", field: FieldInfo | None = None
 ) -> Iterator[Chapter]:
     """Yield a table, and then all tables within it."""
-    chapter, inner = Chapter(title, table, field, []), {}
+    chapter = Chapter(title, table, field, [])
+    inner = {}
     for name, each in table.model_fields.items():
         key = paths.toml_key(name, each)
         if isinstance(paths.option(each), ValueKind):

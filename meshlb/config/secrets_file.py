@@ -73,8 +73,10 @@ def update(
     Raises:
         OSError, ValueError: the file cannot be read or replaced.
     """
-    listed, theft = tuple(read_secrets(path)), theft_in(path)
-    wanted, about = change(listed), path.stat()
+    listed = tuple(read_secrets(path))
+    theft = theft_in(path)
+    wanted = change(listed)
+    about = path.stat()
     note = theft and note_for(wanted)
     is_due = (wanted, note) != (listed, theft) and (theft is None or is_over(theft))
     if not (is_due and about.st_mode & stat.S_IWUSR):

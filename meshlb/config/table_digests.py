@@ -78,7 +78,8 @@ def _options(table: type[Table], key: str) -> dict[str, _Option]:
 
 def _table(table: type[Table], stated: Mapping[str, Any], key: str) -> dict[str, Any]:
     """Return a table's options, normalized by `_essence`, without those at their defaults."""
-    options, found = _options(table, key), {}
+    options = _options(table, key)
+    found = {}
     for name in sorted(stated.keys() & options):
         kind, many, default = options[name]
         if (value := _essence(kind, stated[name], name, many)) != default:

@@ -204,7 +204,8 @@ class Expression:
 @lru_cache(1)  # Hundreds of expressions may read the same path, one after the other.
 def _decode(path: bytes) -> tuple[bytes, Sequence[int]]:
     """Percent-decode `path`; also return each byte's offset in it, then its length, and -1."""
-    decoded, offsets = bytearray(), list[int]()
+    decoded = bytearray()
+    offsets = list[int]()
     at = 0
     for number, part in enumerate(_ESCAPE.split(path)):
         is_escape = number % 2
@@ -267,7 +268,8 @@ def _explained(error: str) -> str:
 
 def _with_fewer_groups(text: str) -> str:
     """Make the unnamed groups after the first `GROUPS_MAX` non-capturing; `text` must be valid."""
-    tokens, groups = _TOKEN.findall(text), 0
+    tokens = _TOKEN.findall(text)
+    groups = 0
     for at, token in enumerate(tokens):
         if token == "(":
             is_plain = tokens[at + 1] != "?"

@@ -148,7 +148,9 @@ class DemoClient:
 
     async def _check_welcome(self, node: str, welcome: Mapping[str, Any]) -> None:
         """After connecting, check that the backend is still the same, and update the score."""
-        world, score, former = self._world, self._world.score, self._last_backend
+        world = self._world
+        score = self._world.score
+        former = self._last_backend
         backend = str(welcome["backend"])
         self._last_backend = LastBackend(backend, str(welcome["boot"]), trio.current_time())
         score.connections += 1
@@ -188,7 +190,8 @@ class DemoClient:
         """Return whether the session in `session` still has the client's name and basket."""
         if session is None:
             return False  # No node could return it just now.
-        before, self._shop_session = self._shop_session, session
+        before = self._shop_session
+        self._shop_session = session
         if before is None:
             return True
         if session["name"] != before["name"]:

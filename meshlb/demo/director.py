@@ -155,7 +155,8 @@ class Director:
 
     def _announce(self) -> None:
         for number, node in enumerate(self._stage.nodes):
-            wanted, got = self._plan.port + number, int(node.http.rpartition(":")[2])
+            wanted = self._plan.port + number
+            got = int(node.http.rpartition(":")[2])
             if wanted != got:
                 self._story.add(f"port {wanted} is in use; {node.name} takes {got}")
 

@@ -138,7 +138,10 @@ class _Walk:
         self.link_owners: list[_Others] = []
         self.writers: list[_Others] = []
         self.last_writers: list[_Others] = []
-        self.folder, self.name, self._above, self._stack = -1, ".", "/", stack
+        self.folder = -1
+        self.name = "."
+        self._above = "/"
+        self._stack = stack
         self._follow([*reversed(Path(os.fspath(path)).absolute().parts)])
 
     @property
@@ -166,7 +169,8 @@ class _Walk:
                 parts += reversed(Path(os.readlink("", dir_fd=found)).parts)
                 self.name = "."
             elif parts:
-                self.folder, self._above = found, self.real_path
+                self.folder = found
+                self._above = self.real_path
                 self.folders.append(about)
                 self.last_writers = [*self.writers_of(found, about)]
                 self.writers += self.last_writers
@@ -183,7 +187,8 @@ class _Walk:
         if about.st_mode & stat.S_IWOTH:
             yield self._others("every user", set(), set())
         elif about.st_mode & stat.S_IWGRP and about.st_gid != 0:
-            name, members = str(about.st_gid), list[str]()
+            name = str(about.st_gid)
+            members = list[str]()
             with suppress(KeyError):
                 name, _, _, members = grp.getgrgid(about.st_gid)
             users = [u for u in pwd.getpwall() if u.pw_gid == about.st_gid or u.pw_name in members]
@@ -194,7 +199,8 @@ class _Walk:
     def _owner_of(self, about: os.stat_result) -> list[_Others]:
         if is_trusted(about.st_uid):
             return []
-        name, gids = str(about.st_uid), {about.st_gid} - {0}
+        name = str(about.st_uid)
+        gids = {about.st_gid} - {0}
         with suppress(KeyError):
             name = pwd.getpwuid(about.st_uid).pw_name
         return [self._others(f"user {name}", {about.st_uid}, gids)]

@@ -156,7 +156,8 @@ def in_use() -> KeptFiles | None:
 
 def package_file(package: str, name: str) -> bytes:
     """Return a data file of an imported package, as it was when the node started."""
-    module, files = sys.modules[package], in_use()
+    module = sys.modules[package]
+    files = in_use()
     path = os.path.join(module.__path__[0], name)
     kept = None if files is None else files.read(path)
     return module.__loader__.get_data(path) if kept is None else kept  # type: ignore[union-attr]  # files and archives have it

@@ -141,7 +141,8 @@ class _Copy(KeptFiles):
                     sources[path] = stat.st_mtime, stat.st_size
                     kept_path, content = _form_to_keep(path, stat)
                 else:
-                    kept_path, content = path, _read(path)
+                    kept_path = path
+                    content = _read(path)
                 places[kept_path] = len(content), offset
                 offset += file.write(content)
             index = {  # `KeptFiles` describes these.

@@ -61,7 +61,8 @@ def listener_addresses(text: str) -> list[Address]:
     match = re.fullmatch(r"(\d{1,5})(?:-(\d{1,5}))?", ports, re.ASCII)
     if match is None:
         return []
-    first, last = int(match[1]), int(match[2] or match[1])
+    first = int(match[1])
+    last = int(match[2] or match[1])
     if not first <= last < first + PORTS_MAX:
         return []
     host = _WILDCARDS.get(host, host)

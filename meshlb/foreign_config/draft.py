@@ -447,7 +447,8 @@ class Draft:
         kept: dict[tuple[object, ...], Row] = {}
         without_backend = 0
         for position, route in enumerate(listener.routes):
-            options, route.position = route.options, position
+            options = route.options
+            route.position = position
             faulty = next((key for key in _TYPED if not _is_valid_if_set(options, key)), None)
             if faulty is not None:
                 self._note_invalid(listener, route, faulty)
@@ -495,7 +496,8 @@ class Draft:
     def _note_invalid(self, listener: ListenerDraft, route: Row, faulty: str) -> None:
         """Note a route that is left out. If it kept clients out, later routes must not get them."""
         options = route.options
-        what, instead = str(options[faulty]), f"is not a valid `{faulty}` of a route; left out"
+        what = str(options[faulty])
+        instead = f"is not a valid `{faulty}` of a route; left out"
         if options.keys().isdisjoint(("refuse", "users_file", "auth", "require_certificate")):
             self.notes.add(route.place, what, ROUTE_LOST + instead)
             return
@@ -747,7 +749,8 @@ def unique(text: str, taken: Container[str]) -> str:
 
 def _fault_of_pair(options: Options, directory: Path) -> str:
     """Return why a certificate and its key cannot be used; empty if they can."""
-    cert, key = directory / options["cert"], directory / options["key"]
+    cert = directory / options["cert"]
+    key = directory / options["key"]
     try:
         is_pair = are_a_pair(read_certificates(cert)[0], read_key(key))
     except ValueError as error:

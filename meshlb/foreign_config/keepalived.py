@@ -287,7 +287,8 @@ class _Files:
         found: list[list[Directive]] = [[]]
         opened: list[tuple[SourceLine, Sequence[str]]] = []
         for number, raw in enumerate(text.split("\n"), start.line):
-            place, words = SourceLine(start.file, number), list[str]()
+            place = SourceLine(start.file, number)
+            words = list[str]()
             for word in self._words_of(raw):
                 if word == "{":
                     if not words and found[-1] and found[-1][-1].block is None:

@@ -107,7 +107,8 @@ class Notes:
         """
         if _ONLY_STICKS.match(what) and not instead.startswith((CLOSED, ROUTE_LOST)):
             instead = NOT_STICKY + instead.removeprefix(NOT_STICKY)
-        what, instead = printable(what), printable(instead, INSTEAD_SHOWN_MAX)
+        what = printable(what)
+        instead = printable(instead, INSTEAD_SHOWN_MAX)
         self._added.setdefault((place, what, instead, exposes))
 
     def about(self, line: SourceText, instead: str, *, exposes: IsOpen = False) -> None:

@@ -107,7 +107,8 @@ def _in_order(table: type[Table], options: Mapping[str, Any]) -> Iterator[tuple[
         key = paths.toml_key(name, field)
         if key not in options:
             continue
-        kind, value = paths.option(field), options[key]
+        kind = paths.option(field)
+        value = options[key]
         if isinstance(value, dict) and paths.is_many(field) == "list":
             value = list(value)  # Header fields that are removed have no value.
         default = field.get_default(call_default_factory=True)

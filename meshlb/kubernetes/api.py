@@ -66,7 +66,9 @@ class ApiError(MeshlbError):
         self, reason: str, status: int = 0, retry_after_s: float = 0.0, causes: Sequence[str] = ()
     ) -> None:
         super().__init__(reason)
-        self.status, self.retry_after_s, self.causes = status, retry_after_s, causes
+        self.status = status
+        self.retry_after_s = retry_after_s
+        self.causes = causes
 
 
 class Api:
@@ -88,7 +90,8 @@ class Api:
 
     async def aclose(self) -> None:
         """Close all connections; a later request opens new ones."""
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client is not None:
             await client.aclose()
 
@@ -97,7 +100,8 @@ class Api:
     ) -> tuple[Sequence[Kept], str]:
         """Return `keep(object)` for each object of a collection, and the list's resourceVersion."""
         kept: list[Kept] = []
-        paging, retries = {"limit": str(PAGE_OBJECTS)}, 0
+        paging = {"limit": str(PAGE_OBJECTS)}
+        retries = 0
         while True:
             try:
                 more, version = await self._page(

@@ -47,7 +47,8 @@ class IngressCertificates:
         made = cls()
         for entry in obj["spec"].get("tls", ()):
             if entry.get("secretName"):
-                secret, hosts = Name(name.namespace, entry["secretName"]), entry.get("hosts", ())
+                secret = Name(name.namespace, entry["secretName"])
+                hosts = entry.get("hosts", ())
                 shown = ", ".join(hosts[:3]) + " and others" * (len(hosts) > 3) or "its hosts"
                 try:
                     path = files.certificate(secret, read(secret))
@@ -130,7 +131,8 @@ class CertificateChecks:
                 self.faults[path] = f"{expected}: {reason}"
                 yield secret
             except Exception:  # This file is checked again after all others.
-                self.lifetimes, self._due = lifetimes, {path: secret, **self._due}
+                self.lifetimes = lifetimes
+                self._due = {path: secret, **self._due}
                 raise
         self.lifetimes = lifetimes
 

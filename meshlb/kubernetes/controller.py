@@ -118,7 +118,8 @@ class IngressController:
     def __init__(self, mirror: Mirror, settings: Settings, folder: Path) -> None:
         """Follow the objects in `mirror`; the files of Secrets are written below `folder`."""
         assert settings.kubernetes is not None
-        self._mirror, self._settings = mirror, settings.kubernetes
+        self._mirror = mirror
+        self._settings = settings.kubernetes
         binds = (settings.admin.bind, settings.redis_clients and settings.redis_clients.bind)
         own_ports = [each.port for each in binds if isinstance(each, Address)]
         default = self._settings.default_certificate
@@ -141,9 +142,11 @@ class IngressController:
         self._file_pools = frozenset(settings.pools)
         self._secrets: frozenset[Name] | None = None
         self._reports = IngressReports(mirror, self._settings, settings.node.name)
-        self.routes, self.findings = self._translator.routes, self._translator.findings
+        self.routes = self._translator.routes
+        self.findings = self._translator.findings
         self.gateway_summary = GatewaySummary()
-        self.applied, self._wakeup = trio.Event(), trio.Event()
+        self.applied = trio.Event()
+        self._wakeup = trio.Event()
         self._fault = self._certificate_fault = self._config_error = ""
         self._in_force: IngressRoutes | None = None
         self._pending: dict[tuple[Kind, Name], Object | None] = {}
@@ -237,8 +240,10 @@ class IngressController:
 
     def _feed_changes(self) -> None:
         """Give the translator the objects that have changed; its thread is not running."""
-        dirty, self._wakeup = self._dirty, trio.Event()
-        objects, changed = self._translator.objects, self._translator.changed
+        dirty = self._dirty
+        self._wakeup = trio.Event()
+        objects = self._translator.objects
+        changed = self._translator.changed
         classes = self._own_classes()
 
         def feed(kind: Kind, name: Name, known: dict[Name, Object], names: set[Name]) -> None:
@@ -258,7 +263,8 @@ class IngressController:
             feed(SECRETS, name, objects.secrets, changed.secrets)
         self._dirty = ChangedObjects()
         for kind, name in list(self._dirty_gateway_objects):
-            object_id, obj = ObjectId(kind.name, name), self._mirror.get(kind, name)
+            object_id = ObjectId(kind.name, name)
+            obj = self._mirror.get(kind, name)
             retry = partial(self._dirty_gateway_objects.add, (kind, name))
             sites = partial(self._translator.sites_named_by, {object_id: obj} if obj else {})
             with self._translator.failed.contained(("take", object_id), retry, sites):
@@ -317,11 +323,14 @@ class IngressController:
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_running, "Kubernetes status", self._keep_reporting, is_writer)
-            self._in_force, pause_s, retry_at = None, PAUSE_S_MIN, math.inf
+            self._in_force = None
+            pause_s = PAUSE_S_MIN
+            retry_at = math.inf
             while True:
                 if (began_at := trio.current_time()) >= retry_at:
                     self._translator.failed.retry()
-                    pause_s, retry_at = min(2 * pause_s, PAUSE_S_MAX), math.inf
+                    pause_s = min(2 * pause_s, PAUSE_S_MAX)
+                    retry_at = math.inf
                 self._wakeup = trio.Event()
                 try:
                     succeeded = await self._round(apply)
@@ -338,13 +347,15 @@ class IngressController:
                 if self._fault or tidying.has_failed:
                     retry_at = min(retry_at, trio.current_time() + pause_s)
                 else:
-                    pause_s, retry_at = PAUSE_S_MIN, math.inf
+                    pause_s = PAUSE_S_MIN
+                    retry_at = math.inf
                 with trio.move_on_at(retry_at):
                     await self._wakeup.wait()
 
     async def _round(self, apply: _Apply) -> bool:
         """Translate and apply the changes; return False if the whole round has failed."""
-        translator, failed = self._translator, self._translator.failed
+        translator = self._translator
+        failed = self._translator.failed
         # A site that stops being held back must not be served from a half-done translation.
         all_at_once = self._in_force is None or bool(self._translation_failed)
         step = "translate", "the latest changes"
@@ -369,7 +380,8 @@ class IngressController:
 
     def _pending_objects(self) -> dict[ObjectId, Object]:
         """Return the pending routes and Ingresses, and the Ingresses whose logins are pending."""
-        known, classes = self._translator.objects.ingresses, self._own_classes()
+        known = self._translator.objects.ingresses
+        classes = self._own_classes()
         found = {
             ObjectId(INGRESSES.name, name): obj
             for name, obj in known.items()
@@ -439,7 +451,8 @@ class IngressController:
         """Put `routes` in force; if that fails, keep the good ones, which reloads use too."""
         if routes is self._in_force:
             return True
-        last_good, self.routes = self.routes, routes
+        last_good = self.routes
+        self.routes = routes
         with Contained(PART):
             try:
                 await apply()

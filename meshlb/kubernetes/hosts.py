@@ -99,7 +99,8 @@ def _entry_of(draft: RouteDraft, route: RouteSettings) -> IngressEntry:
             key: draft.options[key] for key in ("path", "exact") if key in draft.options
         }
         return IngressEntry(draft.owner, route, match, is_restricted=not route.redirect)
-    owner, path = location.owner, None if route.redirect == TO_HTTPS else location.path
+    owner = location.owner
+    path = None if route.redirect == TO_HTTPS else location.path
     is_restricted = bool(
         owner.restricts_access or owner.rejected or "limit" in owner.policy.options
     )
@@ -159,7 +160,8 @@ class HostTranslator:
         faulty: dict[Name, Finding] = {}
         # Translate again, with the faulty objects rejected, until the schema finds no new one.
         while True:
-            node, count = _NodeSurroundings(self), len(faulty)
+            node = _NodeSurroundings(self)
+            count = len(faulty)
             draft = translate_host(host, objects, node, self.config, faulty)
             sides = _routes_of(draft, faulty)  # (HTTP routes, HTTPS routes)
             if len(faulty) == count:
@@ -218,7 +220,8 @@ class _NodeSurroundings:
     is_reviewed = False
 
     def __init__(self, translator: HostTranslator) -> None:
-        self._files, self._own_ports = translator.files, translator.own_ports
+        self._files = translator.files
+        self._own_ports = translator.own_ports
         self.allows_snippets = translator.allows_snippets
         self.is_in_cluster = translator.is_in_cluster
         self._file_pools = translator.file_pools
@@ -232,7 +235,8 @@ class _NodeSurroundings:
         return self._files.authorities(*_own_secret(ingress, secret))
 
     def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
-        place, known = Name(ingress.name.namespace, service), ingress.services.get(service, {})
+        place = Name(ingress.name.namespace, service)
+        known = ingress.services.get(service, {})
         name, settings = self.pool_for(place, known, port, pool)
         self.pools.append((ingress.name, name, settings))
         if settings.sticky and (rule := settings.sticky[0]).by is StickyBy.COOKIE:
@@ -242,7 +246,8 @@ class _NodeSurroundings:
     def is_replaced(self, ingress: HostIngress, service: str, port: str, pool: Options) -> bool:
         if not self._file_pools:
             return False
-        place, known = Name(ingress.name.namespace, service), ingress.services.get(service, {})
+        place = Name(ingress.name.namespace, service)
+        known = ingress.services.get(service, {})
         try:
             return self.pool_for(place, known, port, pool)[0] in self._file_pools
         except RejectedError:  # `service_pool` raises it again.
@@ -260,7 +265,9 @@ class _NodeSurroundings:
         - With `service-upstream`, on a node inside Kubernetes: the cluster IP.
         - Otherwise: the pods, discovered through the API server.
         """
-        source, service, pool = f"k8s:{place}:{port}", place.name, dict(options)
+        source = f"k8s:{place}:{port}"
+        service = place.name
+        pool = dict(options)
         wants_address = pool.pop(SERVICE_UPSTREAM, False) and self.is_in_cluster
         number = next((str(n) for name, n in known.get("ports", ()) if name == port), port)
         if known.get("external"):
@@ -305,7 +312,8 @@ class _NodeSurroundings:
 
     def _check_remote(self, pool: PoolSettings) -> None:
         """Reject a pool that leads to the node itself; its names may still resolve to it later."""
-        source, places = pool.discover, [each.address for each in pool.backends]
+        source = pool.discover
+        places = [each.address for each in pool.backends]
         assert not isinstance(source, ServicePort)
         subject = str(source or places[0])
         hosts = [source.name] if source else [each.host for each in places]
@@ -399,7 +407,8 @@ def overridden_settings(name: PoolName, wanted: PoolSettings, shared: PoolSettin
     if wanted == shared:
         return ""
     asked = wanted.model_fields_set & {"backends", "balance", "hash_by", "sticky", "tls"}
-    wanted, shared = _for_all_paths(wanted), _for_all_paths(shared)
+    wanted = _for_all_paths(wanted)
+    shared = _for_all_paths(shared)
     unmet = [
         f"`{each}`" for each in sorted(asked) if getattr(wanted, each) != getattr(shared, each)
     ]
@@ -432,7 +441,8 @@ def parts_of(name: Name, obj: Object, objects: NamedObjects) -> Iterator[tuple[s
 
     A `defaultBackend` yields a part for the catch-all host "" only if the object has no rules.
     """
-    spec, namespace = obj["spec"], name.namespace
+    spec = obj["spec"]
+    namespace = name.namespace
     rules: dict[str, list[Object]] = {}
     for rule in spec.get("rules", ()):
         rules.setdefault(rule.get("host", ""), []).append(rule)
@@ -461,7 +471,9 @@ class _TlsEntries:
     """The entries in `tls` of one object."""
 
     def __init__(self, namespace: str, entries: Sequence[Object], objects: NamedObjects) -> None:
-        self._namespace, self._entries, self._secrets = namespace, entries, objects.secrets
+        self._namespace = namespace
+        self._entries = entries
+        self._secrets = objects.secrets
         self._named: dict[str, Object] = {}
         for entry in entries:
             for host in entry.get("hosts") or [""]:

@@ -375,7 +375,8 @@ class IngressTranslator:
         except ValueError as error:
             self._default_file, self._default_fault = None, str(error)
         else:
-            self._default_file, self._default_fault = file, ""
+            self._default_file = file
+            self._default_fault = ""
             self.checks.add(file, name)
 
     def _count_paths(self, name: ObjectId, count: int) -> None:

@@ -30,7 +30,8 @@ class EventStream:
         """Yield the events that `piece` completes; raise `ValueError` if one is malformed."""
         *ends, rest = piece.split(b"\n")
         for end in ends:
-            line, self._begun = self._begun + end, bytearray()
+            line = self._begun + end
+            self._begun = bytearray()
             if line:
                 yield json.loads(line)
         self._begun += rest
@@ -66,13 +67,15 @@ class ListStream:
             raise ValueError("the list is malformed or incomplete")
 
     def _parse(self) -> Iterator[Any]:
-        text, at = "".join(self._pieces), 0
+        text = "".join(self._pieces)
+        at = 0
         with suppress(json.JSONDecodeError):  # The rest of this value may still come.
             while True:
                 if self._is_in_items:
                     start = gap.end() if (gap := _BEFORE_ITEM.match(text, at)) else at
                     if text.startswith("]", start):
-                        self._is_in_items, at = False, start + 1
+                        self._is_in_items = False
+                        at = start + 1
                     else:
                         item, at = _decode(text, start)
                         yield item

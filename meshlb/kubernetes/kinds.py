@@ -84,7 +84,8 @@ def _addresses(whole: Object) -> list[str]:
 
 
 def _ingress(whole: Object) -> Object:
-    metadata, spec = whole["metadata"], dict(whole["spec"])
+    metadata = whole["metadata"]
+    spec = dict(whole["spec"])
     annotations = dict(metadata.get("annotations", {}))
     annotations.pop("kubectl.kubernetes.io/last-applied-configuration", None)
     by_annotation = annotations.pop(_CLASS_ANNOTATION, "")

@@ -41,7 +41,8 @@ def name_of(place: Sequence[str], pool: RemotePoolSettings) -> PoolName:
 
 def other_names(service: Name, ports: Sequence[str], pool: PoolSettings) -> list[Related]:
     """Return the names that a sticky pool has with these spellings of its port."""
-    rule, key = pool.sticky[0], _key_of(pool)
+    rule = pool.sticky[0]
+    key = _key_of(pool)
     # For keys other than cookies, each related pool costs a look-up per new session.
     protocols = _PROTOCOLS if rule.by is StickyBy.COOKIE else [_protocol_of(pool)]
     return [

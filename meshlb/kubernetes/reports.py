@@ -91,7 +91,9 @@ class IngressReports:
 
     def __init__(self, mirror: Mirror, settings: KubernetesSettings, node: str) -> None:
         """Write nothing yet; Events name `node` as their source."""
-        self._mirror, self._settings, self._node = mirror, settings, node
+        self._mirror = mirror
+        self._settings = settings
+        self._node = node
         self._findings: IngressFindings | None = None
         self.in_force = GatewayFindings()
         self._statuses = StatusUpdates(mirror, settings)
@@ -137,7 +139,8 @@ class IngressReports:
         attempts = self._attempts = {
             each: attempt for each, attempt in self._attempts.items() if each in self._due
         }
-        now, idle = trio.current_time(), [w for w in due if w.namespace not in self._busy]
+        now = trio.current_time()
+        idle = [w for w in due if w.namespace not in self._busy]
         repeats = [each for each in idle if each in attempts and attempts[each].repeat_at <= now]
         repeats.sort(key=lambda each: attempts[each].repeat_at)
         del repeats[REPEATS_MAX * (1 + self._recovered) :]
@@ -166,7 +169,8 @@ class IngressReports:
         self._busy.remove(namespace)
 
     async def _attempt(self, write: Write) -> None:
-        earlier, fault = self._attempts.get(write), ""
+        earlier = self._attempts.get(write)
+        fault = ""
         pause_s = REPORT_EVERY_S if earlier is None else min(2 * earlier.pause_s, REPEAT_S_MAX)
         failure = f"cannot write {'an Event' if write.event else 'the status'} of the {write.about}"
         with Contained("Kubernetes status") as sending:

@@ -39,8 +39,10 @@ class SavedCopy:
 
     def __init__(self, path: Path, api_url: str, *, is_secret: bool) -> None:
         """Use the file `path`; if `is_secret`, no replaced or removed object stays on the disk."""
-        self._path, self._changes_path = path, path.with_suffix(".changes.json")
-        self._api_url, self._is_secret = api_url, is_secret
+        self._path = path
+        self._changes_path = path.with_suffix(".changes.json")
+        self._api_url = api_url
+        self._is_secret = is_secret
         self.has_changes = False
         self._id = ""
         self._stamp: tuple[int, int] | None = None
@@ -51,7 +53,8 @@ class SavedCopy:
     def load(self) -> tuple[dict[Name, Object], float] | None:
         """Return the objects, and when they were current; None if there is no usable copy."""
         # Read the changes first, so that a concurrent save cannot make the result older.
-        changes, whole = self._read(self._changes_path), self._read(self._path)
+        changes = self._read(self._changes_path)
+        whole = self._read(self._path)
         if whole is None:
             return None
         whole_id, objects, heard_at = whole
@@ -85,11 +88,14 @@ class SavedCopy:
         self, objects: Mapping[Name, Object], heard_at: float, changes: Mapping[Name, Object | None]
     ) -> None:
         changed = {n: None if obj is None else _encode(n, obj) for n, obj in changes.items()}
-        encoded, new_id = patched(self._encoded, changed), secrets.token_hex(8)
+        encoded = patched(self._encoded, changed)
+        new_id = secrets.token_hex(8)
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_private(self._path, self._content(new_id, heard_at, encoded.values()))
         self._id, self._stamp = new_id, _stamp_of(self._path)
-        self._whole, self._encoded, self.has_changes = objects, encoded, False
+        self._whole = objects
+        self._encoded = encoded
+        self.has_changes = False
         self._changes_path.unlink(missing_ok=True)
 
     def _content(self, whole_id: str, heard_at: float, encoded: Iterable[bytes]) -> bytes:

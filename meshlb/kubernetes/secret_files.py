@@ -83,7 +83,8 @@ class SecretFiles:
         """Return `client_ca` and `client_crl` for a Secret; raises the same as `certificate`."""
         from meshlb.config.certificates.loading import Authorities
 
-        ca, crl = self._write(name, secret, ("ca.crt",), _AUTHORITIES), None
+        ca = self._write(name, secret, ("ca.crt",), _AUTHORITIES)
+        crl = None
         if secret and secret.get("ca.crl"):
             crl = self._write(name, secret, ("ca.crl",), _REVOKED)
         try:
@@ -107,7 +108,8 @@ class SecretFiles:
         known, path, fault = self._backend_cas.get(policy, (None, Path(), ""))
         if known != texts:
             content = {"ca.crt": base64.b64encode("\n".join(texts).encode())}
-            path, fault = self._write(policy, content, ("ca.crt",), _AUTHORITIES), ""
+            path = self._write(policy, content, ("ca.crt",), _AUTHORITIES)
+            fault = ""
             try:
                 Authorities(path).load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
             except ValueError as error:

@@ -93,7 +93,8 @@ class ServingListeners:
     ) -> tuple[ListenerSettings, ...]:
         """Return the listeners. Unchanged ones keep their identity, which avoids a full reload."""
         if settings.listeners is not self._given:
-            self._given, self._of_ports = settings.listeners, {}
+            self._given = settings.listeners
+            self._of_ports = {}
             self._made = tuple(
                 self._serving(each) if each.ingress else each for each in self._given
             )

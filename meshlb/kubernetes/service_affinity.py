@@ -62,7 +62,8 @@ class ServiceAffinities:
 
     def update(self) -> set[Name]:
         """Apply the objects that were read, and return the Services whose affinity has changed."""
-        touched, self._touched = self._touched, set()
+        touched = self._touched
+        self._touched = set()
         before = {port: self._oldest.pop(port, None) for port in touched}
         for port in touched:
             if self._candidates[port]:

@@ -31,7 +31,8 @@ def build_monitor(
     node: Node, member: MemberParts, file: HistoryFile, notices: list[object]
 ) -> Monitor:
     """Return the monitoring of `node`; its webhook continues with the `notices` from `file`."""
-    mesh, serving = node.mesh, node.serving
+    mesh = node.mesh
+    serving = node.serving
     cluster_findings, state = node.cluster_findings, node.parts.monitoring
     own, has_cluster = _status_sources(node), node.settings.cluster is not None
     traffic = Traffic(
@@ -89,7 +90,10 @@ def build_monitor(
 
 
 def _status_sources(node: Node) -> StatusSources:
-    mesh, store, serving, parts = node.mesh, node.store, node.serving, node.parts
+    mesh = node.mesh
+    store = node.store
+    serving = node.serving
+    parts = node.parts
     limited = LimitedParts(mesh, store, serving, node.ports, node.reloader, parts.directory.path)
     return StatusSources(
         mesh=mesh,

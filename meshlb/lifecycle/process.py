@@ -179,7 +179,8 @@ def _is_handing_over(parts: ProcessParts) -> bool:
 
 async def _wait_to_start(settings: Settings) -> bool:
     """Wait for usable stores; return False if told to stop."""
-    node, on_wait = settings.node, partial(keep_program, kept_program.complete)
+    node = settings.node
+    on_wait = partial(keep_program, kept_program.complete)
     if settings.cluster is None or node.data_dir is None or node.on_unusable_store is not None:
         return True
     from meshlb.node.damaged_stores import replace_damaged_stores
@@ -270,7 +271,8 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
             if parts.serving is not None:
                 parts.serving.handover.detach_table()
             store.close()
-        settings, parts.loaded_at = node.reloader.settings, node.reloader.loaded_at
+        settings = node.reloader.settings
+        parts.loaded_at = node.reloader.loaded_at
         parts.reload_failure = node.reloader.last_failure
         if successor is None:
             return None, False

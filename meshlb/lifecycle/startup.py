@@ -80,7 +80,9 @@ class _AdminApi:
     """The admin API of a node, which answers only probes until `build` has succeeded."""
 
     def __init__(self, node: Node, nursery: trio.Nursery, *, waits_for_request: bool) -> None:
-        self._node, self._nursery, self._waits_for_request = node, nursery, waits_for_request
+        self._node = node
+        self._nursery = nursery
+        self._waits_for_request = waits_for_request
         self._monitor: Monitor | None = None
         self.is_built = trio.Event()
 
@@ -105,7 +107,8 @@ class _AdminApi:
         """Accept requests until cancelled."""
         from meshlb.admin.serve import serve
 
-        node, self._waits_for_request = self._node, False
+        node = self._node
+        self._waits_for_request = False
         await serve(
             node.settings.admin,
             self._answer,

@@ -189,7 +189,9 @@ class Node:
 
     def __init__(self, settings: Settings, store: LmdbPins, parts: ProcessParts) -> None:
         """Build everything; `run` starts to serve."""
-        self.settings, self.parts, self.store = settings, parts, store
+        self.settings = settings
+        self.parts = parts
+        self.store = store
         cluster = settings.cluster
         call_each("start", [advise], settings)
         last_contact = store.last_contact()  # Before `start_at` shifts it, to match pin stamps.
@@ -270,7 +272,8 @@ class Node:
             ).facts,
             revoked=frozenset((kind, digest) for kind, digest in self.parts.state.revoked),
         )
-        reloader.on_change, reloader.loaded_at = self._follow_settings, self.parts.loaded_at
+        reloader.on_change = self._follow_settings
+        reloader.loaded_at = self.parts.loaded_at
         reloader.succeeded, reloader.failed = self.parts.state.reloads
         reloader.on_credentials = self._follow_credentials
         reloader.last_failure = self.parts.reload_failure
@@ -347,9 +350,11 @@ class Node:
 
     def _share_slow_start(self) -> None:
         """Exchange with the other nodes since when backends have served."""
-        own, mesh = self.serving.plane.backend_watch.slow_start, self.mesh
+        own = self.serving.plane.backend_watch.slow_start
+        mesh = self.mesh
         shared = SharedObservations(mesh, here=own.observations, on_change=own.review)
-        own.elsewhere, own.on_change = shared.elsewhere, shared.send_changes
+        own.elsewhere = shared.elsewhere
+        own.on_change = shared.send_changes
 
     def _listed_at(self, pool: PoolName, backend: BackendName) -> Address | None:
         settings = self.reloader.settings.pools.get(pool)
@@ -363,7 +368,8 @@ class Node:
             return None
         from meshlb.node.values import NodeValues
 
-        folder, reactor = self.parts.directory.path, self.parts.reactor
+        folder = self.parts.directory.path
+        reactor = self.parts.reactor
         return NodeValues(
             self.settings,
             self.mesh,
@@ -576,7 +582,8 @@ class Node:
 
     def _new_plane(self, role: ProcessRole) -> DataPlane:
         cookie_secrets, key_secret = self._secrets()
-        sockets, self.parts.listening.listeners = self.parts.listening.listeners, {}
+        sockets = self.parts.listening.listeners
+        self.parts.listening.listeners = {}
         return DataPlane(
             self.settings,
             self.mesh.table,
@@ -637,7 +644,8 @@ class Node:
         def keep(part: str, run: Callable[..., Awaitable[None]], *arguments: object) -> None:
             nursery.start_soon(keep_running, part, run, *arguments, name=part)
 
-        parts, cluster = self.parts, self.settings.cluster
+        parts = self.parts
+        cluster = self.settings.cluster
         if self.voting is not None:
             keep("upgrades", self._replace_if_restored, self.voting.shared.memory_restored)
         keep("upkeep of the stores", keep_store, self.store, self.mesh)
@@ -664,7 +672,8 @@ class Node:
             keep("pushed configuration", self.pushing.common.run)
             keep("pushed configuration", self.pushing.new_addresses.run)
             keep("rotation of credentials", self.rotator.run)
-        refresh, listeners = self.reloader.refresh, self.serving.plane.listeners
+        refresh = self.reloader.refresh
+        listeners = self.serving.plane.listeners
         keep("Kubernetes", parts.kubernetes.serve, refresh, self._is_first_member, listeners)
         keep("DNS server", self.names.run)
         keep("Redis clients", self.redis.run)
@@ -702,7 +711,8 @@ class Node:
 
     async def _open_when_ready(self, nursery: trio.Nursery) -> None:
         """Accept clients once the table is in sync."""
-        parts, is_reload_due = self.parts, self.parts.state.is_reload_due
+        parts = self.parts
+        is_reload_due = self.parts.state.is_reload_due
         self.mesh.counters.claims.update(parts.state.claims)
         while not self.mesh.readiness()[0]:  # noqa: ASYNC110 - it depends on many things
             await trio.sleep(READY_POLL_S)
@@ -860,7 +870,8 @@ class Node:
         """Start nothing new, and share everything that this node knows with the cluster."""
         self.mesh.fitness.freeze_for_upgrade()
         self.names.rest()
-        parts, abilities = self.parts, successor.redis_abilities
+        parts = self.parts
+        abilities = successor.redis_abilities
         parts.redis_clients = await self.redis.rest(abilities, timeout_s=REDIS_S_MAX)
         with Contained("upgrades") as opening:
             control_sockets = successor.open_control_sockets(self.serving.processes)
@@ -875,7 +886,8 @@ class Node:
     def _state(self) -> NodeState:
         """Return the state that the next membership continues with, here or in a new process."""
         # Trio's clock has a different offset in each process, so pass on `time.monotonic` values.
-        ahead_s, members = time.monotonic() - trio.current_time(), self.mesh.members()
+        ahead_s = time.monotonic() - trio.current_time()
+        members = self.mesh.members()
         alive = {m.name: m.since + ahead_s for m in members if m.state is MemberState.ALIVE}
         state = NodeState(
             members=alive,

@@ -65,7 +65,8 @@ class BugRegister:
     def take(self) -> list[Bug]:
         """Return the bugs, the latest last, and forget them."""
         with self._lock:
-            taken, self._bugs = self.all(), {}
+            taken = self.all()
+            self._bugs = {}
         return taken
 
 

@@ -124,7 +124,8 @@ class StderrOutlet(io.TextIOBase):
             if isinstance(lines, threading.Event):
                 lines.set()
             elif self._pass_on(lines) and self._lines.qsize() < LINES_MAX // 2:
-                count, self._reported = self.dropped - self._reported, self.dropped
+                count = self.dropped - self._reported
+                self._reported = self.dropped
                 if count:
                     log.warning(
                         "dropped lines of this log: its output did not accept them", lines=count
@@ -226,7 +227,8 @@ def configure(*, level: str, form: str) -> None:
         cache_logger_on_first_use=False,
     )
     accepting = logging.getLogger("trio.serve_listeners")
-    accepting.handlers, accepting.propagate = [_AcceptFailures()], False
+    accepting.handlers = [_AcceptFailures()]
+    accepting.propagate = False
 
 
 def _logger_class(least: int) -> type[structlog.typing.FilteringBoundLogger]:

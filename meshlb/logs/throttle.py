@@ -21,7 +21,8 @@ class LogThrottle:
 
     def __init__(self, interval_s: float, *, interval_s_max: float = 0.0) -> None:
         """With `interval_s_max`, the interval doubles up to that while an event keeps occurring."""
-        self._interval_s, self._interval_s_max = interval_s, max(interval_s, interval_s_max)
+        self._interval_s = interval_s
+        self._interval_s_max = max(interval_s, interval_s_max)
         self._kinds: dict[Hashable, tuple[float, int, float]] = {}
         """When each kind may be logged again, its count since its last line, and its interval."""
 

@@ -60,7 +60,8 @@ def _ties(pool: PoolDraft) -> list[object]:
 
 def _join(pool: PoolDraft, owner: PoolDraft) -> bool:
     """Give `pool` the sessions and the backend names of `owner`; False if they differ too much."""
-    own, theirs = _machines(pool), _machines(owner)
+    own = _machines(pool)
+    theirs = _machines(owner)
     others = {row.options["name"] for row in pool.backends} - {each["name"] for each in own}
     keys = {*_keys(pool)} & {*_keys(owner)}
     hashes_key = pool.options.get("old_proxy", {}).get("hash_of") == "key"
@@ -98,7 +99,8 @@ def _compare_keys_differently(pool: PoolDraft, other: PoolDraft) -> bool:
 
 def _rename(pool: PoolDraft, names: dict[str, str]) -> None:
     """Rename backends; the old proxy's cookies keep their former names."""
-    backends, old = [row.options for row in pool.backends], pool.options.get("old_proxy", {})
+    backends = [row.options for row in pool.backends]
+    old = pool.options.get("old_proxy", {})
     if "cookie" in old and [*names] != [*names.values()]:
         listed = [{key: b[key] for key in ("name", "weight") if key in b} for b in backends]
         for server in old.setdefault("server", listed):

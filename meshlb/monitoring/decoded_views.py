@@ -31,7 +31,8 @@ def decode_each(view: type[V], sent: Iterable[Mapping[str, Any]]) -> list[V]:
 
 
 def _new_decoder(hint: Any) -> Callable[[Any], Any]:
-    origin, parts = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    parts = get_args(hint)
     if origin is UnionType:  # Views have only `X | None`.
         return lambda sent: None if sent is None else _decoder(parts[0])(sent)
     if origin is tuple:
@@ -54,7 +55,8 @@ def _view_decoder(view: Any) -> Callable[[Any], Any]:
     required = {it.name for it in fields(view) if it.default is it.default_factory is MISSING}
 
     def decode_view(sent: Any) -> Any:
-        given, values = {} if sent is None else sent, {}
+        given = {} if sent is None else sent
+        values = {}
         for name, decoder in decoders.items():
             if name in given or name in required:
                 try:

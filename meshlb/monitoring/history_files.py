@@ -73,7 +73,9 @@ def restore_events(data_dir: Path) -> None:
 
 async def keep_events(data_dir: Path) -> None:
     """Save the recent events when there are new ones, and when cancelled."""
-    file, saved, allowed_bytes = HistoryFile(data_dir / EVENTS_FILE), 0, float(BURST_BYTES)
+    file = HistoryFile(data_dir / EVENTS_FILE)
+    saved = 0
+    allowed_bytes = float(BURST_BYTES)
 
     def may_save() -> bool:
         nonlocal allowed_bytes

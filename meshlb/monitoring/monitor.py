@@ -101,7 +101,8 @@ class Monitor:
             self.cluster_findings.report_failure()
 
     def _check_stickiness(self) -> None:
-        plane, now = self.own.serving.plane, time.monotonic()
+        plane = self.own.serving.plane
+        now = time.monotonic()
         self.rule_checks.step(plane.samples.take(), plane.pools, now)
         if suspicious := self.rule_checks.suspicious(now):
             self.own.serving.sample_more(suspicious)
@@ -124,7 +125,8 @@ class Monitor:
 
     def status(self) -> StatusView:
         """Return an overview of the node, with what is wrong in the cluster."""
-        facts, found = self._evaluate(), self.cluster_findings.current()
+        facts = self._evaluate()
+        found = self.cluster_findings.current()
         return replace(
             facts,
             findings=tuple(it.view() for it in limited(f for f in found if not f.is_muted)),

@@ -55,9 +55,14 @@ class PoolViews:
         outages: OutageWatch,
         sessions: SessionFigures,
     ) -> None:
-        self._mesh, self._store, self._serving = mesh, store, serving
-        self.usage, self._cluster_findings = usage, cluster_findings
-        self._traffic, self._outages, self._sessions = traffic, outages, sessions
+        self._mesh = mesh
+        self._store = store
+        self._serving = serving
+        self.usage = usage
+        self._cluster_findings = cluster_findings
+        self._traffic = traffic
+        self._outages = outages
+        self._sessions = sessions
 
     def all(self) -> tuple[PoolView, ...]:
         """Return all pools, in the order of the configuration."""

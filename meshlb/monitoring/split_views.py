@@ -24,7 +24,8 @@ from meshlb.views import SplitOverrideView, SplitPoolView, SplitView, iso_time
 
 def split_views(mesh: Mesh, store: LmdbPins, plane: DataPlane) -> dict[PoolWeights, SplitView]:
     """Return all splits by their configured weights, then the overrides whose routes are gone."""
-    splits, overrides = plane.route_splits, plane.splits.overrides
+    splits = plane.route_splits
+    overrides = plane.splits.overrides
     routes = _routes_of_splits(plane.settings) if splits else {}
     pins = Counter[PoolName]()
     for (pool, backend), count in store.counts().items() if splits else ():
@@ -32,7 +33,8 @@ def split_views(mesh: Mesh, store: LmdbPins, plane: DataPlane) -> dict[PoolWeigh
         pins[pool] += 0 if is_endpoint(backend) else count
 
     def view(weights: PoolWeights, pools: Iterable[SplitPoolView]) -> SplitView:
-        name, override = weights.name, None
+        name = weights.name
+        override = None
         if name in overrides and (made := mesh.overrides.setting(SPLIT, name, "")):
             override = SplitOverrideView(by=made.by, at=iso_time(made.stamp_ms / 1000))
         places = tuple(routes.get(weights, ()))

@@ -23,7 +23,8 @@ class MonitoringState:
 
     def pack(self) -> _Packed:
         """Return the fields for `NodeState`."""
-        outages, onsets = self.outages.pack(), dict(self.onsets)
+        outages = self.outages.pack()
+        onsets = dict(self.onsets)
         return {"outages": outages, "onsets": onsets, "rule_faults": self.rule_faults}
 
     def restore_faults(self, state: NodeState) -> None:

@@ -85,8 +85,10 @@ def status_view(
     own: StatusSources, states: PoolStates, unserved: tuple[Finding, ...]
 ) -> StatusView:
     """Return the facts about this node."""
-    reason, settings = own.readiness.explain(), own.config.reloader.settings
-    cluster, addresses = settings.cluster, own.address_watch.view()
+    reason = own.readiness.explain()
+    settings = own.config.reloader.settings
+    cluster = settings.cluster
+    addresses = own.address_watch.view()
     return StatusView(
         node=own.mesh.name,
         version=__version__,
@@ -152,7 +154,8 @@ def _kubernetes(own: NodeKubernetes) -> KubernetesView | None:
         return None
     if own.controller is None:
         return KubernetesView(api=own.mirror.api.url, reason=own.fault)
-    found, summary = own.controller.findings, own.controller.gateway_summary
+    found = own.controller.findings
+    summary = own.controller.gateway_summary
     gateway_api = GatewayApiView(
         gateways=summary.gateways,
         routes=summary.routes,
@@ -212,7 +215,8 @@ def _configuration(config: ConfigParts) -> ConfigView:
 
 
 def _upgrade(own: StatusSources) -> UpgradeView:
-    upgrader, earlier = own.upgrader, own.serving.earlier.all
+    upgrader = own.upgrader
+    earlier = own.serving.earlier.all
     ahead_s = time.time() - time.monotonic()
     settled = [each for each in earlier if each.pid and each.listeners]
     return UpgradeView(

@@ -41,7 +41,9 @@ class _Network:
     __slots__ = ("as_of", "refused", "room")
 
     def __init__(self, now: float) -> None:
-        self.as_of, self.room, self.refused = now, BURST, 0
+        self.as_of = now
+        self.room = BURST
+        self.refused = 0
 
 
 class ResponseRateLimiter:

@@ -291,7 +291,8 @@ def _fill(
 def _fill_at_top(
     reply: dns.message.Message, question: DnsQuestion, zones: Zones, addresses: Addresses
 ) -> DnsOutcome:
-    top, found = question.name, None
+    top = question.name
+    found = None
     if question.kind == RdataType.SOA:
         found = zones.soa(top)
     elif question.kind == RdataType.NS:

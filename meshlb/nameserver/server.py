@@ -119,7 +119,8 @@ class NameServer:
     # UDP ---------------------------------------------------------------------------------
 
     async def _serve_datagrams(self, bound: socket.socket) -> None:
-        buffer, sock = bytearray(QUESTION_BYTES_MAX + 1), bound.dup()
+        buffer = bytearray(QUESTION_BYTES_MAX + 1)
+        sock = bound.dup()
         try:
             sock.setblocking(False)
             receive_destinations(sock)

@@ -192,7 +192,8 @@ class AuthorityClient:
                 self._register()
 
     def _register(self) -> None:
-        account, meta = self._account, getattr(self._directory, "meta", None)
+        account = self._account
+        meta = getattr(self._directory, "meta", None)
         terms = None if meta is None else meta.terms_of_service
         if terms and not account.accepts_terms:
             raise AuthorityError(f"set `accept_terms = true` if you agree to the terms in {terms}")
@@ -307,12 +308,15 @@ class AuthorityClient:
 
     def refusal(self, order: Order) -> tuple[AuthorityError, Sequence[str]]:
         """Return why an order has failed, and the names that the authority has not judged yet."""
-        faults, undecided, remedies = dict[str, str](), [], _REMEDIES
+        faults = dict[str, str]()
+        undecided = []
+        remedies = _REMEDIES
         kinds = {str(order.problem.get("type", ""))}
         with self._judging():
             for url in order.authorizations:
                 authorization = self._ask(url).json()
-                name, status = _ordered_name(authorization), authorization["status"]
+                name = _ordered_name(authorization)
+                status = authorization["status"]
                 offered = authorization.get("challenges", ())
                 problems = [each.get("error") for each in offered]
                 if any(each.get("error") and each.get("type") == "dns-01" for each in offered):
@@ -415,7 +419,8 @@ class AuthorityClient:
         try:
             yield
         except messages.Error as problem:
-            kind, see = _kind(problem), self._last_body.get("instance")
+            kind = _kind(problem)
+            see = self._last_body.get("instance")
             is_about_names = bool(names) and kind in _ABOUT_NAMES
             reason = told(self._last_body)
             raise AuthorityError(

@@ -19,7 +19,8 @@ class Alarm:
     """Calls a function once at the time that was last set, while `run` runs."""
 
     def __init__(self, call: Callable[[], None]) -> None:
-        self._call, self._alarms = call, current_alarms()
+        self._call = call
+        self._alarms = current_alarms()
         self._sleep = trio.CancelScope()
         self._error: Exception | None = None
         self.at = math.inf
@@ -31,13 +32,17 @@ class Alarm:
 
         A time in the past would count as lag.
         """
-        before, self.at, alarms = self.at, at, self._alarms
+        before = self.at
+        self.at = at
+        alarms = self._alarms
         if not alarms.are_polled:
             self._sleep.deadline = at
         elif self is alarms.first and at <= alarms.others_at:
             alarms.next_at = at  # Each claim sets a time-out and withdraws it, without a search.
         elif at <= alarms.next_at:
-            alarms.first, alarms.others_at, alarms.next_at = self, alarms.next_at, at
+            alarms.first = self
+            alarms.others_at = alarms.next_at
+            alarms.next_at = at
         elif before == alarms.next_at:
             alarms.find_next()
         elif at < alarms.others_at:
@@ -50,7 +55,8 @@ class Alarm:
         try:
             self._call()
         except Exception as error:
-            self._error, self.at = error, math.inf
+            self._error = error
+            self.at = math.inf
             self._sleep.cancel()
 
     def _wake(self, _: object) -> trio.lowlevel.Abort:
@@ -93,7 +99,9 @@ class Alarms:
 
     def set_polled(self, *, are_polled: bool) -> None:
         """Set whether the reactor fires the alarms; otherwise each alarm's `run` task does."""
-        self.are_polled, self.next_at, self.first = are_polled, math.inf, None
+        self.are_polled = are_polled
+        self.next_at = math.inf
+        self.first = None
         for alarm in self.running:
             alarm.set(alarm.at)
 
@@ -113,7 +121,8 @@ class Alarms:
         for alarm in self.running if self.are_polled else ():
             if alarm.at < at:
                 at = alarm.at
-        self.next_at, self.first = at, None
+        self.next_at = at
+        self.first = None
 
 
 _ALARMS: Final = trio.lowlevel.RunVar[Alarms]("alarms")

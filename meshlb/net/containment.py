@@ -109,7 +109,8 @@ class Contained:
     __slots__ = ("_part", "has_failed")
 
     def __init__(self, part: str) -> None:
-        self._part, self.has_failed = part, False
+        self._part = part
+        self.has_failed = False
 
     def __enter__(self) -> Self:
         return self
@@ -189,5 +190,6 @@ class _FirstStart:
         self._status = status
 
     def started(self, value: object = None) -> None:
-        status, self._status = self._status, trio.TASK_STATUS_IGNORED
+        status = self._status
+        self._status = trio.TASK_STATUS_IGNORED
         status.started(value)

@@ -93,7 +93,8 @@ class Deadlines:
     def expire(self, now: float) -> None:
         """Check the subjects that are due; `next_at` stays in the past if some of them are left."""
         if self._may_give_grace and now > self.next_at + LATE_S:
-            self._grace_until, self._may_give_grace = now + GRACE_S, False
+            self._grace_until = now + GRACE_S
+            self._may_give_grace = False
         left = self._check(self._exact_buckets, now, ASKED_MAX)
         if now >= self._grace_until:
             self._may_give_grace = self._check(self._buckets, now, left) > 0

@@ -51,7 +51,8 @@ class DirectPoll:
 
     def __init__(self, epoll: select.epoll, handlers: dict[int, Callable[[int], None]]) -> None:
         """Take the reactor's epoll descriptor, and its handlers by descriptor."""
-        self._epoll, self._handlers = epoll, handlers
+        self._epoll = epoll
+        self._handlers = handlers
         self._ready = _Ready()
         self._trios = None if clock_offset_s() is None else _inside_of_trio()
         self.alarms = current_alarms()

@@ -43,7 +43,8 @@ class ShortPauses:
     def after_full(self, took_s: float) -> None:
         """Decide which objects the next full collection looks at."""
         if self._looks_at_all:
-            self._looks_at_all, self._exempt_s = False, 0.0
+            self._looks_at_all = False
+            self._exempt_s = 0.0
             gc.freeze()
         elif self._exempt_s + took_s > EXEMPT_S_MAX:
             self._looks_at_all = True

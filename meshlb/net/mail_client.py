@@ -70,7 +70,8 @@ def send(
             sock.settimeout(REPLY_S)
             return tls.wrap_socket(sock, server_hostname=host) if relay.scheme == "smtps" else sock
 
-    host, port = relay.hostname or "", relay.port or PORTS[relay.scheme]
+    host = relay.hostname or ""
+    port = relay.port or PORTS[relay.scheme]
     try:
         with contextlib.closing(Client(host, port, "", timeout_s)) as client:
             # Looking up the machine's name may hang, and strict relays refuse a short one.
@@ -98,7 +99,8 @@ def send(
 
 
 def _mail(query: str, text: str) -> EmailMessage:
-    addresses, mail = parse_qs(query.replace("+", "%2B")), EmailMessage()
+    addresses = parse_qs(query.replace("+", "%2B"))
+    mail = EmailMessage()
     mail["From"], mail["To"] = addresses["from"][0], addresses["to"][0]
     # "=?" would begin an encoded word, which may hold a line break.
     mail["Subject"] = text.partition("\n")[0].replace("=?", "= ?")

@@ -95,7 +95,8 @@ async def keep_memory(processes: int) -> None:
         now = trio.current_time()
         if budget.tidy(now):
             return TIDY_AGAIN_S
-        before, at_step = at_step, _CpuReading(now, time.process_time())
+        before = at_step
+        at_step = _CpuReading(now, time.process_time())
         if now >= at_check.at + RELEASE_EVERY_S:
             if swing.is_due(sys.getallocatedblocks(), busy_fraction=at_step.busy_since(at_check)):
                 if at_step.busy_since(before) >= QUIET_FRACTION:

@@ -35,7 +35,9 @@ class Timeout:
     __slots__ = ("_clock", "_deadline", "_scope", "step_s")
 
     def __init__(self, deadline: float) -> None:
-        self._clock, self._deadline, self._scope = _clock(), deadline, trio.CancelScope()
+        self._clock = _clock()
+        self._deadline = deadline
+        self._scope = trio.CancelScope()
         self.step_s = max((deadline - self._clock.now()) / STEPS, STEP_S_MIN)
 
     @property
@@ -65,7 +67,8 @@ class Timeout:
     @contextmanager
     def applied(self) -> Iterator[Self]:
         """Run the block under this time-out."""
-        running, task = self._clock.running, trio.lowlevel.current_task()
+        running = self._clock.running
+        task = trio.lowlevel.current_task()
         running.setdefault(task, []).append(self)
         try:
             with self._scope:

@@ -421,7 +421,8 @@ class Reactor:
             # The process may have been stopped. Read what has arrived before any time-out fires.
             return self._serve(-math.inf)
         if self.on_next_event is not None and (count or self.now >= self.deadlines.next_at):
-            callback, self.on_next_event = self.on_next_event, None
+            callback = self.on_next_event
+            self.on_next_event = None
             try:
                 callback()
             except Exception:
@@ -478,7 +479,8 @@ class Reactor:
 
     def _handle(self, events: list[tuple[int, int]]) -> int:
         """Call the handlers; return how many connections have ended, see `FastPath.ends`."""
-        handlers, changed = self._handlers, self._changed
+        handlers = self._handlers
+        changed = self._changed
         ends_left = ENDS_MAX
         for fd, event in events:
             if event & ENDS:

@@ -83,7 +83,9 @@ class Scheduler:
         self._reactor = reactor
         self._waiting: list[deque[Step]] = [deque() for _ in Stage]
         self._passed_over = [0 for _ in Stage]
-        self._batch, self._spent_s, self._steps_left = -1, 0.0, 0
+        self._batch = -1
+        self._spent_s = 0.0
+        self._steps_left = 0
         self._busy_since = 0.0
         self._events_to_come = 0
         self._hang_ups = select.epoll()
@@ -105,7 +107,8 @@ class Scheduler:
         """
         if self._batch != self._reactor.batch:
             self._batch = self._reactor.batch
-            self._spent_s, self._steps_left = 0.0, STEPS_MAX
+            self._spent_s = 0.0
+            self._steps_left = STEPS_MAX
         if stage is Stage.BEGUN:
             if self._spent_s >= ROUND_S_MAX:
                 return False

@@ -45,10 +45,12 @@ class StartProgress:
     def has_advanced(self) -> bool:
         """Return whether it has advanced since the previous call, or else since it was started."""
         loaded = list(_loaded_by_family(self.pid))
-        memory_bytes, disk_reads = sum(each for each, _ in loaded), sum(each for _, each in loaded)
+        memory_bytes = sum(each for each, _ in loaded)
+        disk_reads = sum(each for _, each in loaded)
         if memory_bytes < self._memory_bytes + GROWTH_BYTES_MIN and disk_reads <= self._disk_reads:
             return False
-        self._memory_bytes, self._disk_reads = max(self._memory_bytes, memory_bytes), disk_reads
+        self._memory_bytes = max(self._memory_bytes, memory_bytes)
+        self._disk_reads = disk_reads
         return time.monotonic() < self._ends_at
 
 

@@ -29,7 +29,9 @@ class JobThreadPool:
 
     def __init__(self, reactor: Reactor, nursery: trio.Nursery, threads_max: int) -> None:
         """Start no thread yet. Jobs that have not begun when `nursery` ends are dropped."""
-        self._reactor, self._nursery, self._threads_max = reactor, nursery, threads_max
+        self._reactor = reactor
+        self._nursery = nursery
+        self._threads_max = threads_max
         self._thread_count = 0
         self._idle: list[JobThread[object]] = []
         self._waiting: dict[Callable[[Any], None], Callable[[], object]] = {}

@@ -35,7 +35,9 @@ class BackendUsage:
         Args:
             is_taking_over: returns whether the previous process has yet to hand everything over.
         """
-        self._mesh, self._serving, self._store = mesh, serving, store
+        self._mesh = mesh
+        self._serving = serving
+        self._store = store
         self._is_taking_over = is_taking_over
         self._connections = BackendLoads(
             mesh,
@@ -84,7 +86,8 @@ class BackendUsage:
 
     def counted(self) -> CountedNodesView:
         """Return which nodes are in the numbers of `everywhere`, and which are not."""
-        mesh, older = self._mesh, tuple(self._mesh.lacking(Feature.DRAIN))
+        mesh = self._mesh
+        older = tuple(self._mesh.lacking(Feature.DRAIN))
         live = [member.name for member in mesh.proxies() if member.is_live]
         missing = {
             name: "it has not reported yet"

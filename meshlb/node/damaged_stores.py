@@ -64,7 +64,8 @@ async def replace_damaged_stores(
     Raises:
         StoreError: a store is damaged, and has to stay; or it belongs to another cluster.
     """
-    owner, label = Owner(cluster.name, me), cluster_label(cluster.name)
+    owner = Owner(cluster.name, me)
+    label = cluster_label(cluster.name)
     folders = {PINS: data_dir, CONTENTS: data_dir / DIRECTORY}
     damages: dict[str, DamagedStoreError] = {}
 
@@ -95,7 +96,8 @@ async def replace_damaged_stores(
     if not damages:
         return True
     known = [member.address for member in members_file(data_dir, label).peek() or ()]
-    survey, first = PeerSurvey(me, cluster, keyring(), known), next(iter(damages.values()))
+    survey = PeerSurvey(me, cluster, keyring(), known)
+    first = next(iter(damages.values()))
     if survey.is_alone:
         raise first
     if CONTENTS in damages and (folders[CONTENTS] / AHEAD).exists():

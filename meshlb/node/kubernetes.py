@@ -80,7 +80,8 @@ class NodeKubernetes:
 
     def feed(self, discoverer: Discoverer) -> None:
         """Give `discoverer` the pods of Services from now on."""
-        self._update_pods, discoverer.open_pods = discoverer.update_pods, self._open
+        self._update_pods = discoverer.update_pods
+        discoverer.open_pods = self._open
 
     async def run(self) -> None:
         """Watch the API server until cancelled."""

@@ -94,7 +94,8 @@ class AbsentAddresses:
 
     def __init__(self, settings: Callable[[], Settings]) -> None:
         """Check the addresses for the first time; `settings` returns the settings in force."""
-        self._settings, self._stale_at = settings, -math.inf
+        self._settings = settings
+        self._stale_at = -math.inf
         self._hosts: tuple[str, ...] = ()
         self._never_seen = frozenset[str]()
         self._never_seen = frozenset(self.hosts())
@@ -103,7 +104,8 @@ class AbsentAddresses:
         """Return the absent addresses, without floating ones."""
         if (now := trio.current_time()) >= self._stale_at:
             self._stale_at = now + FRESH_S
-            before, self._hosts = self._hosts, tuple(missing_addresses(self._settings()))
+            before = self._hosts
+            self._hosts = tuple(missing_addresses(self._settings()))
             if self._hosts != before:
                 self._never_seen = self._never_seen.intersection(self._hosts)
                 self._report()
@@ -222,7 +224,8 @@ class _InheritedSockets:
             sockets[-2] if inherited is not None and inherited.payload.get("pubsub") else None
         )
         self.admin = sockets[-1] if sockets else None
-        self._sockets, self._untaken = sockets, set(sockets)
+        self._sockets = sockets
+        self._untaken = set(sockets)
 
     def refuse_new_absent_addresses(self, settings: Settings) -> None:
         """Raise `ListenError` for an absent address that the earlier process has not bound."""

@@ -27,9 +27,11 @@ class AppliedOverrides:
     """Applies the overrides that a node knows to the parts that serve its clients."""
 
     def __init__(self, known: Overrides, serving: Serving) -> None:
-        self._known, self._serving = known, serving
+        self._known = known
+        self._serving = serving
         self._split_names: frozenset[str] | None = None
-        known.locate, known.on_ended = self._locate, self._end
+        known.locate = self._locate
+        known.on_ended = self._end
         known.is_undiscovered = self._is_undiscovered
 
     def _is_undiscovered(self, override: Override) -> bool:
@@ -115,7 +117,8 @@ class AppliedOverrides:
 
     def splits_after_reload(self, before: Mapping[str, PoolWeights]) -> Iterator[str]:
         """Yield a line for each overridden split that a reload has added, changed or removed."""
-        plane, self._split_names = self._serving.plane, None
+        plane = self._serving.plane
+        self._split_names = None
         after = plane.settings.splits if plane.splits.overrides else {}
         for name, override in plane.splits.overrides.items():
             if before.get(name) != after.get(name):

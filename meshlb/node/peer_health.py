@@ -117,13 +117,18 @@ class PeerHealthChecks:
         *,
         is_in_use: Callable[[Backend], bool],
     ) -> None:
-        self._mesh, self._pools, self._watch = mesh, pools, watch
+        self._mesh = mesh
+        self._pools = pools
+        self._watch = watch
         self._health: dict[tuple[PoolName, BackendName, bool], _PeerHealth] = {}
         """What the peers last found, by (pool, backend, whether it is for rooms)."""
-        self._is_in_use, self._began_at = is_in_use, trio.current_time()
+        self._is_in_use = is_in_use
+        self._began_at = trio.current_time()
         self._roll_waiting: list[Callable[[bool], None]] = []
-        self._is_complete, self._roll_valid_until = False, -math.inf
-        self._answers, self._waiter = Survey[bool](), Waiter()
+        self._is_complete = False
+        self._roll_valid_until = -math.inf
+        self._answers = Survey[bool]()
+        self._waiter = Waiter()
         self._nursery: trio.Nursery | None = None
         mesh.broadcasts.handle(QUERY, self._receive_query)
         mesh.broadcasts.handle(ANSWER, self._receive_answer)
@@ -216,7 +221,8 @@ class PeerHealthChecks:
         if asking.has_failed:
             health.kept_until = None if of_rooms is None else math.inf
         health.at = trio.current_time()
-        waiting, health.waiting = health.waiting, []
+        waiting = health.waiting
+        health.waiting = []
         call_each(_PART, waiting, health.may_move)
 
     async def _form(
@@ -252,7 +258,8 @@ class PeerHealthChecks:
         self, backend: Backend, health: _PeerHealth, *, is_reached: bool, lacks_answer: bool
     ) -> None:
         """Decide until when the rooms of `backend` stay there."""
-        now, mesh = trio.current_time(), self._mesh
+        now = trio.current_time()
+        mesh = self._mesh
         changed_at = now - (time.monotonic() - backend.state_since)
         if is_reached:
             health.kept_until = health.stalled_at = math.inf
@@ -274,7 +281,8 @@ class PeerHealthChecks:
 
     def misses_member(self) -> bool:
         """Return whether a member is out of contact, and may be serving behind a partition."""
-        mesh, lately = self._mesh, trio.current_time() - MISSED_S_MAX
+        mesh = self._mesh
+        lately = trio.current_time() - MISSED_S_MAX
         since = {member.name: member.since for member in mesh.members()}
         return bool(mesh.membership.ownership.other_side) or any(
             name not in mesh.ended and since.get(name, self._began_at) > lately
@@ -302,7 +310,8 @@ class PeerHealthChecks:
             self._is_complete = len(await self._collect(asked, query)) >= len(asked)
         valid_s = PRESENT_S_PER_MEMBER * len(asked) if self._is_complete else ABSENT_S
         self._roll_valid_until = trio.current_time() + valid_s
-        waiting, self._roll_waiting = self._roll_waiting, []
+        waiting = self._roll_waiting
+        self._roll_waiting = []
         call_each(_PART, waiting, self._is_complete)
 
     async def _passes(self, query: ReachQuery) -> bool:

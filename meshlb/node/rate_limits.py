@@ -99,7 +99,9 @@ class ClusterLimits:
 
     def count_nodes(self, now: float) -> None:
         """Determine this partition's share of the limits, and apply it."""
-        all_members, ended, silent = self._mesh.members(), self._mesh.ended, self._mesh.silent
+        all_members = self._mesh.members()
+        ended = self._mesh.ended
+        silent = self._mesh.silent
         members = [member for member in all_members if not member.is_witness]
         reachable = [
             member
@@ -118,7 +120,8 @@ class ClusterLimits:
             gone = sum(member.name in ended and not member.is_live for member in members)
             witnesses = len(all_members) - len(members)
             count = max(count, self._mesh.count - witnesses - gone)
-        before, self._share = self._share, len(reachable) / count
+        before = self._share
+        self._share = len(reachable) / count
         owed_s = max(0.0, 1 - self._share / before) * self._unreported_s(
             missing - self._missing, now
         )

@@ -9,7 +9,8 @@ from meshlb.tunnel.surplus_closing import tunnel_kinds
 
 def count_kinds(serving: Serving, redis: RedisService) -> KindCounts:
     """Return the connections other than WebSockets, of each kind that the node serves."""
-    counters, listeners = serving.counters(), serving.plane.settings.listeners
+    counters = serving.counters()
+    listeners = serving.plane.settings.listeners
     counts = {
         kind.value: (counters.tunnels_of[kind], counters.proxy.tunnels_rebalanced[kind])
         for kind in tunnel_kinds(listeners).values()

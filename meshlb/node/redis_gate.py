@@ -21,7 +21,9 @@ class RedisGate:
 
     def __init__(self, limits: Limits, access_logs: AccessLogs) -> None:
         """Use the limits and logs of the data plane. Call `apply` next."""
-        self._limits, self._access_logs, self._log = limits, access_logs, ConnectionLog()
+        self._limits = limits
+        self._access_logs = access_logs
+        self._log = ConnectionLog()
         self.remote_clients = 0
         """How many allowed clients have connected other than through the loopback."""
 
@@ -31,7 +33,8 @@ class RedisGate:
         self._networks = RouteConditions(among=settings.from_, not_among=settings.not_from)
         self._rate = connection_limit_at(REDIS_PORT, settings.limit, self._limits)
         destination = self._access_logs.at(settings.access_log)
-        form, only = settings.access_log_format, settings.access_log_only
+        form = settings.access_log_format
+        only = settings.access_log_only
         self._log.apply(REDIS_PORT, destination, form, only)
 
     def has_place_for(self, client: str) -> bool:

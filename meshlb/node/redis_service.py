@@ -70,7 +70,8 @@ class RedisService:
         from meshlb.redis.clients.server import RedisServer
         from meshlb.redis.pubsub.hub import PUBLICATIONS, SUBSCRIPTIONS, Hub
 
-        self.ports, self.address = (port,), address_of(port)
+        self.ports = (port,)
+        self.address = address_of(port)
         self._may_begin = trio.Event()
         self._hub = hub = Hub(mesh.best_effort.post)
         self.counters = hub.counters
@@ -80,7 +81,8 @@ class RedisService:
         mesh.broadcasts.handle(SUBSCRIPTIONS, hub.hear_subscriptions)
         mesh.best_effort.batch(PUBLICATIONS, reactor.call_after_batch)
         mesh.best_effort.watch(opened=hub.opened, closed=hub.closed)
-        self._mesh, self._has_duty = mesh, True
+        self._mesh = mesh
+        self._has_duty = True
         mesh.fitness.watch(self._fitness_changed)
 
     def _fitness_changed(self) -> None:

@@ -45,7 +45,8 @@ class RoomWaits:
 
     def __init__(self, plane: DataPlane) -> None:
         """Store the data plane of this process; the caller runs `run`."""
-        self._plane, self._table = plane, plane.table
+        self._plane = plane
+        self._table = plane.table
         self._left: dict[SessionKey, dict[BackendName, Departure]] = {}
         self._held: dict[SessionKey, _HeldClaims] = {}
         self._held_count = 0
@@ -63,7 +64,8 @@ class RoomWaits:
         server: Backend | None = pool.backends.get(old.backend)
         if is_endpoint(old.backend):
             by_code = {each.code: each for b in pool.backends.values() for each in b.endpoints}
-            server, target = by_code.get(old.backend), by_code.get(new.backend)
+            server = by_code.get(old.backend)
+            target = by_code.get(new.backend)
             if (
                 server is not None
                 and target is not None
@@ -107,7 +109,8 @@ class RoomWaits:
 
     def _departures(self, proposal: Proposal, pin: Pin) -> list[Departure]:
         """Return the waits that keep a room from opening at the backend of `pin`."""
-        now, left = self._table.now(), self._left.get(proposal.key, {})
+        now = self._table.now()
+        left = self._left.get(proposal.key, {})
         found = [each for name, each in left.items() if name != pin.backend]
         if (pool := self._plane.pools.get(proposal.pool)) is not None:
             found += pool.chooser.gate.departures(pin, now)

@@ -65,7 +65,8 @@ class Rooms:
 
     def __init__(self, plane: DataPlane) -> None:
         """Store the data plane of this process; the caller runs `run`."""
-        self._plane, self._register = plane, plane.tunnels.rooms
+        self._plane = plane
+        self._register = plane.tunnels.rooms
         self._rooms: dict[SessionKey, _Room] = {}
         self.waits = RoomWaits(plane)
         self._writing: set[tuple[RoomProcess, RoomBackend]] = set()
@@ -86,7 +87,8 @@ class Rooms:
         """Follow the pins in `store`; with None, release the store."""
         self._stored = (lambda key: None) if store is None else store.get
         if store is not None:
-            store.buckets.on_moved, store.buckets.on_restart = self._note_move, self.review_all
+            store.buckets.on_moved = self._note_move
+            store.buckets.on_restart = self.review_all
 
     def connections_of(self, key: SessionKey) -> Counter[BackendName]:
         """Return how many connections of a room are at each backend."""
@@ -180,7 +182,8 @@ class Rooms:
             await trio.sleep(GATHER_S)
             self._collect_due()
             self._has_news = trio.Event()
-            due, self._due = list(self._due), set()
+            due = list(self._due)
+            self._due = set()
             for start in range(0, len(due), ROOMS_PER_TURN_MAX):
                 if self._plane.table.is_paused:  # If the upgrade fails, `review_all` follows.
                     break
@@ -225,7 +228,8 @@ class Rooms:
         self._renew_at = min(
             self._renew_at, trio.current_time() + room_backend.ttl_s / RENEWALS_PER_TTL
         )
-        pin, stored = table.look_up(key, table.now()), self._stored(key)
+        pin = table.look_up(key, table.now())
+        stored = self._stored(key)
         rule = self._register.find_rule(room_backend.pool, room_backend.rule)
         if pin is None and rule is not None and rule.is_shared:
             if stored is not None and stored.is_tombstone:
@@ -269,7 +273,8 @@ class Rooms:
             return False
         if pin.backend != room_backend.backend:
             return True
-        pool, table = self._plane.pools.get(room_backend.pool), self._plane.table
+        pool = self._plane.pools.get(room_backend.pool)
+        table = self._plane.table
         if pool is None or (backend := pool.backends.get(room_backend.backend)) is None:
             return False  # The next client moves the pin, if there is one.
         if str(backend.address) != room_backend.address:

@@ -52,8 +52,10 @@ class SessionBalancer:
         misses_member: Callable[[], bool],
     ) -> None:
         """Balance by `sessions_at`; `misses_member` returns whether there may be a partition."""
-        self._mesh, self._pools = mesh, pools
-        self._sessions_at, self._misses_member = sessions_at, misses_member
+        self._mesh = mesh
+        self._pools = pools
+        self._sessions_at = sessions_at
+        self._misses_member = misses_member
         self._bursts: dict[PoolName, _Burst] = {}
 
     def claim(self, proposal: Proposal, on_done: OnClaimed) -> None:
@@ -110,7 +112,8 @@ class SessionBalancer:
         chosen: dict[SessionKey, BackendName] = {}
         if pool is None:
             return chosen
-        loads, now = self._loads(pool), self._mesh.clock.now()
+        loads = self._loads(pool)
+        now = self._mesh.clock.now()
         for proposal in wave:
             pin = self._mesh.table.look_up(proposal.key, now)
             if proposal.key in chosen or (pin is not None and not proposal.rejects(pin)):

@@ -31,7 +31,9 @@ class SharedKeys:
         pools: Callable[[], Mapping[PoolName, Pool]],
         peer_health: PeerHealthChecks,
     ) -> None:
-        self._mesh, self._pools, self._peer_health = mesh, pools, peer_health
+        self._mesh = mesh
+        self._pools = pools
+        self._peer_health = peer_health
         self._stored = mesh.pins.claims.replica.stored
 
     def claim(self, proposal: Proposal, on_done: OnClaimed) -> None:
@@ -62,7 +64,8 @@ class SharedKeys:
             self._peer_health.call_roll(partial(self._propose, proposal, on_done))
 
     def _propose(self, proposal: Proposal, on_done: OnClaimed, is_complete: bool) -> None:
-        mesh, known = self._mesh, self._stored(proposal.key)
+        mesh = self._mesh
+        known = self._stored(proposal.key)
         if not is_complete:
             proposal = replace(self._on_every_side(proposal), by_hash=NO_BACKEND)
         if not mesh.is_quorate and known is not None and self._must_replace(known, proposal):
@@ -84,7 +87,8 @@ class SharedKeys:
         A pin that has expired on this side may be in use on the other, so the room keeps its
         backend or pool. If that backend is unusable, the next claim is a move like any other.
         """
-        pool, last = self._pools().get(proposal.pool), self._stored(proposal.key)
+        pool = self._pools().get(proposal.pool)
+        last = self._stored(proposal.key)
         is_first = proposal.by_hash == ANY_BACKEND and not proposal.moved_from
         if is_first and pool is not None and last is not None and last.backend in pool.backends:
             return replace(proposal, backend=last.backend)

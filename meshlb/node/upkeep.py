@@ -62,7 +62,9 @@ log = structlog.get_logger()
 async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
     """Remove expired records, a few at a time, and flush the store in a thread."""
     now = trio.lowlevel.current_clock().current_time
-    sync_at, write_at, contact_at = now() + SYNC_EVERY_S, now() + UNWRITTEN_EVERY_S, -math.inf
+    sync_at = now() + SYNC_EVERY_S
+    write_at = now() + UNWRITTEN_EVERY_S
+    contact_at = -math.inf
     downtime_s = mesh.clock.now() - (store.last_contact() or math.inf)
     is_unconfirmed = downtime_s > TOMBSTONE_GRACE_S and store.last_count() > 1
     keep_expired_until = now() + DOWNTIME_GRACE_S_MAX if is_unconfirmed else -math.inf
@@ -84,7 +86,8 @@ async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
 
     def step() -> float | None:
         nonlocal write_at, contact_at, keep_expired_until
-        table_now, at = mesh.clock.now(), now()
+        table_now = mesh.clock.now()
+        at = now()
         store.fit_to_disk(table_now, available_bytes)
         if store.needs_sweep(cutoff := sweep_time()):
             store.sweep(cutoff)

@@ -87,8 +87,10 @@ class NodeValues:
             StoreError: the store cannot be opened; the message says what to do.
         """
         self._mesh = mesh
-        cluster, clients = settings.cluster, settings.redis
-        flush, written_ms = flush_of(settings.node), _written_ms(directory / DIRECTORY)
+        cluster = settings.cluster
+        clients = settings.redis
+        flush = flush_of(settings.node)
+        written_ms = _written_ms(directory / DIRECTORY)
         self._is_flushed_late = flush == "second"
         self._store = open_values(
             directory,
@@ -113,9 +115,11 @@ class NodeValues:
             wall_ms=self._clock.now_ms,
             may_divide=self._may_divide,
         )
-        self._on_clock, self._clock.on_change = on_clock, self._use_time
+        self._on_clock = on_clock
+        self._clock.on_change = self._use_time
         self.shared.on_clusters = self._clock.clusters_changed
-        self.shared.on_behind, self.shared.on_ahead = self._mark_behind, self._mark_ahead
+        self.shared.on_behind = self._mark_behind
+        self.shared.on_ahead = self._mark_ahead
         self._mark_behind(self._agreement.is_disk_behind)
         self._clock.store()
         mesh.share_values(self.shared)
@@ -156,7 +160,8 @@ class NodeValues:
         self._mesh.disk.submit("behind", lambda: mark_behind(folder, is_behind=is_behind))
 
     def _new_clock(self, directory: Path, written_ms: int, *, is_durable: bool) -> SharedClock:
-        file, stored = directory / DIRECTORY / CLOCK_FILE, self._agreement.stored_time
+        file = directory / DIRECTORY / CLOCK_FILE
+        stored = self._agreement.stored_time
         if stored is None and (self._store.keys or self.voters_list.number):
             stored = migrated_time(file, min(written_ms, wall_ms()))
         return SharedClock(

@@ -43,7 +43,8 @@ class Turns:
 
     def __init__(self) -> None:
         self._waiting: deque[Work] = deque()
-        self._left, self._left_s = STEPS_PER_TURN, TURN_S_MAX
+        self._left = STEPS_PER_TURN
+        self._left_s = TURN_S_MAX
         self._due = trio.Event()
         self._measured_at = time.thread_time()
         """The last reading of the processor time, which bounds what work has taken since."""
@@ -82,7 +83,8 @@ class Turns:
         while True:
             await self._due.wait()
             self._due = trio.Event()
-            self._left, self._left_s = STEPS_PER_TURN, TURN_S_MAX
+            self._left = STEPS_PER_TURN
+            self._left_s = TURN_S_MAX
             self._work()
 
     def _work(self) -> None:

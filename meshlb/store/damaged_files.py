@@ -26,7 +26,8 @@ class DamagedFileError(StoreError):
 
     def __init__(self, path: Path, reason: str, remedy: str) -> None:
         super().__init__(f"{path} is damaged ({reason}); {remedy}")
-        self.path, self.reason = path, reason
+        self.path = path
+        self.reason = reason
 
 
 def set_file_aside(path: Path, reason: str) -> None:

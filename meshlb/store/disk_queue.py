@@ -120,7 +120,8 @@ class DiskQueue:
 
     async def _run_batch(self) -> None:
         batch = self._current = self._next
-        self._next, deliveries = _Batch(), []
+        self._next = _Batch()
+        deliveries = []
         with trio.CancelScope(shield=True):
             for key, (job, take) in (self._failed.jobs | batch.jobs).items():
                 async with trio.open_nursery() as nursery:
@@ -130,7 +131,8 @@ class DiskQueue:
                     nursery.cancel_scope.cancel()
         if self._is_hung:
             _log.info("the disk of data_dir responds again")
-        self._current, self._is_hung = None, False
+        self._current = None
+        self._is_hung = False
         call_each(_PART, deliveries)
         batch.release()
 

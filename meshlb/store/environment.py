@@ -88,7 +88,8 @@ class Environment:
         self.on_write: Callable[[bool], None] = lambda committed: None
         self.on_reopened: Callable[[], None] = lambda: None
         self._reader: Any = None
-        self.is_durable, self._is_shared = is_durable, is_shared
+        self.is_durable = is_durable
+        self._is_shared = is_shared
         self.needs_sync = True
         """Whether there may be commits that `sync` has not flushed."""
         self._lock = lock_directory(data_dir)
@@ -304,7 +305,8 @@ def _commit(transaction: Any) -> Failure:
 
 def _create(directory: Path) -> None:
     """Create a missing store in one step, because LMDB does not flush its first two pages."""
-    path, draft = directory / integrity.DATA, directory / f"{integrity.DATA}.new"
+    path = directory / integrity.DATA
+    draft = directory / f"{integrity.DATA}.new"
     try:
         if path.exists() and path.stat().st_size:
             return

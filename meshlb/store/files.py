@@ -119,8 +119,10 @@ class ClusterFile(Generic[T]):
         self._path = None if data_dir is None else data_dir / name
         self._magic = f"meshlb {name} 1\n".encode()
         self._label = label
-        self._pack, self._unpack = pack, unpack
-        self._remedy, self._is_durable = remedy, is_durable
+        self._pack = pack
+        self._unpack = unpack
+        self._remedy = remedy
+        self._is_durable = is_durable
 
     def load(self) -> T | None:
         """Return the value that was saved last; None if there is none for this cluster.

@@ -51,6 +51,7 @@ class HandoffFile:
 
     def close(self) -> None:
         """Close the file with what has been written; closing twice does no harm."""
-        fd, self.fd = self.fd, None
+        fd = self.fd
+        self.fd = None
         if fd is not None:
             os.close(fd)

@@ -125,7 +125,9 @@ class Journal:
 
     def begin(self, generation: bytes) -> None:
         """Start a generation with the next group, because the tables have all groups so far."""
-        self._generation, self._number, self._end = generation, 0, 0
+        self._generation = generation
+        self._number = 0
+        self._end = 0
         self.has_failed = False
 
     def has_room(self, group_bytes: int) -> bool:
@@ -192,7 +194,8 @@ class JournalTail:
 
     def __init__(self, directory: Path) -> None:
         """Open the journal in `directory`; if there is none, only `read` fails."""
-        self.generation, self._end = b"", 0
+        self.generation = b""
+        self._end = 0
         self._descriptors: dict[str, int] = {}
         for name in JOURNALS:
             with suppress(FileNotFoundError):
@@ -202,14 +205,17 @@ class JournalTail:
 
     def begin(self, generation: bytes) -> None:
         """Continue with the first group of `generation`."""
-        self.generation, self._end = generation, 0
+        self.generation = generation
+        self._end = 0
 
     def read(self) -> Iterator[bytes]:
         """Yield the groups that were completed since the last call; may raise OSError."""
-        generation, size_bytes = self.generation, _PAGE_BYTES
+        generation = self.generation
+        size_bytes = _PAGE_BYTES
         descriptor = self._descriptors.get(file_of(generation), -1)
         while generation:
-            content, start = os.pread(descriptor, size_bytes, self._end), 0
+            content = os.pread(descriptor, size_bytes, self._end)
+            start = 0
             while content.startswith(generation, start) and (found := _group_at(content, start)):
                 yield found[1]
                 start += _BEFORE + len(found[1])

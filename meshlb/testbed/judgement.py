@@ -226,7 +226,8 @@ class SessionRecord:
             idle_s: as for `waited`.
             has_new_key: whether the response has replaced the session's key.
         """
-        former, known = self.pin, list(pins or ())
+        former = self.pin
+        known = list(pins or ())
         changes = self.found_at(known, now, has_new_key=has_new_key)
         if self.pin != former:
             # The pin may have moved between the request and the query for the pin.

@@ -102,7 +102,8 @@ class DrillMachines:
             MachinesError: this is not possible here.
         """
         self.addresses = [str(address.ip) for address in addresses]
-        self._floating, self._folder = addresses, folder
+        self._floating = addresses
+        self._folder = folder
         self._namespaces: list[NetworkNamespace] = []
         places = [own_addresses(each, addresses) for each in one_of_each_network(addresses)]
         ours, *theirs = zip(*places, strict=True)
@@ -117,7 +118,8 @@ class DrillMachines:
             raise MachinesError(f"cannot set up the simulated machines: {error}") from error
 
     def _plug_in(self, name: str, own: Sequence[Network]) -> DrillMachine:
-        folder, namespace = self._folder, NetworkNamespace()
+        folder = self._folder
+        namespace = NetworkNamespace()
         self._namespaces.append(namespace)
         ip(
             f"link add {name} type veth peer name eth0 netns {namespace.path}",
@@ -266,7 +268,8 @@ def own_addresses(floating: Network, taken: Collection[Network]) -> list[Network
     Raises:
         MachinesError: the network is too small.
     """
-    network, others = floating.network, {address.ip for address in taken}
+    network = floating.network
+    others = {address.ip for address in taken}
     found: list[Network] = []
     number = int(network[-1]) - 1
     while len(found) <= MACHINES:

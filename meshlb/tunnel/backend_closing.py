@@ -64,7 +64,9 @@ class BackendClosing:
         end_streams: Callable[[Backend, IsLeaving], None] = lambda backend, is_leaving: None,
     ) -> None:
         """Close nothing until `close`; the caller runs `run`."""
-        self._reactor, self._tunnels, self._end_streams = reactor, tunnels, end_streams
+        self._reactor = reactor
+        self._tunnels = tunnels
+        self._end_streams = end_streams
         self._closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
         self._due: dict[Tunnel, _ClosingTimes] = {}
         self._has_command = trio.Event()
@@ -146,7 +148,8 @@ class BackendClosing:
             self._due[tunnel] = times
 
     def _close_websocket(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
-        closing, now = self._closing, trio.current_time()
+        closing = self._closing
+        now = trio.current_time()
         if closing.ask(tunnel, quiet_s=times.quiet_s):
             return
         if now > times.lapses_at:

@@ -51,7 +51,9 @@ class Sockmap:
 
     def __init__(self, pairs_max: int, files: Sequence[FileIO]) -> None:
         """Take ownership of `files`; raise `OSError` if the counters cannot be mapped."""
-        self.pairs_max, self.files, self.has_tunnels = pairs_max, files, False
+        self.pairs_max = pairs_max
+        self.files = files
+        self.has_tunnels = False
         with ExitStack() as opened:
             for file in files:
                 opened.enter_context(file)

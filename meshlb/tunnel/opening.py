@@ -44,7 +44,8 @@ def judge(seen: int, age_s: float, *, is_websocket: bool) -> Reason:
     """Return the outcome of a tunnel that has ended, or has been open for `SILENT_S`."""
     if seen & BACKEND_SENT:
         return Reason.SERVED
-    is_brief, has_asked = age_s < WAITED_S, seen & CLIENT_SENT
+    is_brief = age_s < WAITED_S
+    has_asked = seen & CLIENT_SENT
     if seen & BACKEND_ENDED:
         # Healthy servers hang up on a scanner's garbage, and on a WebSocket without a login.
         is_unprovoked = is_brief and not (has_asked or is_websocket)

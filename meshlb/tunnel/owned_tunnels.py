@@ -161,14 +161,20 @@ class TunnelPlan:
     def __init__(
         self, owner: "OwnedTunnels", params: TunnelParams, backend: Backend, is_logged: bool
     ) -> None:
-        self.owner, self.params, self.backend, self.host = owner, params, backend, params.host
+        self.owner = owner
+        self.params = params
+        self.backend = backend
+        self.host = params.host
         self.tunnels = owner.reactor.owned_clients()
-        self.idle_s, self.renew_every_s = params.idle_s, params.renew_every_s
-        self.is_websocket, self.is_logged = params.is_websocket, is_logged
+        self.idle_s = params.idle_s
+        self.renew_every_s = params.renew_every_s
+        self.is_websocket = params.is_websocket
+        self.is_logged = is_logged
         self.is_shared = owner.registry.rooms.is_shared(params.backend.pool, params.rule)
         self.up_bytes = self.down_bytes = self.connects = self.active_s = self.dropped = 0
         self.evidence = {}
-        self.address, self.take_back = b"", None
+        self.address = b""
+        self.take_back = None
         self.connect_s = self.short_of_ports_until = 0.0
         owner.drop_spare_plans()
 
@@ -178,7 +184,8 @@ class TunnelPlan:
 
     def sum_up(self) -> None:
         """Move what the C code has counted to the counters."""
-        counters, params = self.owner.registry.counters, self.params
+        counters = self.owner.registry.counters
+        params = self.params
         counters.connects += self.connects
         if self.up_bytes or self.down_bytes:
             counters.relayed_up_bytes += self.up_bytes
@@ -240,7 +247,8 @@ class TunnelPlan:
             is_from_backend, pending: the side and the result of C's last read; None if handled.
         """
         socks = socket_of(down[0]), socket_of(up[0])
-        registry, now = self.owner.registry, self.owner.reactor.now
+        registry = self.owner.registry
+        now = self.owner.reactor.now
         tunnels_before = len(registry)
         try:
             history = TunnelHistory(*fields)
@@ -312,9 +320,11 @@ class OwnedTunnels:
     )
 
     def __init__(self, reactor: Reactor, registry: Registry) -> None:
-        self.reactor, self.registry = reactor, registry
+        self.reactor = reactor
+        self.registry = registry
         self.count = self.websockets = 0
-        self.plans, self.unlogged = {}, []
+        self.plans = {}
+        self.unlogged = []
         self.in_rooms = registry.rooms.backend_of
         self._plans_max = SPARE_PLANS_MAX
 
@@ -350,7 +360,8 @@ class OwnedTunnels:
 
     def write_lines(self) -> None:
         """Log the tunnels that have ended; the C code calls this at `UNLOGGED_MAX`."""
-        ended, self.unlogged = self.unlogged, []
+        ended = self.unlogged
+        self.unlogged = []
         try:
             for plan, fields, ended_at in ended:
                 history = TunnelHistory(*fields)

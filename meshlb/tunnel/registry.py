@@ -203,7 +203,8 @@ class Tunnels:
     def counts(self, pools: Iterable[Pool]) -> Counter[str]:
         """Return the tunnels of each backend that has any, such as `{"app/web1": 3}`; see `to`."""
         per_backend = self._per_backend()
-        retired, found = _retired(per_backend), Counter[str]()
+        retired = _retired(per_backend)
+        found = Counter[str]()
         for pool in pools if per_backend else ():
             for backend in pool.backends.values():
                 same = {backend, *retired.get((backend.name, backend.address), ())}
@@ -258,7 +259,8 @@ class Tunnels:
             ends = downstream.leave_to_c(), upstream.leave_to_c()
             fast_path.relay(plan, *ends, key, kept, tally, seen)
             return None
-        down, up = TunnelEnd.of(self._reactor, downstream), TunnelEnd.of(self._reactor, upstream)
+        down = TunnelEnd.of(self._reactor, downstream)
+        up = TunnelEnd.of(self._reactor, upstream)
         tunnel = self._join(params, key, down, up, kept)
         if labels:
             self._open[tunnel] = seen

@@ -27,7 +27,9 @@ class RoomCensus:
     """Scans the tunnels of one process in periodic rounds."""
 
     def __init__(self, tunnels: Tunnels, table: StickTable, table_now: Callable[[], float]) -> None:
-        self._tunnels, self._table, self._table_now = tunnels, table, table_now
+        self._tunnels = tunnels
+        self._table = table
+        self._table_now = table_now
         self._is_due = trio.Event()
 
     def expedite(self) -> None:

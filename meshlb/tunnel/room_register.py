@@ -47,10 +47,8 @@ class RoomBackend(NamedTuple):
     @classmethod
     def at(cls, backend: Backend, key: SessionKey, rule: str, ttl_s: float) -> "RoomBackend":
         """Return the room backend of a connection to `backend`, which may be an endpoint."""
-        configured_backend, ip = (
-            backend.configured_backend,
-            backend.ip if isinstance(backend, Endpoint) else "",
-        )
+        configured_backend = backend.configured_backend
+        ip = backend.ip if isinstance(backend, Endpoint) else ""
         return cls(
             key,
             configured_backend.pool,
@@ -129,7 +127,8 @@ class RoomRegister:
 
     def reroute(self, connection: object) -> None:
         """Have a connection closed, because its route leads to another pool now."""
-        room_backend, ends_at = self.backend_of[connection], self.writes.get(connection)
+        room_backend = self.backend_of[connection]
+        ends_at = self.writes.get(connection)
         self.leave(connection)
         self.join(connection, room_backend._replace(rule=REROUTED))
         if ends_at is not None:
@@ -155,7 +154,8 @@ class RoomRegister:
 
     def start_over(self) -> None:
         """Report everything again, because another process gets the reports from now on."""
-        self._changed, self._is_first = dict.fromkeys(self._connections, False), True
+        self._changed = dict.fromkeys(self._connections, False)
+        self._is_first = True
         self.on_news()
 
     def take_reports(self) -> Iterator[RoomReport]:
@@ -168,6 +168,7 @@ class RoomRegister:
                 (room_backend, len(self._connections.get(room_backend, ())))
                 for room_backend in room_backends
             )
-            is_first, self._is_first = self._is_first, False
+            is_first = self._is_first
+            self._is_first = False
             writing = {self.backend_of[each] for each in self.writes}.intersection(room_backends)
             yield RoomReport(is_first, rows, tuple(writing))

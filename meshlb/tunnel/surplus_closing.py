@@ -57,7 +57,9 @@ class SurplusClosing:
 
         `listeners` returns the current listeners; clients of a removed one could not reconnect.
         """
-        self._reactor, self._tunnels, self._listeners = reactor, tunnels, listeners
+        self._reactor = reactor
+        self._tunnels = tunnels
+        self._listeners = listeners
         self._kind = ConnectionKind.WEBSOCKETS
         self._closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
         self._candidates: Iterator[Tunnel] = iter(())
@@ -98,7 +100,8 @@ class SurplusClosing:
 
         # The previous command may have a sweep left. More than that must not pile up into a burst.
         self._due = count + (min(self._due, count) if kind is self._kind else 0)
-        self._kind, self._sweeps_left = kind, SWEEPS
+        self._kind = kind
+        self._sweeps_left = SWEEPS
         self._candidates = filter(may_close, self._tunnels)
         if kind is not ConnectionKind.WEBSOCKETS:
             self._candidates = _answered_first(self._candidates)
@@ -119,7 +122,8 @@ class SurplusClosing:
     def _sweep(self) -> None:
         self._sweeps_left -= 1
         left = math.floor(self._due * self._sweeps_left / (self._sweeps_left + 1))
-        examined, busy = islice(filter(self._may_ask, self._candidates), EXAMINED_MAX), []
+        examined = islice(filter(self._may_ask, self._candidates), EXAMINED_MAX)
+        busy = []
         while self._due > left and (tunnel := next(examined, None)) is not None:
             try:
                 if self._ask(tunnel):

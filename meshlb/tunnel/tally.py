@@ -35,16 +35,22 @@ class TunnelTally:
 
     def __init__(self, line: ConnectionLine, write: WriteLine) -> None:
         """Go on from the bytes and the duration in `line`; `finish` calls `write`."""
-        self._line, self._write = line, write
+        self._line = line
+        self._write = write
         # The reactor's clock stands still between events.
         self._began_at = time.monotonic() - line.duration_s
-        self.received_bytes, self.sent_bytes = line.received_bytes, line.sent_bytes
-        self._has_end, self._ended_by, self._error = False, line.ended_by, line.error
+        self.received_bytes = line.received_bytes
+        self.sent_bytes = line.sent_bytes
+        self._has_end = False
+        self._ended_by = line.ended_by
+        self._error = line.error
 
     def note_end(self, ended_by: EndedBy, error: Cause | None = None) -> None:
         """Note who ends the tunnel, unless another party has begun to end it."""
         if not self._has_end:
-            self._has_end, self._ended_by, self._error = True, ended_by, error
+            self._has_end = True
+            self._ended_by = ended_by
+            self._error = error
 
     def add(self, received_bytes: int, sent_bytes: int, seen: int) -> None:
         """Add what has happened in the C code; `seen` has bits of `opening`."""

@@ -147,7 +147,8 @@ class TunnelEnd(ReactorStream):
     def __init__(self, reactor: Reactor, sock: SocketChannel) -> None:
         super().__init__(reactor, sock)
         self.ended = self.shut = self.is_bulky = self.deaf = self.lost = False
-        self.moved_bytes, self._tap = 0, None
+        self.moved_bytes = 0
+        self._tap = None
 
     @classmethod
     def of(cls, reactor: Reactor, stream: ReactorStream) -> Self:
@@ -160,7 +161,8 @@ class TunnelEnd(ReactorStream):
     def adopted(cls, reactor: Reactor, state: TunnelState) -> Self:
         """Return an end that another process has sent; bytes flow after `Tunnel.open_ends`."""
         end = cls(reactor, state.sock)
-        end.ended, end.shut = state.ended, state.shut
+        end.ended = state.ended
+        end.shut = state.shut
         end.backlog = bytearray(state.backlog) or None
         end.progress_at = reactor.now - state.silent_s
         return end
@@ -385,7 +387,8 @@ class TunnelEnd(ReactorStream):
             return
         self.tunnel.note_end(self)
         self.ended = True
-        source, sink = self._sock, self.peer._sock
+        source = self._sock
+        sink = self.peer._sock
         if isinstance(sink, TlsChannel) and was_cut(source) and not self.tunnel.params.is_websocket:
             sink.omit_close_notify()
         self.watch_reading(False)
@@ -619,7 +622,8 @@ class Tunnel:
 
     def rest(self) -> None:
         """Free both end objects, keeping only their descriptors, if the tunnel is idle."""
-        down, up = self._downstream, self._upstream
+        down = self._downstream
+        up = self._upstream
         if (
             self.closed
             or isinstance(down, int)
@@ -637,7 +641,9 @@ class Tunnel:
 
     def wake(self) -> None:
         """Recreate both ends if the tunnel is at rest."""
-        down, up, since = self._downstream, self._upstream, self._silent_since
+        down = self._downstream
+        up = self._upstream
+        since = self._silent_since
         if isinstance(down, int) and isinstance(up, int):
             self._join(
                 TunnelEnd.awake(self._reactor, down, since),
@@ -880,7 +886,8 @@ class Tunnel:
         """Add the bytes that have moved since the last call to the counters."""
         if self._is_at_rest:
             return  # Nothing has moved: any byte would have woken the tunnel.
-        down, up = self.downstream, self.upstream
+        down = self.downstream
+        up = self.upstream
         counters = self._owner.counters
         counters.relayed_up_bytes += down.moved_bytes
         counters.relayed_down_bytes += up.moved_bytes

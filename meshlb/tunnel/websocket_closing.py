@@ -130,7 +130,8 @@ class WebSocketClosing:
 
     def end_unanswered(self) -> int:
         """End tunnels whose clients do not answer; return how many ended since the last call."""
-        now, before = trio.current_time(), self.unanswered
+        now = trio.current_time()
+        before = self.unanswered
         for tunnel, due_at in list(self._answers_due.items()):
             if tunnel.closed:
                 del self._answers_due[tunnel]

@@ -570,7 +570,8 @@ class Backend:
         """
         for endpoint in self.endpoints:
             endpoint.close_idle(since=since)
-        idle, self.idle = self.idle, []
+        idle = self.idle
+        self.idle = []
         leaving: list[ReactorStream] = []
         for upstream in idle:
             (self.idle if upstream.progress_at > since else leaving).append(upstream)

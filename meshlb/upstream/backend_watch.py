@@ -51,7 +51,9 @@ class BackendWatch:
             resolves: False: another process resolves names, and sends the addresses.
             inherited: what `pack` has returned in the node's previous process.
         """
-        self._pools, self._resolves, self._inherited = pools, resolves, inherited
+        self._pools = pools
+        self._resolves = resolves
+        self._inherited = inherited
         self._running = trio.CancelScope()
         self.health = health
         self.resolver = BackendResolver(self.follow_backends)
@@ -144,7 +146,8 @@ class BackendWatch:
 
     def end_upgrade(self) -> None:
         """Stop waiting for the first probes, because clients are accepted from now on."""
-        inherited, self._inherited = self._inherited, None
+        inherited = self._inherited
+        self._inherited = None
         if inherited is not None:
             self.prober.stop_waiting()
         if self._resolves:

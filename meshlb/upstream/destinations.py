@@ -56,7 +56,9 @@ class PoolHop:
     """A pool of the configuration, whose backends are parents."""
 
     def __init__(self, pool: Pool, parent: Parent, context: PoolContext) -> None:
-        self.pool, self.parent, self._context = pool, parent, context
+        self.pool = pool
+        self.parent = parent
+        self._context = context
 
     def decide(self, client: bytes, user: str, destination: Address) -> Decision[Backend]:
         """Return the routing decision, which is made as for a TCP client."""
@@ -110,7 +112,8 @@ class HostHop:
     def decide(self, client: bytes, user: str, destination: Address) -> Decision[Backend]:
         """Return the routing decision for the connections of a client to `destination`."""
         self.used_at = trio.current_time()
-        backend, secret = self._backend, self._context.key_secret
+        backend = self._backend
+        secret = self._context.key_secret
         if not backend.is_named:
             return Decision(backend)
         key = client_key(secret, client, user, destination)

@@ -43,7 +43,9 @@ class _Failover:
         cut_off: Callable[[Backend, tuple[str, ...]], None],
         call_soon: Callable[[Callable[[], None]], None],
     ) -> None:
-        self._pool, self._cut_off, self._call_soon = pool, cut_off, call_soon
+        self._pool = pool
+        self._cut_off = cut_off
+        self._call_soon = call_soon
         self._leader: Backend | None = None
         """A backend of the first tier that can serve; later tiers are cut off."""
         self._tier = math.inf
@@ -66,7 +68,8 @@ class _Failover:
 
     def abort(self) -> None:
         """Rank again at the next probe, after an internal error."""
-        self._is_due, self._tier = False, math.inf
+        self._is_due = False
+        self._tier = math.inf
 
     def _rank(self) -> None:
         self._is_due = False

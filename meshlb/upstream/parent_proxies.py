@@ -42,7 +42,8 @@ def parents_of(settings: ListenerSettings) -> tuple[ParentSettings, ...]:
 
 def is_listed(destination: Address, entries: AllowList) -> bool:
     """Return whether an entry matches `destination` as it is written, without a look-up."""
-    ip, port = as_ip(destination.host), destination.port
+    ip = as_ip(destination.host)
+    port = destination.port
     return entries.has_name(destination.host, port) or bool(ip and entries.has_address(ip, port))
 
 
@@ -55,14 +56,16 @@ class Parent:
 
     def __init__(self, settings: ParentSettings, listener: str) -> None:
         """Read the credentials; raise `ValueError` if their file cannot be used."""
-        self.settings, self._listener = settings, listener
+        self.settings = settings
+        self._listener = listener
         self.name = f"pool {settings.pool}" if settings.url is None else str(settings.url)
         self.authorization = b""
         if settings.credentials_file is not None:
             token = base64.b64encode(read_credentials(settings.credentials_file))
             self.authorization = b"Proxy-Authorization: Basic %b\r\n" % token
         self._to = AllowList(settings.to)
-        self._has_failed, self._cooldown_until = False, -math.inf
+        self._has_failed = False
+        self._cooldown_until = -math.inf
         self._probe_at = math.inf
         """When the next probe is due; infinite unless the parent is unreachable."""
 
@@ -102,10 +105,13 @@ class Parent:
     async def _probe(self, address: Address) -> None:
         with suppress(UpstreamError):
             (await connect(address, None, timeout_s=PROBE_S)).close()
-            self._probe_at, self._cooldown_until = math.inf, -math.inf
+            self._probe_at = math.inf
+            self._cooldown_until = -math.inf
 
     def note_response(self) -> None:
         """Record that the parent works, so that it is tried in the configured order again."""
         if self._has_failed:
             log.info("parent proxy is up", listener=self._listener, parent=self.name)
-        self._has_failed, self._cooldown_until, self._probe_at = False, -math.inf, math.inf
+        self._has_failed = False
+        self._cooldown_until = -math.inf
+        self._probe_at = math.inf

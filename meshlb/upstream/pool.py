@@ -126,11 +126,14 @@ class Pool:
             before: the current pool of this name; both share the backends that stay.
             tls: the result of `tls_of`, if a thread has read the files already.
         """
-        self.name, self.serial, self.settings = name, next(_serials), settings
+        self.name = name
+        self.serial = next(_serials)
+        self.settings = settings
         self.tls = tls or tls_of(name, settings)
         self._made_for = meets_tls, takes_connections
         self._probe_tls: ClientTls | None = None
-        self._make, self._on_failure = make_backend, on_failure
+        self._make = make_backend
+        self._on_failure = on_failure
         self.side: Callable[[], LimitSharing] = LimitSharing
         self.unknown = UnknownBackends(partial(identify, self), context.table_now)
         self.on_state: Callable[[Backend], None] | None = None
@@ -140,7 +143,8 @@ class Pool:
         self.found: Listed = before.found if before and settings.discover else ()
         self._listed = _listed(settings, self.found)
         self.backends = self._backends(before)
-        self.group, self._owner = group, group[0] if group else None
+        self.group = group
+        self._owner = group[0] if group else None
         related = list(dict.fromkeys((*group[:FOLLOWED_MAX], name))) if group else []
         self.rules = _rules(settings, related)
         sealed = next((rule for rule in self.rules if rule.by is StickyBy.COOKIE), None)
@@ -254,7 +258,8 @@ class Pool:
 
     def _connects_as(self, other: "Pool") -> bool:
         """Return whether both pools connect to backends in the same way."""
-        one, two = self.settings, other.settings
+        one = self.settings
+        two = other.settings
         if (one.tls, one.protocol) != (two.tls, two.protocol):
             return False
         # The file may contain other CAs under the same name.
@@ -267,7 +272,8 @@ class Pool:
             backend = self.backends[settings.name]
             backend.proxy_protocol = settings.proxy_protocol or self.settings.proxy_protocol
             backend.on_share = self.chooser.balancer.backends_changed
-            backend.pool, backend.on_state = self.name, self._note_state
+            backend.pool = self.name
+            backend.on_state = self._note_state
             backend.on_failure = self._on_failure
             # This many failures in a row trigger `on_failure`; 0 turns that off.
             backend.failure_threshold = self.settings.health.failures or 0

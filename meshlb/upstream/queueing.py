@@ -183,7 +183,8 @@ class QueuedRequest:
 
     def leave(self) -> bool:
         """Stop waiting, or give a held place back; return whether there was such a place."""
-        was_held, self._held = self._held, False
+        was_held = self._held
+        self._held = False
         if was_held:
             self.capacity.backend.leave()
         elif self in self.capacity.waiting:
@@ -257,7 +258,8 @@ class Capacity:
         # This node's limit with and without borrowed places, and its peak use since `_borrow`.
         self._most_here = self._node_part = self._peak = 0
         self.most = math.inf
-        self.part, self.part_until = 1.0, -math.inf
+        self.part = 1.0
+        self.part_until = -math.inf
         self.wait_s = 0.0
         self.waiting = Queue()
         self.redispatchable = Queue()
@@ -269,7 +271,9 @@ class Capacity:
 
     def limit(self, most: float, *, wait_s: float, redispatchable: Queue) -> None:
         """Set the limit, which may make room for requests that wait."""
-        self.most, self.wait_s, self.part_until = most, wait_s, -math.inf
+        self.most = most
+        self.wait_s = wait_s
+        self.part_until = -math.inf
         self.redispatchable = redispatchable
         self.wake_next()
 
@@ -282,8 +286,11 @@ class Capacity:
         """Return whether this node has a free place, its own or borrowed; also renew `part`."""
         if math.isinf(self.most):
             return True
-        backend, side, now = self.backend, self._side(), trio.current_time()
-        in_use, nodes = backend.in_use, max(1, side.processes // backend.processes)
+        backend = self.backend
+        side = self._side()
+        now = trio.current_time()
+        in_use = backend.in_use
+        nodes = max(1, side.processes // backend.processes)
         # `side` is this side of a partition, or else the whole cluster.
         most = self.most * side.part
         part = self._node_part = max(1, int(most / nodes + ROUNDING))
@@ -300,11 +307,13 @@ class Capacity:
 
     def _borrow(self, now: float, most: float, nodes: int) -> None:
         """Set this node's limit to its recent peak plus its part of the unused places."""
-        in_use, lately = self.backend.in_use, self._peak
+        in_use = self.backend.in_use
+        lately = self._peak
         if now >= self._borrowed_at + 2 * BORROW_EVERY_S:
             lately = min(lately, in_use)
         self._most_here = lately + math.ceil((most - self.backend.load) / nodes)
-        self._borrowed_at, self._peak = now, in_use
+        self._borrowed_at = now
+        self._peak = in_use
 
     def _may_admit(self) -> bool:
         """Return whether the first request in the queue gets a place now."""
@@ -342,7 +351,8 @@ class Capacity:
             return has_room
         if not (self.redispatchable and backend.accepts_new and self._has_room()):
             return False
-        backup, before = backend.precedence[0], backend.connections
+        backup = backend.precedence[0]
+        before = backend.connections
         first = next(
             (queue_entry for queue_entry in self.redispatchable if queue_entry.backup >= backup),
             None,

@@ -35,4 +35,5 @@ class Waits:
         """End the current wait, and begin `wait` unless it is None."""
         if self._current is not None:
             self.took_s[self._current] += max(0.0, now - self._since)
-        self._current, self._since = wait, now
+        self._current = wait
+        self._since = now

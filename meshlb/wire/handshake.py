@@ -311,7 +311,9 @@ class _Side:
 
     def _established(self, keys: StreamKeys, outward: bytes, inward: bytes) -> SecureStream:
         assert self._peer is not None
-        sealer, opener, rest = FrameSealer(outward), FrameOpener(inward), bytes(self._buffer)
+        sealer = FrameSealer(outward)
+        opener = FrameOpener(inward)
+        rest = bytes(self._buffer)
         return SecureStream(self._peer, self._dialect, keys.key_id, sealer, opener, rest)
 
     def _step(self, kind: FrameKind, body: bytes) -> HandshakeStep:

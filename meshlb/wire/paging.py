@@ -16,12 +16,14 @@ T = TypeVar("T")
 def paginate(rows: Iterable[T]) -> Iterator[tuple[T, ...]]:
     """Yield the rows in order, or one empty page if there are none. Each row must fit a page."""
     page: list[T] = []
-    pack, room_bytes = msgpack.Packer().pack, PAGE_BYTES_MAX
+    pack = msgpack.Packer().pack
+    room_bytes = PAGE_BYTES_MAX
     for row in rows:
         size_bytes = len(pack(row))
         if size_bytes > room_bytes:
             yield tuple(page)
-            page, room_bytes = [], PAGE_BYTES_MAX
+            page = []
+            room_bytes = PAGE_BYTES_MAX
         page.append(row)
         room_bytes -= size_bytes
     yield tuple(page)

@@ -66,10 +66,13 @@ class MessageAssembler:
         self._parts.append(part.data)
         self._size += len(part.data)
         if self._size > WHOLE_BYTES_MAX:
-            self._parts, self._size = [], 0
+            self._parts = []
+            self._size = 0
         if not part.is_last:
             return None
-        encoded, self._parts, self._size = b"".join(self._parts), [], 0
+        encoded = b"".join(self._parts)
+        self._parts = []
+        self._size = 0
         try:
             message = decode_alone(encoded, bin_bytes_max=WHOLE_BYTES_MAX)
         except WireError:

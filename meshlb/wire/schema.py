@@ -208,9 +208,11 @@ def read(value):
         name = f"read_{cls.__name__}" + f"_behind_{skipped}" * bool(skipped)
         if name in self._functions:
             return name
-        hints, fields = typing.get_type_hints(cls), _fields_of(cls)
+        hints = typing.get_type_hints(cls)
+        fields = _fields_of(cls)
         variables = [f"value{place}" for place in range(len(fields))]
-        tests, arguments = [], []
+        tests = []
+        arguments = []
         for variable, name_of_field in zip(variables, fields, strict=True):
             test, argument = self._value(hints[name_of_field], variable)
             tests += [test] * bool(test)
@@ -266,7 +268,8 @@ def {name}(values):
             return read_address.__name__
         if dataclasses.is_dataclass(hint) or hasattr(hint, "_fields"):
             return self.reader(typing.cast("type[Any]", hint))
-        kind, arguments = typing.get_origin(hint), typing.get_args(hint)
+        kind = typing.get_origin(hint)
+        arguments = typing.get_args(hint)
         if kind is Sequence or arguments[1:] == (...,):
             return self._sequence(arguments[0])
         if kind is tuple:
@@ -276,7 +279,8 @@ def {name}(values):
         raise TypeError(f"no wire form for {hint!r}")
 
     def _tuple(self, hint: Any, arguments: tuple[Any, ...]) -> str:
-        name, items = f"read_{_name_of(hint)}", [f"item{at}" for at in range(len(arguments))]
+        name = f"read_{_name_of(hint)}"
+        items = [f"item{at}" for at in range(len(arguments))]
         tests, made = zip(*map(self._value, arguments, items), strict=True)
         self._functions[name] = f"""
 def {name}(values):

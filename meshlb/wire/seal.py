@@ -314,7 +314,8 @@ class FrameOpener:
                 return
             chunk = bytes(self._buffer)
             self._buffer.clear()
-        start, size = 0, len(chunk)
+        start = 0
+        size = len(chunk)
         while start < size:
             end = sealed_at = start + _FRAME_LENGTH.size
             header = chunk[start:sealed_at]

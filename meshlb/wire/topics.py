@@ -96,4 +96,5 @@ class Topic(PayloadCodec[T]):
     def __init__(self, name: str, form: type[T], *, in_lockdown: bool = False) -> None:
         """`form` is the type of the values that members send."""
         super().__init__(form)
-        self.name, self.in_lockdown = TopicName(name), in_lockdown
+        self.name = TopicName(name)
+        self.in_lockdown = in_lockdown

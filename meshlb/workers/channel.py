@@ -142,7 +142,8 @@ class Channel:
     def _next_frame(self) -> None:
         """Build the next frame from queued messages; one with descriptors gets its own frame."""
         encoded, self._sending_fds = self._queue.popleft()
-        batch, size = [encoded], len(encoded)
+        batch = [encoded]
+        size = len(encoded)
         while self._queue and not self._sending_fds and not self._queue[0][1]:
             size += len(self._queue[0][0])
             if size > FRAME_BYTES_MAX:

@@ -107,7 +107,8 @@ class HealthFeed:
         assert self._plane is not None
         for pool in pools_among(self._plane.pools, among):
             for backend in pool.backends.values():
-                id_, endpoints = (pool.name, backend.name), endpoint_states(backend)
+                id_ = (pool.name, backend.name)
+                endpoints = endpoint_states(backend)
                 yield BackendSeen(
                     id_,
                     backend.healthy,
@@ -134,7 +135,8 @@ class HealthFeed:
 
     def _send_changes(self, among: Among) -> None:
         """Send what has changed in these pools, and in those with a noticed change."""
-        among, self._changed = None if among is None else self._changed.union(among), set()
+        among = None if among is None else self._changed.union(among)
+        self._changed = set()
         sent = self._take_sent(among)
         changed = tuple(seen for seen in self._record(among) if seen not in sent)
         if changed:
@@ -167,7 +169,8 @@ class ReportedHealth:
 
     def report_failure(self, backend: Backend) -> None:
         """Report a failure to the main process, which checks the backend at once, or pauses it."""
-        now, pool = trio.current_time(), self._pools.get(backend.configured_backend)
+        now = trio.current_time()
+        pool = self._pools.get(backend.configured_backend)
         is_known = now < self._reported_at.get(backend, -math.inf) + REPORT_EVERY_S
         if pool is None or (is_known and not backend.is_exhausting):
             return

@@ -299,7 +299,9 @@ class AcceptShare:
         self._worker = worker
         self._workers = workers
         self._clients = clients
-        self._in_any_case, self._allowance, self._least = 0, 1, 0
+        self._in_any_case = 0
+        self._allowance = 1
+        self._least = 0
         self.nursery: trio.Nursery | None = None
 
     def part_of(self, connections: int) -> int:

@@ -150,7 +150,8 @@ class Supervisor:
         """Report writes to `store` to the workers."""
         if not self.slots:
             return
-        change_counters, moved = store.buckets.change_counters, store.buckets.moved
+        change_counters = store.buckets.change_counters
+        moved = store.buckets.moved
         # Publish all counts of moved pins again: the scoreboard may have those of another store.
         moved.update(range(1, len(change_counters)))
         store.environment.on_write = lambda done: self._scoreboard.note_write(
@@ -163,7 +164,8 @@ class Supervisor:
     def _make_backend(self, pool: PoolName, settings: BackendSettings) -> Backend:
         index = self._indices.of(pool, settings.name)
         on_change = partial(self._health_feed.notice_change, pool)
-        was_full, self._is_scoreboard_full = self._is_scoreboard_full, index is None
+        was_full = self._is_scoreboard_full
+        self._is_scoreboard_full = index is None
         if index is None:
             if not was_full:
                 log.warning(
@@ -353,7 +355,8 @@ class Supervisor:
 
     def finish_reload(self) -> None:
         """Send the main process's settings again soon, if the last `reload` has raised."""
-        self._is_reload_due, self._reload_fault = self._is_reload_unfinished, None
+        self._is_reload_due = self._is_reload_unfinished
+        self._reload_fault = None
 
     def _repair(self) -> float:
         """Send again whatever a bug, here or in a worker, may have kept from the workers."""
@@ -393,7 +396,8 @@ class Supervisor:
 
     def _indices_in(self, pools: Collection[PoolName]) -> dict[BackendId, int]:
         """Note which backends these pools have now, and return their indices."""
-        backends, indices = list(_backends(pools_among(self._running.pools, pools))), self._indices
+        backends = list(_backends(pools_among(self._running.pools, pools)))
+        indices = self._indices
         indices.have_in(pools, backends)
         return {backend: indices.all[backend] for backend in backends if backend in indices.all}
 
@@ -433,7 +437,9 @@ class Supervisor:
         self, *, store: LmdbPins, table: StickTable, table_now: Callable[[], float]
     ) -> None:
         """Use this store and table from `resume` on; call this after `pause`."""
-        self._store, self._table, self._table_now = store, table, table_now
+        self._store = store
+        self._table = table
+        self._table_now = table_now
         self._watch_store(store)
 
     def resume(self) -> None:

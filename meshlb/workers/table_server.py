@@ -40,7 +40,8 @@ class TableServer:
 
     def reopen(self, table: StickTable, now: Callable[[], float]) -> None:
         """Continue after `close` with another table, which has no claims of this worker yet."""
-        self._table, self._now = table, now
+        self._table = table
+        self._now = now
         self._is_open = True
 
     def handle(self, message: Claim | CreateUnclaimed | Touch) -> None:

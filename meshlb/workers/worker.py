@@ -189,7 +189,8 @@ class Worker:
 
     def _open_reader(self, directory: Path) -> PinReader | None:
         """Open the store for reading; None if that fails, so that the main process is asked."""
-        changes, readers = self._scoreboard.changes, self._scoreboard.readers()
+        changes = self._scoreboard.changes
+        readers = self._scoreboard.readers()
         try:
             return PinReader(directory, changes=changes, readers=readers)
         except StoreError as error:
@@ -216,7 +217,8 @@ class Worker:
         return sum(len(each.clients) for each in self._plane.listeners) + len(self._plane.tunnels)
 
     def _take_given(self) -> dict[str, socket.socket]:
-        given, self._given = self._given, {}
+        given = self._given
+        self._given = {}
         return given
 
     def _bind(
@@ -427,7 +429,8 @@ class Worker:
             if self._reader is not None:
                 self._reader.catch_up()
             self._collect_news()
-            counts, now = self._counters.pack(), trio.current_time()
+            counts = self._counters.pack()
+            now = trio.current_time()
             if counts != last_sent or now >= anyway_at:
                 anyway_at = next_tick(now, REPORT_ANYWAY_S)
                 self._channel.put(

@@ -36,7 +36,8 @@ class WorkerProcess:
     """A worker process, which is a child of this one, and this end of the socket to it."""
 
     def __init__(self, pid: int, sock: socket.socket) -> None:
-        self.pid, self.sock = pid, sock
+        self.pid = pid
+        self.sock = sock
         self.is_released = False
         """Whether the process goes on after its socket has closed, as an earlier process."""
         self._status: int | None = None
@@ -267,7 +268,8 @@ class Standby:
             WorkerError: none can be started.
         """
         async with self._turn:
-            spare, self._spare = self._spare, None
+            spare = self._spare
+            self._spare = None
             if spare is not None:
                 if spare.is_alive:
                     return spare
@@ -333,12 +335,14 @@ class Standby:
     async def reap(self) -> None:
         """End the template process and the spare worker; running workers continue."""
         await self._reap_template()
-        spare, self._spare = self._spare, None
+        spare = self._spare
+        self._spare = None
         if spare is not None:
             spare.kill()
             await spare.reap()
 
     async def _reap_template(self) -> None:
-        template, self._template = self._template, None
+        template = self._template
+        self._template = None
         if template is not None:
             await template.reap()

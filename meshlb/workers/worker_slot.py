@@ -68,7 +68,8 @@ class WorkerSlot:
         self, number: int, *, on_news: "Callable[[WorkerSlot, messages.News], None]"
     ) -> None:
         """Start without a worker; `on_news` gets the messages that the supervisor handles."""
-        self.number, self._on_news = number, on_news
+        self.number = number
+        self._on_news = on_news
         self.pid: int | None = None
         self.channel: Channel | None = None
         self.table_server: TableServer | None = None
@@ -108,7 +109,9 @@ class WorkerSlot:
         """
         channel = Channel(process.sock)
         table_server = self.table_server = TableServer(table, now, partial(self._answer, channel))
-        self._process, self.pid, self.channel = process, process.pid, channel
+        self._process = process
+        self.pid = process.pid
+        self.channel = channel
         self._silent_ticks = self._disk_ticks = 0
         try:
             channel.put(*setup)
@@ -161,7 +164,8 @@ class WorkerSlot:
                 self.lag.note(largest_lag_s)
                 self.lag.note(lag_s)
                 if counts != self._reported:
-                    self.counters, self._reported = WorkerCounters.unpack(counts), counts
+                    self.counters = WorkerCounters.unpack(counts)
+                    self._reported = counts
             case messages.Logged(level, event, fields):
                 recent.add(level, event, fields)
             case messages.BugReport():
@@ -227,7 +231,8 @@ class WorkerSlot:
         self.pid = self._process = None
         self.is_ready = self.is_accepting = False
         self.seen = -1
-        self.counters, self._reported = WorkerCounters(), None
+        self.counters = WorkerCounters()
+        self._reported = None
         self.lag.note(0.0)
         self.restarts += 1
         self._on_news(self, RoomReport(is_first=True, rows=()))

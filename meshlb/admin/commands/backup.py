@@ -69,8 +69,10 @@ async def fetch_missed_pins(mesh: Mesh) -> list[NodeName]:
 
 async def _compare_pins(mesh: Mesh, peer: NodeName) -> bool:
     """Fetch all that `peer` has now; return False if its stream is lost or stalls."""
-    pins, now = mesh.pins, mesh.clock.now
-    began_at, repair = now(), pins.repair
+    pins = mesh.pins
+    now = mesh.clock.now
+    began_at = now()
+    repair = pins.repair
     # Comparisons ignore lifetimes, so first wait for any missed updates from the peer's log.
     while repair.is_linked(peer):
         if peer not in pins.replication.gaps and repair.compare(peer, now()):
@@ -112,7 +114,8 @@ def files_before_edits(parts: ConfigParts, proofs: Mapping[str, bytes]) -> Invit
     The main file brings its included files and the `own_file` along, since an edit may have removed
     them. Content can be guessed, so the caller also needs the role `everything`. Reads the disk.
     """
-    config, used = parts.file.path.absolute(), _contents_in_force(parts)
+    config = parts.file.path.absolute()
+    used = _contents_in_force(parts)
     content: dict[str, tuple[int, bytes]] = {}
     for name in proofs.keys() & used.keys():
         path = config.parent / name
@@ -166,7 +169,8 @@ def adopt_hash_key(stores: SessionStores, saved: SavedCluster, *, is_new: bool) 
 async def restore_pins(stores: SessionStores, pins: Iterable[SavedPin]) -> dict[str, int]:
     """Restore the pins of keys that have none yet; count those copied, kept and expired."""
     counts = dict.fromkeys(("copied", "kept", "expired"), 0)
-    now, first = stores.mesh.clock.now(), []
+    now = stores.mesh.clock.now()
+    first = []
     for pin in pins:
         ttl_s = min(pin.expires_at_ms / MS_PER_S - now, LIFETIME_S_MAX)
         age_s = min(pin.ends_at_ms / MS_PER_S - now, LIFETIME_S_MAX) if pin.ends_at_ms else None
@@ -196,7 +200,8 @@ async def load_pins(
     """
     by_address = [rule for rule in pool.rules if rule.kind.carrier is KeyCarrier.ADDRESS]
     by_text = [rule for rule in pool.rules if rule.kind.is_text]
-    now, proposals = stores.mesh.clock.now(), []
+    now = stores.mesh.clock.now()
+    proposals = []
     for key, backend, remaining_ms in pins:
         fitting = by_address if by_address and parse_address(key) else by_text
         if not fitting:
@@ -230,7 +235,8 @@ async def claim_pins(stores: SessionStores, proposals: Sequence[Proposal]) -> in
     Raises:
         AdminError: a strict cluster does not agree; some pins may have been made.
     """
-    table, made = stores.mesh.table, 0
+    table = stores.mesh.table
+    made = 0
     for start in range(0, len(proposals), CLAIMS_AT_A_TIME):
         batch = proposals[start : start + CLAIMS_AT_A_TIME]
         batch = [each for each in batch if not table.supersedes(each.key, 0)]

@@ -103,7 +103,8 @@ def overruled(plane: DataPlane, known: Overrides, change: Mapping[str, Any]) -> 
     """Yield a warning for each state or weight for which a later override has beaten `change`."""
     advice = "another override has a later time; repeat this command to replace it"
     for pool, backend in _backends_in(plane, change):
-        name, latest = f"{backend.name} of pool {pool.name}", known.latest(pool.name, backend.name)
+        name = f"{backend.name} of pool {pool.name}"
+        latest = known.latest(pool.name, backend.name)
         if latest is not None and change.get("state", latest.state) != latest.state:
             yield f"{name} is set to {latest.state} by node {latest.by}: {advice}"
         if change.get("weight", backend.weight) != backend.weight:
@@ -148,7 +149,8 @@ class OverridesInForce:
         """Yield a warning for each override that the change has ended as a side effect."""
         yield from self._ended_for_backends()
         for name, before in self._splits.items():
-            now, weights = self._plane.splits.overrides.get(name), before.weights.items()
+            now = self._plane.splits.overrides.get(name)
+            weights = before.weights.items()
             if name not in self._plane.settings.splits:
                 yield (
                     f"the weights {PoolWeights(weights)} from `meshlb split` no longer apply, as no"
@@ -160,7 +162,8 @@ class OverridesInForce:
                     yield f"this ends the --move of split {name}; add --move to continue it"
 
     def _ended_for_backends(self) -> Iterator[str]:
-        pools, orphans = self._plane.pools, {}
+        pools = self._plane.pools
+        orphans = {}
         for (pool, name), (before, state) in self._backends.items():
             now = pools[pool].backends.get(name) if pool in pools else None
             if now is None:

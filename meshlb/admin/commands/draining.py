@@ -64,8 +64,11 @@ class DrainCommands:
 
         `saving_s` returns for how long a backend may still be saving the rooms that have left it.
         """
-        self._ahead_s, self._saving_s = ahead_s, saving_s
-        self._mesh, self._store, self._survey = mesh, store, survey
+        self._ahead_s = ahead_s
+        self._saving_s = saving_s
+        self._mesh = mesh
+        self._store = store
+        self._survey = survey
 
     async def remainder(
         self, pool: Pool, backend: Backend, *, ignored: Collection[str] = ()
@@ -117,7 +120,8 @@ class DrainCommands:
     async def _expired_pins_return_s(self, pool: Pool, backend: Backend) -> float:
         """Return for how long clients may still come back whose pins have just expired."""
         rules = (rule for each in pool.sharing(backend.name) for rule in each.rules)
-        grace_s, until = max(map(_grace_s, rules), default=0.0), -math.inf
+        grace_s = max(map(_grace_s, rules), default=0.0)
+        until = -math.inf
         async with aclosing(self._pins(pool, backend, range(POSITIONS))) as pages:
             async for page in pages:
                 until = max([until, *(min(p.expires_at + grace_s, p.ends_at) for _, p in page)])
@@ -161,7 +165,8 @@ class DrainCommands:
     ) -> int:
         """Move the pins at `positions`, a room's after its running writes; return their number."""
         has_rooms = any(each.has_rooms for each in pool.sharing(backend.name))
-        moved, deadline = 0, trio.current_time() + min(WRITES_S_MAX, pool.finish_time_s)
+        moved = 0
+        deadline = trio.current_time() + min(WRITES_S_MAX, pool.finish_time_s)
         while True:
             writing: set[int] = set()
             if has_rooms and positions and trio.current_time() < deadline:

@@ -34,7 +34,8 @@ def forward_route(
     try:
         status, action = 200, _action(listener, place, path, client, user)
     except DownstreamError as error:
-        status, action = error.status, f"refuses it: {error}"
+        status = error.status
+        action = f"refuses it: {error}"
     return RouteView(
         listener=listener.name,
         route=place,
@@ -47,7 +48,9 @@ def forward_route(
 
 
 def _action(listener: Listener, place: str, path: str, client: str, user: str) -> str:
-    settings, routes, ip = listener.settings, listener.pools.routes, as_ip(client)
+    settings = listener.settings
+    routes = listener.pools.routes
+    ip = as_ip(client)
     assert isinstance(routes, ForwardRoutes)
     if ip is not None and settings.from_ and not Networks.of(settings.from_).has(ip):
         raise DownstreamError(403, "the client is not in `from`, so it is disconnected")

@@ -177,7 +177,8 @@ def files_beside(config: Path, own: str) -> InvitationFiles:
 
 def _copies_of_own_keys(files: InvitationFiles, folder: Path) -> Iterator[str]:
     """Yield the Redis port's files if they have the cluster or admin key under another name."""
-    common, own = files.document(files.config), files.document(files.own_file(folder))
+    common = files.document(files.config)
+    own = files.document(files.own_file(folder))
     names = redis_keys(common, folder) & files.content.keys()
     shared = {each for name in names for each in _identities(files.content[name][1])}
     for table in ("cluster", "admin") if names else ():
@@ -221,7 +222,8 @@ def pack_files(files: InvitationFiles) -> bytes:
 
 def unpack_files(packed: bytes) -> InvitationFiles:
     """Decode the files, without those whose paths leave the folder; or raise `ValueError`."""
-    files, here = _FILES.unpack(packed), Path("/folder")
+    files = _FILES.unpack(packed)
+    here = Path("/folder")
     places = ((place_of(name, here), file) for name, file in files.content.items())
     return files._replace(
         content={str(path.relative_to(here)): file for path, file in places if path}

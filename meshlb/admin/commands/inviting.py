@@ -35,8 +35,11 @@ class Inviter:
     def __init__(
         self, mesh: Mesh, config: ConfigParts, members: Callable[[], Sequence[MemberView]]
     ) -> None:
-        self._mesh, self._file, self._reloader = mesh, config.file, config.reloader
-        self._members, self._log = members, InvitationLog()
+        self._mesh = mesh
+        self._file = config.file
+        self._reloader = config.reloader
+        self._members = members
+        self._log = InvitationLog()
         self.turn = trio.CapacityLimiter(1)
         """Limits invitations to one thread: on a hung disk, anonymous requests could block all."""
 
@@ -45,7 +48,8 @@ class Inviter:
 
         Call it in a thread.
         """
-        cluster, keys = self._reloader.settings.cluster, self._mesh.keys
+        cluster = self._reloader.settings.cluster
+        keys = self._mesh.keys
         if cluster is None or keys is None:
             raise AdminError(
                 409, "no_cluster", "this node is not in a cluster, so it cannot be joined"
@@ -66,7 +70,8 @@ class Inviter:
             files = files_beside(config, self._mesh.membership.me.address.host)
         except OSError as error:
             raise AdminError(500, "unreadable", f"{config.parent}: {error.strerror}") from None
-        settings, revoked = self._reloader.settings, self._reloader.credentials.revoked
+        settings = self._reloader.settings
+        revoked = self._reloader.credentials.revoked
         try:
             secret = inviting_secret(keys.keyring.secrets[0], settings, revoked)
         except ValueError as error:
@@ -82,7 +87,8 @@ class Inviter:
 
     def _with_revoked(self, files: InvitationFiles) -> InvitationFiles:
         """Add revoked credentials to the copied history files, which a tool may have deleted."""
-        credentials, content = self._reloader.credentials, {**files.content}
+        credentials = self._reloader.credentials
+        content = {**files.content}
         histories = [read_history(file.path) for file in credentials.files]
         listed = {it.old for history in histories for it in history if it.is_finished}
         for file in credentials.files:
@@ -96,7 +102,8 @@ class Inviter:
 
     def _with_secrets(self, files: InvitationFiles, keys: ClusterKeys) -> InvitationFiles:
         """Put the secrets in use into the copy of a `secrets_file` that is out of date."""
-        cluster, folder = self._reloader.settings.cluster, self._file.path.parent
+        cluster = self._reloader.settings.cluster
+        folder = self._file.path.parent
         assert cluster is not None
         secrets = keys.keyring.secrets
         if (path := cluster.secrets_file) is None:

@@ -51,11 +51,9 @@ class MuteCommands:
         cluster_findings: ClusterFindings,
         override: Callable[[Setting[Mute], str, str, Mute | None], Awaitable[Receipt]],
     ) -> None:
-        self._overrides, self._cluster_findings, self._override = (
-            overrides,
-            cluster_findings,
-            override,
-        )
+        self._overrides = overrides
+        self._cluster_findings = cluster_findings
+        self._override = override
 
     def all(self) -> list[MuteView]:
         """Return the mutes in force."""

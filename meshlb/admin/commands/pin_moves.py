@@ -47,7 +47,9 @@ def targets_in(pool: Pool) -> list[Backend]:
 
 async def move_pins(mesh: Mesh, pins: Sequence[tuple[SessionKey, Pin]], redirect: Redirect) -> int:
     """Move the live ones among `pins`, and return how many have moved."""
-    rest, moved, refusal = iter(pins), 0, ""
+    rest = iter(pins)
+    moved = 0
+    refusal = ""
 
     async def move_some() -> None:
         nonlocal moved, refusal

@@ -35,7 +35,9 @@ class PinCommands:
     """Answers from this node's replica of the table; a refusal is an `AdminError`."""
 
     def __init__(self, mesh: Mesh, store: LmdbPins, serving: Serving) -> None:
-        self._mesh, self._store, self._serving = mesh, store, serving
+        self._mesh = mesh
+        self._store = store
+        self._serving = serving
 
     async def search(
         self, pool: PoolName | None, backend: BackendName | None, limit: int
@@ -85,11 +87,9 @@ class PinCommands:
             found = self._serving.plane.pools.get(known[1].pool, found)  # A hash names its pool.
         elif (unrecorded := self._find_unrecorded(found, key)) is not None:
             proposal, cookie = unrecorded
-            session_key, name, fields = (
-                cookie.key,
-                cookie.backend,
-                _cookie_fields(cookie, proposal, now),
-            )
+            session_key = cookie.key
+            name = cookie.backend
+            fields = _cookie_fields(cookie, proposal, now)
         else:
             return None
         sessions = found.chooser.sessions.of_text(key.encode(errors="surrogateescape"), now)
@@ -166,7 +166,8 @@ class PinCommands:
 
     def _find_forward(self, pool: PoolName, key: str) -> tuple[SessionKey, Pin] | None:
         """Do as `_find`, for a client of a forward proxy. A hash is found whatever `pool` is."""
-        keys, now = self._keys_beginning_with(key), self._mesh.clock.now()
+        keys = self._keys_beginning_with(key)
+        now = self._mesh.clock.now()
         keys += [endpoint_key(each) for each in keys]
         if pool == FORWARD:
             keys += forward_keys(key, self._serving.plane.listeners)

@@ -73,7 +73,8 @@ def routes_for(
         else _tunnel_at(each, name, client.encode(), splits)
         for each in _reached(listeners, parts.scheme, parts.hostname, port)
     )
-    path, user = target if parts.scheme == "http" else "", unquote(parts.username or "")
+    path = target if parts.scheme == "http" else ""
+    user = unquote(parts.username or "")
     forwarded = (
         forward_route(each, f"{host}:{port}", path, client=client, user=user)
         for each in listeners
@@ -113,7 +114,8 @@ def _tunnel_at(
     listener: Listener, name: str, client: bytes, splits: Mapping[PoolWeights, SplitView]
 ) -> RouteView:
     """Explain where a TCP, TLS or UDP client goes; `name` is its SNI name, or empty."""
-    settings, passed = listener.settings, listener.pools.passed_through(name) if name else None
+    settings = listener.settings
+    passed = listener.pools.passed_through(name) if name else None
     target = passed or listener.pools.target
     if settings.protocol == "udp":
         action = "passes datagrams on unchanged"

@@ -19,7 +19,9 @@ class SplitCommands:
     """Shows and changes splits; a refusal is an `AdminError`."""
 
     def __init__(self, mesh: Mesh, store: LmdbPins, serving: Serving) -> None:
-        self._mesh, self._store, self._serving = mesh, store, serving
+        self._mesh = mesh
+        self._store = store
+        self._serving = serving
 
     def all(self) -> tuple[SplitView, ...]:
         """Return the splits of all routes, and the overrides whose routes are gone."""

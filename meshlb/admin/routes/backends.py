@@ -172,7 +172,8 @@ async def _move(call: Call) -> MovedView:
     All nodes also close its tunnels, up to the end of that part.
     """
     body = await call.body()
-    start, end = body.pop("from", 0), body.pop("to", None)
+    start = body.pop("from", 0)
+    end = body.pop("to", None)
     onto = body.pop("onto", {})
     if not isinstance(onto, dict) or not all(
         type(weight) is int and 0 <= weight <= WEIGHT_MAX for weight in onto.values()

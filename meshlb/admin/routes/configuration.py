@@ -75,7 +75,9 @@ async def _push(call: Call) -> PushView:
 
     With any other media type than `application/json`, the body is the file itself.
     """
-    by, is_forced, is_for_upgrade = _author(call), call.flag("force"), call.flag("for_upgrade")
+    by = _author(call)
+    is_forced = call.flag("force")
+    is_for_upgrade = call.flag("for_upgrade")
     content, beside = _with_files(call, await call.content(PUSHED_BYTES_MAX))
     if call.config.pushing is None:
         raise _no_cluster()
@@ -100,7 +102,8 @@ async def _push(call: Call) -> PushView:
 )
 async def _preview(call: Call) -> PushPreviewView:
     """Have all live members check a file as for a push, and say what it would change."""
-    by, is_forced = _author(call), call.flag("force")
+    by = _author(call)
+    is_forced = call.flag("force")
     content, beside = _with_files(call, await call.content(PUSHED_BYTES_MAX))
     if call.config.pushing is None:
         raise _no_cluster()
@@ -140,7 +143,8 @@ def _no_cluster() -> AdminError:
 async def _rotate(call: Call) -> RotationView:
     """Begin or finish the rotation of an admin token, the Redis password or the CA."""
     body = await call.body()
-    label, finish = body.pop("credential", None), body.pop("finish", False)
+    label = body.pop("credential", None)
+    finish = body.pop("finish", False)
     if body or not (isinstance(label, str) and label.isprintable() and isinstance(finish, bool)):
         raise bad_request(
             'the body must have "credential": "token", "token NAME", "redis-password" or "ca", and'

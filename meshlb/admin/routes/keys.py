@@ -99,7 +99,9 @@ async def _rotate(call: Call) -> KeyStep:
 )
 async def _theft(call: Call) -> TheftView:
     """Reload the files that `meshlb keys rotate --stolen` has written for the new secret."""
-    key_id, force, pushing = _key_id(call.path["key"]), call.flag("force"), call.config.pushing
+    key_id = _key_id(call.path["key"])
+    force = call.flag("force")
+    pushing = call.config.pushing
     try:
         await call.config.reloader.reload()
     except ConfigError as error:

@@ -36,8 +36,11 @@ class ListenerList(TypedDict):
 )
 async def _listeners(call: Call) -> ListenerList:
     """List the listeners and their routes."""
-    serving, match, limit = call.serving, call.match(), call.limit()
-    plane, counted = serving.plane, serving.counters().proxy.listeners
+    serving = call.serving
+    match = call.match()
+    limit = call.limit()
+    plane = serving.plane
+    counted = serving.counters().proxy.listeners
     clients = call.monitor.outages.clients.by("listener")
     clients |= call.monitor.outages.clients.by("listener", "route")
     views = (
@@ -76,7 +79,8 @@ async def _routes(call: Call) -> dict[Literal["routes"], Sequence[RouteView]]:
     These are the listeners on its port. If there are none, because something is in front of the
     node, they are those with TLS for `https`, and those without for `http`.
     """
-    url, client = call.query.get("url", ""), call.query.get("client", "")
+    url = call.query.get("url", "")
+    client = call.query.get("client", "")
     if client and not is_ip(client):
         raise bad_request("`client` must be an IP address")
     try:

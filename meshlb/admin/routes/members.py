@@ -46,7 +46,8 @@ async def _members(call: Call) -> dict[Literal["members"], Sequence[MemberView]]
 )
 async def _forget(call: Call) -> dict[Literal["forgotten"], str]:
     """Treat a dead member as having left, cluster-wide; it loses its vote."""
-    mesh, name = call.mesh, NodeName(call.path["member"])
+    mesh = call.mesh
+    name = NodeName(call.path["member"])
     known = {other.name: other.state for other in mesh.members()}
     if name not in known and name not in mesh.membership.voters:
         raise AdminError(404, "unknown_member", f"there is no member {name!r}")

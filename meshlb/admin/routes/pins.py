@@ -42,7 +42,8 @@ SESSION: Final = (
 )
 async def _pins(call: Call) -> dict[Literal["pins"], Sequence[PinView]]:
     """List live pins."""
-    pool, backend = call.query.get("pool"), call.query.get("backend")
+    pool = call.query.get("pool")
+    backend = call.query.get("backend")
     if backend is not None and pool is None:
         raise bad_request("`backend` requires `pool`")
     limit = call.limit() or LIMIT_DEFAULT

@@ -41,11 +41,9 @@ async def _latest(call: Call) -> RebalanceView:
 async def _begin(call: Call) -> Annotated[RebalanceView, 200, 202]:
     """Spread connections evenly over the nodes; the status is 202 while that runs."""
     body = await call.body()
-    rate, force, dry_run = (
-        body.pop("rate", None),
-        body.pop("force", False),
-        body.pop("dry_run", False),
-    )
+    rate = body.pop("rate", None)
+    force = body.pop("force", False)
+    dry_run = body.pop("dry_run", False)
     try:
         kind = ConnectionKind(body.pop("kind", ConnectionKind.WEBSOCKETS))
     except ValueError:

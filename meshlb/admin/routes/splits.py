@@ -45,7 +45,8 @@ async def _splits(call: Call) -> dict[Literal["splits"], Sequence[SplitView]]:
 async def _set_split(call: Call) -> SplitOrder:
     """Override the weights of a split."""
     body = await call.body()
-    weights, move = body.pop("weights", None), body.pop("move", False)
+    weights = body.pop("weights", None)
+    move = body.pop("move", False)
     if body or not isinstance(move, bool):  # A misspelt `move` must not pass for a rollback.
         raise bad_request("the body may only have `weights`, and `move` as `true` or `false`")
     receipt = await call.parts.splits.set(call.path["split"], weights, moves_sessions=move)

@@ -60,7 +60,8 @@ async def _upgrade_member(call: Call) -> Members:
 
 
 async def _ask(call: Call, upgrade_query: UpgradeQuery) -> Members:
-    parts, mesh = call.parts, call.mesh
+    parts = call.parts
+    mesh = call.mesh
     reports, voters = await parts.upgrades_on_request.ask(upgrade_query), mesh.membership.voters
     views = {name: MemberUpgradeView(name=name, not_ready="it is away") for name in voters}
     for member in mesh.members():

@@ -35,7 +35,8 @@ class ClusterStore:
         `is_new` marks a cluster just started by `--init`, whose first pins yield to the backup's.
         """
         self._is_new = is_new
-        self._client, self._force = client, "true" if force else "false"
+        self._client = client
+        self._force = "true" if force else "false"
         self.status = client.ask("/v1/status")
         self._ahead_ms: float | None = None
 

@@ -118,7 +118,8 @@ def backup(
     FILE replaces an earlier backup once it is complete, unless the cluster has no sessions left.
     The command encrypts it, so use TLS to ask another machine. It needs the role `everything`.
     """
-    options, tally = CopyOptions(**given), Tally()
+    options = CopyOptions(**given)
+    tally = Tally()
     if "://" in place:
         _copy_redis(client, place, options, tally, is_backup=True)
     else:
@@ -178,7 +179,8 @@ def restore(
 
     If the lost machine had further addresses, such as a public one, give --init OLD=NEW for each.
     """
-    options, tally = CopyOptions(**given), Tally()
+    options = CopyOptions(**given)
+    tally = Tally()
     if (haproxy_table or "://" in place) if init else (folder or address or pairs):
         raise CommandUsageError(
             "--folder, --address and OLD=NEW need --init, which restores a backup FILE"
@@ -262,7 +264,8 @@ def _restore_file(
     from meshlb.cli.backup import configuration  # These are slow to import.
     from meshlb.cli.setup.renumbering import parse_pairs
 
-    key, changes = _key(options), parse_pairs(first.pairs)
+    key = _key(options)
+    changes = parse_pairs(first.pairs)
     with _file_errors(place), _opened(place) as file:
         try:
             counts = archive.verify(file, key)
@@ -337,7 +340,8 @@ def _restore_frames(
         tally.fail("pins", counts["pins"], f"pins: {refusal}")
     for section, record in frames:
         if section == Section.VALUES:
-            values, now_ms = records.VALUES.unpack(record).values, cluster.now_ms()
+            values = records.VALUES.unpack(record).values
+            now_ms = cluster.now_ms()
             writes = [ValueWrite(it) for it in values if not 0 < it.expires_at_ms <= now_ms]
             tally.add("values", {CopyOutcome.EXPIRED: len(values) - len(writes)})
             for write, outcome in zip(writes, cluster.write(writes), strict=True):

@@ -80,7 +80,8 @@ def _edited(files: InvitationFiles, store: ClusterStore) -> list[str]:
 
 def _before_edits(config: Path, store: ClusterStore) -> InvitationFiles:
     """Fetch the configuration and the edited files from the node, and read the others."""
-    folder, on_disk = config.parent, files_beside(config, "")
+    folder = config.parent
+    on_disk = files_beside(config, "")
     texts = _fetch([CONFIG], on_disk, store)
     # The files for commands do not depend on the configuration.
     content = {name: on_disk.content[name] for name in on_disk.content.keys() - needed_by(config)}
@@ -112,7 +113,8 @@ def _fetch(names: list[str], on_disk: InvitationFiles, store: ClusterStore) -> I
 
 def _check_from_disk(files: InvitationFiles, config: Path) -> None:
     """Check the files of which the node has no copy, as far as the edits allow."""
-    folder, stated = config.parent, _stated(files, config.parent)
+    folder = config.parent
+    stated = _stated(files, config.parent)
     for _, name in paths.find(stated, "cluster.secrets_file"):
         read_secrets(folder / str(name))
     others = {name: it[1] for name, it in files.content.items() if name != CONFIG}
@@ -151,7 +153,8 @@ def check_init(
     """
     needs = ["a backup that has the configuration"]
     if files is not None:
-        lacking, hosts = lacking_files(files, folder), _further_addresses(files, folder)
+        lacking = lacking_files(files, folder)
+        hosts = _further_addresses(files, folder)
         lacking += _folders_to_write(_stated(files, folder), folder)
         if changes is not None:
             lacking = [each for each in lacking if not (os.path.exists(each) or glob(each))]

@@ -155,7 +155,8 @@ class CopyState:
 
     def unseen(self) -> Iterator[list[bytes]]:
         """Yield in pages the remembered keys that the source has not listed."""
-        start, last = self.prefix, self.databases[-1]
+        start = self.prefix
+        last = self.databases[-1]
         while page := self._keys(start, last, "key NOT IN seen ORDER BY key", PAGE_KEYS):
             yield page
             start = page[-1] + b"\0"

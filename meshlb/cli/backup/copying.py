@@ -118,7 +118,10 @@ class CopyPass:
     def __init__(
         self, source: ValueStore, target: ValueStore, state: CopyState, now_ms: Callable[[], int]
     ) -> None:
-        self._source, self._target, self._state, self._now_ms = source, target, state, now_ms
+        self._source = source
+        self._target = target
+        self._state = state
+        self._now_ms = now_ms
         self._samples: dict[int, dict[bytes, KeyVersion]] = {}
 
     def check_sides(self) -> None:
@@ -130,7 +133,8 @@ class CopyPass:
                 self._check_sample(store, database)
 
     def _check_sample(self, store: ValueStore, database: int) -> None:
-        sample, soon_ms = self._samples.get(database, {}), self._now_ms() + JITTER_MS
+        sample = self._samples.get(database, {})
+        soon_ms = self._now_ms() + JITTER_MS
         keys = [key for key, base in sample.items() if _end(base) > soon_ms]
         missing = sum(map(_is_missing, _values(store, keys)))
         if missing >= MISSING_KEYS_MIN and 2 * missing > len(keys):

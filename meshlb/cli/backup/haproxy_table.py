@@ -65,7 +65,8 @@ def load_table(
 
 def _pins(table: TableDump, backends: Mapping[str, BackendName], tally: Tally) -> list[ForeignPin]:
     """Return pins for the entries whose server is in `backends`; count the others as failed."""
-    pins, unknown = [], Counter[str]()
+    pins = []
+    unknown = Counter[str]()
     for key, server, server_id, remaining_ms in table.entries:
         name = server
         if not server or (":" in server and not backends.keys() & {server, label(server)}):

@@ -79,7 +79,8 @@ class RedisStore:
         elif any(tls):
             raise CommandUsageError("--redis-ca, --redis-cert and --redis-key need rediss://")
         kind: Any = SSLConnection if parts.scheme == "rediss" else Connection
-        self._connection, self._now_ms = kind(**options), now_ms
+        self._connection = kind(**options)
+        self._now_ms = now_ms
         self.database = None if path[1] is None else int(path[1])
         self.sizes: dict[int, int] = {}
         """The number of keys in each database, or only in the one that the URL names."""
@@ -132,7 +133,8 @@ class RedisStore:
             some = [*group]
             self._ask(("SELECT", number))
             sizes = self._try([("MEMORY", "USAGE", key[1:]) for key in some])
-            page, page_bytes = list[bytes](), 0
+            page = list[bytes]()
+            page_bytes = 0
             for key, size in zip(some, sizes, strict=True):
                 size_bytes = size if isinstance(size, int) else 0
                 if size_bytes > backup.CONTENT_BYTES_MAX:
@@ -142,7 +144,8 @@ class RedisStore:
                 page_bytes += size_bytes
                 if page_bytes >= backup.PAGE_BYTES:
                     yield self._read_page(page)
-                    page, page_bytes = [], 0
+                    page = []
+                    page_bytes = 0
             if page:
                 yield self._read_page(page)
 
@@ -155,7 +158,8 @@ class RedisStore:
             if kind in _READ:
                 commands += [(_READ[kind][0], key[1:], *_READ[kind][1:]), ("PTTL", key[1:])]
         now_ms = self._now_ms()
-        replies, page = iter(self._try(commands)), []
+        replies = iter(self._try(commands))
+        page = []
         for key, kind in zip(keys, kinds, strict=True):
             if kind in _READ:
                 page.append(self._saved(key, kind, next(replies), next(replies), now_ms))

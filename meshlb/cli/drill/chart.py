@@ -43,7 +43,8 @@ class TimelineChart:
 
     def draw(self, max_gap_s: float) -> Element:
         """Return the whole chart."""
-        nodes, backends = self._timeline.nodes, self._timeline.backends
+        nodes = self._timeline.nodes
+        backends = self._timeline.backends
         panels = [
             *self._lanes("Nodes", list(nodes.items())),
             *self._lanes("Backends", list(backends.items())),
@@ -66,7 +67,8 @@ class TimelineChart:
     def _heading(self, title: str, *legend: tuple[str, str]) -> Iterator[Element]:
         """Begin a panel; `legend` has a CSS class and a label for each colour."""
         self._y += HEADING_HEIGHT
-        y, x = self._y - 9, float(RIGHT)
+        y = self._y - 9
+        x = float(RIGHT)
         yield tag("text", title, x=0, y=y, class_="heading")
         for kind, meaning in reversed(legend):
             x -= len(meaning) * 6.0 + 28
@@ -74,10 +76,12 @@ class TimelineChart:
             yield tag("text", meaning, x=x + 25, y=y)
 
     def _fault(self) -> Iterator[Element]:
-        from_s, until_s = self._timeline.fault_from_s, self._timeline.fault_until_s
+        from_s = self._timeline.fault_from_s
+        until_s = self._timeline.fault_until_s
         if from_s is None or until_s is None:
             return
-        left, right = self._x(from_s), self._x(until_s)
+        left = self._x(from_s)
+        right = self._x(until_s)
         yield tag("rect", x=left, y=18, width=right - left, height=self._y - 18, class_="fault")
         yield tag("path", d=f"M{left} {self._y}V18H{right}V{self._y}", class_="fault-edge")
         label = f"fault, {duration(until_s - from_s)}"
@@ -100,7 +104,8 @@ class TimelineChart:
             self._y += LANE_HEIGHT
 
     def _span(self, name: str, change: StateChange, until_s: float) -> Iterator[Element]:
-        left, kind = self._x(change.at_s), _severity(change.state)
+        left = self._x(change.at_s)
+        kind = _severity(change.state)
         width = max(1.0, self._x(until_s) - left)
         hint = tag("title", f"{name}: {change.state} from {change.at_s:.1f} s to {until_s:.1f} s")
         yield tag("rect", hint, x=left, y=self._y, width=width, height=15, class_=f"span {kind}")
@@ -118,14 +123,16 @@ class TimelineChart:
             ("worse", "worse response"),
         )
         yield from self._heading("Requests per second", *legend)
-        intervals, interval_s = self._timeline.intervals, self._timeline.interval_s
+        intervals = self._timeline.intervals
+        interval_s = self._timeline.interval_s
         most = max((each.served + each.unanswered + each.worse for each in intervals), default=0)
         top = _round_up(max(1.0, most / interval_s))
         self._y += PLOT_HEIGHT + 6
         for share in (0, 0.5, 1):
             yield from self._grid_line(self._y - share * PLOT_HEIGHT, f"{share * top:g}")
         for index, each in enumerate(intervals):
-            left, y = self._x(index * interval_s), self._y
+            left = self._x(index * interval_s)
+            y = self._y
             width = 0.84 * (self._x((index + 1) * interval_s) - left)
             counts = {"served": each.served, "unanswered": each.unanswered, "worse": each.worse}
             for kind, count in counts.items():
@@ -142,7 +149,8 @@ class TimelineChart:
         )
         self._y += 6
         yield from self._heading("Latency", *legend)
-        intervals, interval_s = self._timeline.intervals, self._timeline.interval_s
+        intervals = self._timeline.intervals
+        interval_s = self._timeline.interval_s
         top_s = 2 * max([max_gap_s, *(each.longest_wait_s for each in intervals)])
         self._y += PLOT_HEIGHT + 12
 

@@ -79,7 +79,9 @@ class WaitTimer:
     def end(self) -> None:
         """End the running wait."""
         if self._since <= trio.current_time():
-            self._longest, self._since, self.is_failing = self.longest(), math.inf, False
+            self._longest = self.longest()
+            self._since = math.inf
+            self.is_failing = False
 
     def longest(self) -> tuple[float, float]:
         """Return the length and the beginning of the longest wait, which may still be running."""
@@ -95,7 +97,8 @@ class ModelClients:
 
     def __init__(self, plan: DrillOptions, nodes: DrillNodes, pace: RequestPacer) -> None:
         """Start nothing yet; `pace` is that of the sessions."""
-        self._plan, self._nodes = plan, nodes
+        self._plan = plan
+        self._nodes = nodes
         self._visit = visit_for(replace(plan, host=plan.site_host))
         self._waits = {(kind, url): WaitTimer() for kind in CLIENTS for url in plan.addresses}
         self._silences: dict[httpx.URL, WaitTimer] = defaultdict(WaitTimer)
@@ -176,7 +179,8 @@ class ModelClients:
         self, session: DrillSession, url: httpx.URL, wait: WaitTimer
     ) -> BaseException | None:
         """Make one visit, which lasts as long as its connection answers; return its failure."""
-        failure, timers = None, (wait, self._silences[url])
+        failure = None
+        timers = (wait, self._silences[url])
         for timer in timers:
             timer.begin(trio.current_time())
         try:
@@ -211,7 +215,8 @@ class ModelClients:
         for url in (*urls[first:], *urls[:first]):
             if url.scheme != "udp":
                 with suppress(OSError), trio.move_on_after(plan.timeout_s):
-                    host, source = url.raw_host.decode(), plan.first_source or None
+                    host = url.raw_host.decode()
+                    source = plan.first_source or None
                     async with await trio.open_tcp_stream(host, port_of(url), local_address=source):
                         return url
             elif url != former or not isinstance(failure, OSError):  # ICMP is UDP's only refusal.

@@ -177,7 +177,8 @@ def _run_file(clients: Sequence[AdminClient], options: dict[str, Any], *, as_jso
 
     if not options["backend"]:
         raise click.UsageError("the scenario 'file' needs the FILE that describes the drill")
-    path, ctx = Path(options["backend"]), click.get_current_context()
+    path = Path(options["backend"])
+    ctx = click.get_current_context()
     file = read(path, ctx)
     if file.faults and (options["fault"] or options["repair"]):
         raise click.UsageError(f"{path} has its own faults: leave out --fault and --repair")

@@ -77,7 +77,8 @@ def open_report(path: str, flags: int) -> int:
     if not path.startswith(("/dev/std", "/dev/fd/", "/proc/")):
         target = target_to_write(Path(path))
         if not target.startswith("/proc/"):  # A link to a pipe has no target that can be opened.
-            path, flags = target, flags | os.O_NOFOLLOW
+            path = target
+            flags = flags | os.O_NOFOLLOW
     return os.open(path, flags, 0o666)
 
 

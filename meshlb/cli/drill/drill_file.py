@@ -112,7 +112,8 @@ def _with_scenario(fault: dict[str, Any]) -> dict[str, Any]:
 
 
 def _values(ctx: click.Context, table: Mapping[str, Any], keys: Collection[str]) -> dict[str, Any]:
-    flags, values = _flags(ctx), {}
+    flags = _flags(ctx)
+    values = {}
     for key, value in table.items():
         if key not in keys:
             if key in flags:

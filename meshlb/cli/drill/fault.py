@@ -60,7 +60,8 @@ class ShellCommand:
         Raises:
             NodeRefusedError: no process can be started.
         """
-        self.role, self.command = role, command
+        self.role = role
+        self.command = command
         try:
             self._output = tempfile.TemporaryFile()  # noqa: SIM115 - `close` closes it
             self._process = subprocess.Popen(
@@ -118,8 +119,10 @@ class CommandedFault:
     ) -> None:
         """Run nothing yet; `repair` may be empty, and each command gets `timeout_s`."""
         self.results: list[CommandResult] = []
-        self._fault, self._repair = fault, repair
-        self._recorder, self._timeout_s = recorder, timeout_s
+        self._fault = fault
+        self._repair = repair
+        self._recorder = recorder
+        self._timeout_s = timeout_s
 
     @property
     def problem(self) -> str:
@@ -157,7 +160,8 @@ class CommandedFault:
 
     async def _run(self, command: ShellCommand) -> None:
         """Run a command to its end, or stop it, and record the result."""
-        began_at, unfinished = trio.current_time(), "was stopped with the drill"
+        began_at = trio.current_time()
+        unfinished = "was stopped with the drill"
         command.release()
         try:
             await command.wait(self._timeout_s)

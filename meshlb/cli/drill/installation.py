@@ -31,7 +31,8 @@ class InstallationDrill:
 
     def __init__(self, file: DrillFile, common: Mapping[str, Any], title: str) -> None:
         """Run nothing yet; `common` has a value for each option that a table leaves out."""
-        self._title, self._faults = title, file.faults or [{"name": ""}]
+        self._title = title
+        self._faults = file.faults or [{"name": ""}]
         self._options = [
             [_combined(common, traffic, fault) for traffic in file.traffic]
             for fault in self._faults
@@ -137,7 +138,8 @@ def _untested(
 
 def _gaps(client: AdminClient, plans: Sequence[DrillOptions]) -> list[str]:
     """Return a warning for each part of the installation that the verdict says nothing about."""
-    status, used = ask_status(client), {pool for plan in plans for pool in plan.pools}
+    status = ask_status(client)
+    used = {pool for plan in plans for pool in plan.pools}
     pools = [each.name for each in ask_pools(client)]
     missed = [f"pool {name}" for name in pools if name not in used]
     missed += [f"listener {name}" for name in _untested(client, status.listeners, plans)]

@@ -151,7 +151,8 @@ async def _drill(
         machines.bring_back(lost)
         await trio.sleep(options.round_s)
 
-    by, name = trial.sticky["by"], trial.sticky.get("name", "")
+    by = trial.sticky["by"]
+    name = trial.sticky.get("name", "")
     urls = [httpx.URL(f"http://{Address(address, 80)}/") for address in machines.addresses]
     options = plan(
         scenario="machine",

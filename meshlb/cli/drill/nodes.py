@@ -344,7 +344,8 @@ class Override:
             NodeRefusedError: the backend is unknown, out of service, or the only one that is up.
         """
         backends = await self._nodes.backends(await self._nodes.first())
-        pool, name = self._nodes.pool, self._backend
+        pool = self._nodes.pool
+        name = self._backend
         if name not in backends:
             raise NodeRefusedError(f"the pool {pool!r} has no backend {name!r}")
         if backends[name].state != "up":

@@ -247,7 +247,8 @@ def _requests(report: Report) -> Iterator[Element]:
 
 
 def _setup(report: Report) -> Element:
-    load, limits = report.load, report.limits
+    load = report.load
+    limits = report.limits
     facts = {"Scenario": report.scenario}
     if report.sessions:
         facts["Duration"] = duration(report.timeline.seconds)

@@ -26,7 +26,9 @@ from meshlb.testbed.judgement import Limits
 
 def check_commands(options: Mapping[str, Any]) -> None:
     """Raise `click.UsageError` unless `--fault` and `--repair` fit the scenario."""
-    scenario, fault, repair = options["scenario"], options["fault"], options["repair"]
+    scenario = options["scenario"]
+    fault = options["fault"]
+    repair = options["repair"]
     if repair and not fault:
         raise click.UsageError("--repair undoes a fault: give --fault too")
     if fault and scenario != "watch":
@@ -50,7 +52,8 @@ def plan_for(clients: Sequence[AdminClient], given: Mapping[str, Any]) -> DrillO
     Raises:
         click.ClickException: the options do not fit together, or a node does not answer.
     """
-    options, client = dict(given), clients[0]
+    options = dict(given)
+    client = clients[0]
     pool, urls, path, listener = map(options.pop, ("pool", "urls", "path", "listener"))
     if urls and listener:
         raise click.UsageError("--url and --listener both name the nodes: leave one out")

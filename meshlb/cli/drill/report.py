@@ -294,15 +294,14 @@ def _check(report: Report, promise: Promise, violations: Sequence[str]) -> Drill
             found = f"{some} lost a value ({violations[0]})" if violations else "none was lost"
             return DrillCheck(name="values", passed=not violations, limit="none lost", found=found)
         case Promise.BACKEND if violations:
-            limit, found = "no move without cause", f"{some} lost their backend ({violations[0]})"
+            limit = "no move without cause"
+            found = f"{some} lost their backend ({violations[0]})"
         case Promise.BACKEND:
             limit = "no move without cause"
             found = f"{report.moved:,} moved with cause" if report.moved else "all kept it"
         case Promise.SERVED:
-            limit, found = (
-                "all sessions",
-                f"{some} were not served again" if violations else "all were",
-            )
+            limit = "all sessions"
+            found = f"{some} were not served again" if violations else "all were"
         case Promise.RESPONSES:
             limit = f"at most {report.limits.max_errors:,}"
             found = (
@@ -370,7 +369,8 @@ def grouped(events: Sequence[DrillEvent]) -> list[tuple[DrillEvent, list[str]]]:
     groups: list[tuple[DrillEvent, list[str]]] = []
     latest: dict[tuple[str, str, str], list[str]] = {}
     for event in events:
-        seen_by, same = event.seen_by or "the drill", (event.kind, event.name, event.state)
+        seen_by = event.seen_by or "the drill"
+        same = (event.kind, event.name, event.state)
         if same not in latest or seen_by in latest[same]:
             latest[same] = []
             groups.append((event, latest[same]))

@@ -151,7 +151,8 @@ class Drill:
         return 0.0 if self._began_at is None else round(now - self._began_at, 1)
 
     def _final_report(self, group: SessionGroup) -> Report:
-        found, commands = group.final_report(self._seconds), self._fault.results
+        found = group.final_report(self._seconds)
+        commands = self._fault.results
         warnings = [*self._warnings, *found.warnings]
         if self._plan.fault and (unrecovered := self._unrecovered()):
             warnings.append(unrecovered)

@@ -102,7 +102,9 @@ class SessionGroup:
     """The sessions of one kind of traffic."""
 
     def __init__(self, plan: DrillOptions, nodes: DrillNodes) -> None:
-        self.plan, self.nodes, self.recorder = plan, nodes, nodes.recorder
+        self.plan = plan
+        self.nodes = nodes
+        self.recorder = nodes.recorder
         self._visit = visit_for(plan)
         self._has_pins = not plan.no_sticky and bool(plan.pools)
         self._key_place = OWN_KEY if plan.header else plan.cookie
@@ -113,7 +115,8 @@ class SessionGroup:
         self._records: dict[DrillSession, SessionRecord] = {}
         self._rooms: dict[str, DrilledRoom] = {}
         """The room for each name of a session; without `--room-size`, a room has one client."""
-        sources, name = cycle(plan.sources or [""]), ""
+        sources = cycle(plan.sources or [""])
+        name = ""
         for number in range(plan.sessions):
             joins = number % (plan.room_size or 1)
             session = DrillSession(plan.header, next(sources), name=name if joins else "")
@@ -342,7 +345,8 @@ class SessionGroup:
 
     async def _run_session(self, session: DrillSession) -> None:
         """Send the requests of one session through random nodes, until the drill ends."""
-        record, urls = self._records[session], list(self.plan.urls)
+        record = self._records[session]
+        urls = list(self.plan.urls)
         while True:
             await self._pace.turn()
             if self._is_done(session):
@@ -377,7 +381,8 @@ class SessionGroup:
         """
         self._requests += 1
         record, failure = self._records[session], None
-        former_key, former_pin = self._key_at(session, self._key_place), record.pin
+        former_key = self._key_at(session, self._key_place)
+        former_pin = record.pin
         self._in_flight[record] = sent_at = trio.current_time()
         try:
             async with self._visit(url, session) as answer:
@@ -426,7 +431,8 @@ class SessionGroup:
 
         The first client of a room keeps its connection, which the nodes must end if the room moves.
         """
-        room, backend = self._rooms[session.name], answer.backend or pinned
+        room = self._rooms[session.name]
+        backend = answer.backend or pinned
         is_confirmed = room.seen(session, backend, sent_at, trio.current_time())
         await answer.stay(seconds)
         is_first_in_room = self.plan.room_size and session is room.first
@@ -449,7 +455,8 @@ class SessionGroup:
 
     def _served(self, record: SessionRecord, *, idle_s: float) -> float:
         """Record that a session's request has got a good response; return the time."""
-        sent_at, now = self._in_flight.pop(record), trio.current_time()
+        sent_at = self._in_flight.pop(record)
+        now = trio.current_time()
         self._serving_since = min(self._serving_since, now)
         self.recorder.served(sent_at, now)
         self.recorder.waited(*record.waited(sent_at, now, idle_s=idle_s))

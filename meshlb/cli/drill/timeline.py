@@ -337,7 +337,8 @@ class TimelineRecorder:
 
     def timeline(self, now: float) -> Timeline:
         """Return all that was recorded until `now`."""
-        seconds, has_fault = self.since_start(now), self._fault_from_s < math.inf
+        seconds = self.since_start(now)
+        has_fault = self._fault_from_s < math.inf
         changes = sorted(self._changes.items())
         return Timeline(
             seconds=seconds,

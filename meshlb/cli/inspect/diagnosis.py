@@ -149,7 +149,8 @@ def reported(answers: NodeAnswers) -> Iterator[Finding]:
 
 def by_rules(settings: Settings, answers: NodeAnswers) -> Iterator[Finding]:
     """Apply the monitoring rules to this machine; skip findings that the node has reported."""
-    facts, today = register.read_facts(settings, register.files_of(settings)), utc_now()
+    facts = register.read_facts(settings, register.files_of(settings))
+    today = utc_now()
     evidence = Evidence(
         decode(StatusView, {}),
         answers.members,

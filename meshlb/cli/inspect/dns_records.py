@@ -32,8 +32,10 @@ class RecordCheck:
     """Checks the records of sites, and collects `notes` on what it cannot know."""
 
     def __init__(self, settings: Settings, answers: NodeAnswers, notes: list[str]) -> None:
-        self._settings, self._notes = settings, notes
-        self._members, self._floating = answers.members, answers.status.addresses
+        self._settings = settings
+        self._notes = notes
+        self._members = answers.members
+        self._floating = answers.status.addresses
         live_last = sorted(answers.members, key=lambda each: (_serves(each), each.is_self))
         self._owners = {host: each for each in live_last for host in _hosts_of(each)}
         self._known = {*self._owners, *self._floating}
@@ -43,7 +45,8 @@ class RecordCheck:
         if not self._members:
             yield problem("the DNS records were not checked", "run this on a node that answers")
             return
-        recorded, unexplained = set[str](), set[str]()
+        recorded = set[str]()
+        unexplained = set[str]()
         self._notes += names_without_dns(site.host for site in sites)
         for site in sites:
             hosts = [each.host for each in places_of(site)]

@@ -146,7 +146,8 @@ def _findings(
     from meshlb.cli.inspect.diagnosis import NodeAnswers, described, findings, problem
     from meshlb.cli.inspect.dns_records import RecordCheck
 
-    answers, found = NodeAnswers(), []
+    answers = NodeAnswers()
+    found = []
     try:
         status = ask_status(client)
         members = _listed(client, "members", MemberView, details="true")
@@ -247,7 +248,8 @@ def _redacted_settings(config: Path) -> tuple[Any, set[str]]:
 
 
 def _machine() -> str:
-    load, memory = _read("/proc/loadavg").strip(), _read("/proc/meminfo")
+    load = _read("/proc/loadavg").strip()
+    memory = _read("/proc/meminfo")
     return f"meshlb {__version__}\n{platform.platform()}\nload {load}\n{memory}"
 
 

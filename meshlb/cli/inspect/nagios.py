@@ -45,7 +45,8 @@ class PluginCommand(click.Command):
 def check(client: AdminClient) -> int:
     """Print the cluster's verdict, and return its exit code."""
     status = ask_status(client)
-    found, muted = health.findings(client, status), health.muted(status)
+    found = health.findings(client, status)
+    muted = health.muted(status)
     errors = sum(each.stands_for for each in found if each.severity == ERROR)
     figures = (
         f"errors={errors};;0;0",

@@ -106,7 +106,8 @@ def _service_rows(answer: views.StatusView) -> dict[str, str | None]:
 
 
 def _configuration(config: views.ConfigView) -> str:
-    text, pushed = f"in force since {plain_text.moment(config.loaded_at)}", config.pushed
+    text = f"in force since {plain_text.moment(config.loaded_at)}"
+    pushed = config.pushed
     if pushed is None:
         return text
     return f"{text}; push {pushed.number} was by {pushed.by}, {plain_text.moment(pushed.at)}"
@@ -162,13 +163,15 @@ def _certificates(certificates: Iterable[views.CertificateView]) -> dict[str, st
     """Describe the certificates that the cluster orders automatically."""
     rows = {}
     for each in certificates:
-        ends, again = each.ends, plain_text.moment(each.next_order)
+        ends = each.ends
+        again = plain_text.moment(each.next_order)
         line = (
             f"valid until {plain_text.moment(ends)}"
             if ends
             else "none yet, clients see a self-signed or an earlier one"
         )
-        names, more = each.names[:NAMES_SHOWN], len(each.names) - NAMES_SHOWN
+        names = each.names[:NAMES_SHOWN]
+        more = len(each.names) - NAMES_SHOWN
         if each.ordered_by:
             line += f"; {each.ordered_by} is ordering one now"
         elif each.reason:

@@ -218,7 +218,8 @@ def _stickiness(sessions: SessionsView | None) -> list[Text]:
     """Return a line on the sessions of a sticky pool, if it has been used lately."""
     if sessions is None:
         return []
-    moved, total = sessions.moved, sessions.known + sessions.new + sessions.keyless
+    moved = sessions.moved
+    total = sessions.known + sessions.new + sessions.keyless
     line = f"sessions moved: {sum(moved.values()):,}"
     if moved:
         line += f" ({', '.join(f'{why}: {count:,}' for why, count in moved.items())})"
@@ -233,7 +234,8 @@ def whose_figures(nodes: CountedNodesView | None) -> list[Text]:
     if nodes is None:
         text = "figures are of all live nodes, states as this node sees them; it is too old to say"
         return [Text(f"{text} which nodes are missing, or which connections are tunnels", "dim")]
-    counted, lines = nodes.counted, []
+    counted = nodes.counted
+    lines = []
     if len(counted) > 1 or nodes.missing:
         whose = f"all {len(counted)} nodes" if not nodes.missing else ", ".join(counted)
         lines.append(Text(f"figures are of {whose}, states as {nodes.this} sees them", "dim"))
@@ -248,7 +250,8 @@ def pool_table(pool: PoolView, nodes: CountedNodesView | None = None) -> TextTab
     """Return a table with a row for each backend; a figure that lacks some nodes has a `+`."""
     more = "+" if nodes and nodes.missing else ""
     more_tunnels = "+" if nodes and nodes.older else more
-    found, title = pool.discovery, pool.name
+    found = pool.discovery
+    title = pool.name
     if found is not None:
         title += f", from {found.source}" + (f" ({found.reason})" if found.reason else "")
     names = ("backend", "state", "~address", "?#weight", "#connections", "?#tunnels", "#pins")
@@ -346,7 +349,8 @@ def routes(listed: Sequence[RouteView]) -> None:
         elif route.route or route.status != NOT_FOUND:
             end = f"{route.status}, refused"
         else:
-            by, end = "no route", str(route.status)
+            by = "no route"
+            end = str(route.status)
         if route.protocol != "http":  # Nodes up to 0.3.2 explain only HTTP.
             by = f"server name {route.route}" if route.route else route.protocol.upper()
             line(f"listener {route.listener}, {by} → {end}")

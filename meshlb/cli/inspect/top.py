@@ -113,7 +113,8 @@ class Picture:
 
     def __init__(self, client: AdminClient, *, height: int | None) -> None:
         """Ask the node for as much as `height` lines can show; None: for everything."""
-        self.failure, self._height = "", height
+        self.failure = ""
+        self._height = height
         self._status = ask_status(client)
         self._findings = health.findings(client, self._status)
         self._members = ask_member_details(client)
@@ -132,7 +133,8 @@ class Picture:
         below = [Text(), *map(health.event_line, self._events)] if self._events else []
         room = None if self._height is None else self._height - len(above) - len(below)
         if room is not None and room < 2 + EVENTS_SHOWN:
-            room, below = room + len(below), []
+            room = room + len(below)
+            below = []
         for line in (*above, *self._backends(width, room), *below):
             if self._height is not None:
                 line.truncate(width, overflow="ellipsis")

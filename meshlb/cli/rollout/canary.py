@@ -46,8 +46,12 @@ class CanaryRelease:
         narrator: Narrator,
         percents: Sequence[int],
     ) -> None:
-        self._cluster, self._pool, self._watch = cluster, pool, watch
-        self._journal, self._progress, self._narrator = journal, journal.progress, narrator
+        self._cluster = cluster
+        self._pool = pool
+        self._watch = watch
+        self._journal = journal
+        self._progress = journal.progress
+        self._narrator = narrator
         self._steps = {f"{pool} at {percent} %": percent for percent in percents}
         self._split, pools = split_of(cluster, pool)
         self._weights = {name: each.weight for name, each in pools.items()}
@@ -72,7 +76,9 @@ class CanaryRelease:
 
     def run(self) -> str:
         """Raise the canary to its last step, and return a summary for the user."""
-        progress, step, move = self._progress, self._pool, True
+        progress = self._progress
+        step = self._pool
+        move = True
         try:
             steps = self.plan()
             serving = self._in_service() if steps else []
@@ -111,7 +117,8 @@ class CanaryRelease:
         return pools
 
     def _raise_to(self, step: str, healthy: Sequence[str]) -> str:
-        percent, others = self._steps[step], self._progress.weights
+        percent = self._steps[step]
+        others = self._progress.weights
         meter, total = Meter(self._cluster, [self._pool, *others]), sum(others.values())
         rest = {name: -(-(100 - percent) * weight // total) for name, weight in others.items()}
         self._set({**rest, self._pool: percent}, move=False)

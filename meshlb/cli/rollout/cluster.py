@@ -26,8 +26,10 @@ class RolloutCluster:
     def __init__(
         self, clients: Sequence[AdminClient], narrator: Narrator, *, ignored: Sequence[str]
     ) -> None:
-        self.client, self._clients = clients[0], clients
-        self._narrator, self._ignored = narrator, set(ignored)
+        self.client = clients[0]
+        self._clients = clients
+        self._narrator = narrator
+        self._ignored = set(ignored)
         self._retry_for_s = 0.0  # A wrong address fails at once.
 
     def send(self, method: str, path: str, **more: Any) -> Any:
@@ -42,7 +44,8 @@ class RolloutCluster:
                         raise
                     failure = refusal
                 else:
-                    self.client, self._retry_for_s = client, ABSENCE_S_MAX
+                    self.client = client
+                    self._retry_for_s = ABSENCE_S_MAX
                     return answer
             if time.monotonic() >= deadline:
                 self._retry_for_s = 0.0
@@ -70,7 +73,8 @@ class RolloutCluster:
 
     def faults(self, pool: str, backend: str) -> tuple[dict[str, str], str]:
         """Have all nodes probe a backend; return its faults by node, and the missing nodes."""
-        path, ignored = f"{backend_path(pool, backend)}/probe", ",".join(self._ignored)
+        path = f"{backend_path(pool, backend)}/probe"
+        ignored = ",".join(self._ignored)
         answer = self.send("POST", path, ignore=ignored, timeout_s=PROBE_TIMEOUT_S)
         # A backend that has been down stays so until `rise` regular probes have passed.
         states = self.remainder(pool, backend).nodes

@@ -153,7 +153,8 @@ def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **
     except RolloutStopError as stop:
         report.outcome, report.reason = stop.outcome, str(stop)
     except NodeRefusedError as refusal:
-        report.outcome, report.reason = "stopped", refusal.message
+        report.outcome = "stopped"
+        report.reason = refusal.message
     except KeyboardInterrupt:
         report.outcome = "interrupted"
     for client in clients:

@@ -32,7 +32,8 @@ def conduct(clients: Sequence[AdminClient], narrator: Narrator, options: Mapping
         raise RolloutStopError("unknown", f"{missing}; --ignore NODE does without it")
     journal = Journal(cluster, pools, narrator)
     asked = ascii([options["deploy"], *options["backends"], *options["steps"]])
-    plan, earlier = f"{zlib.crc32(asked.encode()):x}", journal.progress
+    plan = f"{zlib.crc32(asked.encode()):x}"
+    earlier = journal.progress
     if earlier.plan == plan and not options["restart"]:
         what = "rollback" if earlier.failure else "rollout"
         narrator.say(f"continuing an interrupted {what}; --restart would begin again")
@@ -62,7 +63,8 @@ def _form(
     narrator: Narrator,
     options: Mapping[str, Any],
 ) -> CanaryRelease | RollingDeployment:
-    errors_max, timeout_s = options["max_errors"] / 100, options["timeout"]
+    errors_max = options["max_errors"] / 100
+    timeout_s = options["timeout"]
     limits = Thresholds(
         options["min_requests"], errors_max, options["max_slowdown"], options["max_refusals"] / 100
     )

@@ -53,8 +53,11 @@ class Journal:
         Raises:
             RolloutStopError: another rollout of one of them is running.
         """
-        self._cluster, self._narrator, self._pool = cluster, narrator, pools[0]
-        self._owner, self._lock = secrets.token_hex(8), threading.Lock()
+        self._cluster = cluster
+        self._narrator = narrator
+        self._pool = pools[0]
+        self._owner = secrets.token_hex(8)
+        self._lock = threading.Lock()
         records = {pool: self._abandoned(pool) for pool in sorted(pools)}
         self._revisions = {pool: record["revision"] for pool, record in records.items()}
         self._all = {pool: progress_in(record) for pool, record in records.items()}

@@ -53,10 +53,8 @@ def scaled(parts: Mapping[str, float]) -> dict[str, int]:
 def _fill(targets: Mapping[str, TargetBackend], count: int) -> dict[str, float]:
     """Divide `count` sessions so that the emptiest backends end up level."""
     while targets and count > 0:
-        pins, weight = (
-            sum(each.pins for each in targets.values()),
-            sum(each.weight for each in targets.values()),
-        )
+        pins = sum(each.pins for each in targets.values())
+        weight = sum(each.weight for each in targets.values())
         parts = {
             name: (count + pins) * each.weight / weight - each.pins
             for name, each in targets.items()

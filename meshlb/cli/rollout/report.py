@@ -80,7 +80,8 @@ class Narrator:
     """Prints what happens, and adds it to `report`."""
 
     def __init__(self, report: RolloutReport, *, to_stderr: bool) -> None:
-        self.report, self._to_stderr = report, to_stderr
+        self.report = report
+        self._to_stderr = to_stderr
         self._printed_at = time.monotonic()
 
     def say(self, text: str) -> None:
@@ -118,7 +119,8 @@ def page(report: RolloutReport) -> str:
         for each in report.steps
     ]
     events = [(each["at"][11:19], each["text"]) for each in report.events]
-    verdict, began = report.outcome.capitalize(), report.started_at[:19].replace("T", " ")
+    verdict = report.outcome.capitalize()
+    began = report.started_at[:19].replace("T", " ")
     return document(
         section("Steps", table_of(("Result", "Step", "Found"), steps, rows_max=len(steps))),
         section("Events", table_of(("UTC", "Event"), events, rows_max=len(events))),

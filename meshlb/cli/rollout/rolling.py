@@ -44,9 +44,14 @@ class RollingDeployment:
         narrator: Narrator,
         named: Sequence[str],
     ) -> None:
-        self._steering, self._scripts, self._watch = steering, scripts, watch
-        self._journal, self._progress, self._narrator = journal, journal.progress, narrator
-        self._pool, self._named = steering.pool, named
+        self._steering = steering
+        self._scripts = scripts
+        self._watch = watch
+        self._journal = journal
+        self._progress = journal.progress
+        self._narrator = narrator
+        self._pool = steering.pool
+        self._named = named
         self._trial_share = self._trial_at = 0.0
         # A backend that an earlier rollout has left in maintenance may have a bad release.
         backends = steering.backends()
@@ -93,7 +98,9 @@ class RollingDeployment:
 
     def _pending(self) -> list[str]:
         """Return the backends left to deploy: those that serve no clients first, spares last."""
-        steering, backends, ranks = self._steering, self._steering.backends(), {}
+        steering = self._steering
+        backends = self._steering.backends()
+        ranks = {}
         for name in self._named or backends:
             if name in self._progress.done or name not in backends:
                 continue
@@ -113,7 +120,8 @@ class RollingDeployment:
                 self._narrator.say(f"{name}: back in service")
 
     def _deploy(self, name: str, later: Sequence[str]) -> None:
-        progress, spares = self._progress, self._steering.spares
+        progress = self._progress
+        spares = self._steering.spares
         lender = next((other for other in later if other not in spares), "")
         try:
             handicap = self._install("deploy", name, done=progress.done)
@@ -125,7 +133,8 @@ class RollingDeployment:
             self._narrator.step(name, error.outcome, str(error))
             if isinstance(error, ScarceTrafficError):
                 self._stop_if_in_use(name, later, error)
-            progress.failure, progress.is_installed = [error.outcome, f"{name}: {error}"], False
+            progress.failure = [error.outcome, f"{name}: {error}"]
+            progress.is_installed = False
         else:
             self._narrator.step(name, "passed" if result == "good" else "unjudged", found)
             if result != "good":
@@ -134,29 +143,36 @@ class RollingDeployment:
                     f" the release has passed at {progress.done[0]}"
                 )
             progress.done.append(name)
-            progress.current, progress.is_installed = "", False
+            progress.current = ""
+            progress.is_installed = False
         self._journal.save()
 
     def _stop_if_in_use(self, name: str, later: Sequence[str], error: ScarceTrafficError) -> None:
         """Stop without a rollback if the backends with the new release already have sessions."""
-        progress, backends = self._progress, self._steering.backends()
+        progress = self._progress
+        backends = self._steering.backends()
         released = [each for each in (*progress.done, name) if each in backends]
         if any(backends[each].pins or backends[each].cluster.tunnels for each in released):
-            progress.plan, progress.current, progress.is_installed = "", "", False
+            progress.plan = ""
+            progress.current = ""
+            progress.is_installed = False
             left = f"the release has users, so it stays in service on {', '.join(released)}"
             rest = f"; to go on unjudged, use --min-requests 0 {' '.join(later)}" if later else ""
             raise RolloutStopError(error.outcome, f"{name}: {error}; {left}{rest}")
 
     def _install(self, role: str, name: str, *, done: Sequence[str]) -> float:
         """Empty a backend and run the `role` command; return its earlier relative slowness."""
-        progress, steering, handicap = self._progress, self._steering, 1.0
+        progress = self._progress
+        steering = self._steering
+        handicap = 1.0
         moved = self._narrator.report.moved
         if not (progress.current == name and progress.is_installed):
             meter = Meter(steering.cluster, [self._pool])
             steering.empty(name, done=done, is_urgent=role == "rollback")
             counts = meter.read()
             handicap = handicap_of(counts.pop((self._pool, name), Tally()), summed(counts.values()))
-            progress.current, progress.is_installed = name, False
+            progress.current = name
+            progress.is_installed = False
             self._journal.save()
             self._scripts.run(role, self._pool, steering.own(name))
             progress.is_installed = True
@@ -179,7 +195,8 @@ class RollingDeployment:
         self._trial_share = self._trial_at = 0.0
 
         def tend(lacks_traffic: bool) -> bool:
-            warmth, backends = steering.own(name).warmth, steering.backends()
+            warmth = steering.own(name).warmth
+            backends = steering.backends()
             for each in [name, *passed]:
                 if each in backends and is_failing(backends[each]):
                     reason = f"its health checks fail: {backends[each].reason}"
@@ -243,12 +260,14 @@ class RollingDeployment:
                 return f"the rollback failed too: {error}; {self._take_out()}"
             self._narrator.step(name, "rolled back", "it is healthy and in service")
             progress.done = [other for other in progress.done if other != name]
-            progress.current, progress.is_installed = "", False
+            progress.current = ""
+            progress.is_installed = False
             self._journal.save()
         return "the release was rolled back"
 
     def _take_out(self) -> str:
-        name, steering = self._progress.current, self._steering
+        name = self._progress.current
+        steering = self._steering
         if not steering.targets(name) or not steering.can_spare(name):
             steering.set_state(name, "up")
             return f"{name} stays in service, as no other backend serves"

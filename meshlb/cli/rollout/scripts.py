@@ -24,11 +24,14 @@ class Scripts:
         self, commands: dict[str, str], journal: Journal, narrator: Narrator, *, timeout_s: float
     ) -> None:
         self.commands = commands
-        self._journal, self._narrator, self._timeout_s = journal, narrator, timeout_s
+        self._journal = journal
+        self._narrator = narrator
+        self._timeout_s = timeout_s
 
     def await_earlier(self) -> None:
         """Wait for the command that an interrupted rollout has left running on this machine."""
-        name, deadline = self._journal.progress.script, time.monotonic() + self._timeout_s
+        name = self._journal.progress.script
+        deadline = time.monotonic() + self._timeout_s
         if is_running(name) is None:
             self._narrator.warn("a command of the earlier rollout may still run on its machine")
         while is_running(name):
@@ -41,7 +44,8 @@ class Scripts:
 
     def run(self, role: str, pool: str, backend: BackendView) -> None:
         """Run a command for a backend; raise `BadReleaseError` if it fails."""
-        name, address = backend.name, backend.address
+        name = backend.name
+        address = backend.address
         host, _, port = ("" if address.startswith("unix:") else address).rpartition(":")
         variables = {
             "MESHLB_POOL": pool,

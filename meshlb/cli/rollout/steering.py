@@ -39,8 +39,13 @@ class PoolSteering:
         move_s: float,
         finish_s: float,
     ) -> None:
-        self.cluster, self.pool, self._journal, self._narrator = cluster, pool, journal, narrator
-        self._drain_s, self._move_s, self._finish_s = drain_s, move_s, finish_s
+        self.cluster = cluster
+        self.pool = pool
+        self._journal = journal
+        self._narrator = narrator
+        self._drain_s = drain_s
+        self._move_s = move_s
+        self._finish_s = finish_s
         self._deadlines: dict[str, float] = {}
         self.spares = {name for name, each in self.backends().items() if is_spare(each)}
 
@@ -50,7 +55,8 @@ class PoolSteering:
 
     def is_held(self, backend: BackendView) -> bool:
         """Return whether a rollout's override keeps `backend` out of service."""
-        override, ours = backend.order, self._journal.progress.held.get(backend.name, [])
+        override = backend.order
+        ours = self._journal.progress.held.get(backend.name, [])
         return bool(
             override and override.state != "up" and (override.at in ours or override.state in ours)
         )
@@ -68,7 +74,8 @@ class PoolSteering:
 
     def set_state(self, name: str, state: str) -> None:
         """Override a backend's state; journal it before and after, to recognise it as ours."""
-        backend, held = self.own(name), self._journal.progress.held
+        backend = self.own(name)
+        held = self._journal.progress.held
         if override_state(backend) != state:
             held[name] = [*held.get(name, ()), state]
             self._journal.save()

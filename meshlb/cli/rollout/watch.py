@@ -60,9 +60,11 @@ class Meter:
     """
 
     def __init__(self, cluster: RolloutCluster, pools: Sequence[str]) -> None:
-        self._cluster, self._pools = cluster, pools
+        self._cluster = cluster
+        self._pools = pools
         self._last: dict[tuple[str, str], dict[str, Tally]] = {}
-        self.missing, self.used = "", set[BackendKey]()
+        self.missing = ""
+        self.used = set[BackendKey]()
         self.read()
         self.earlier = defaultdict[BackendKey, Tally](Tally)
         for (pool, _), counts in self._last.items():
@@ -71,7 +73,8 @@ class Meter:
 
     def read(self) -> defaultdict[BackendKey, Tally]:
         """Return what has been counted since the previous reading."""
-        grown, self.missing = defaultdict[BackendKey, Tally](Tally), ""
+        grown = defaultdict[BackendKey, Tally](Tally)
+        self.missing = ""
         for pool in self._pools:
             nodes, missing = self._cluster.results(pool)
             self.missing = self.missing or missing
@@ -96,12 +99,16 @@ class MoveExcuse:
     """
 
     def __init__(self) -> None:
-        self.is_due, self.until, self.later = False, -math.inf, list[Tally]()
+        self.is_due = False
+        self.until = -math.inf
+        self.later = list[Tally]()
 
     def add(self, period: Tally, now: float) -> None:
         """Note the counts of the period that ends `now`."""
         if self.is_due and (period.doubtful or period.denied):
-            self.is_due, self.until, self.later = False, now + EXCUSED_S, []
+            self.is_due = False
+            self.until = now + EXCUSED_S
+            self.later = []
         if now >= self.until:
             self.later.append(period)
 
@@ -122,17 +129,22 @@ class ReleaseWatch:
         observe_s: float,
         timeout_s: float,
     ) -> None:
-        self._cluster, self._narrator, self.limits = cluster, narrator, limits
-        self.observe_s, self.timeout_s = observe_s, timeout_s
+        self._cluster = cluster
+        self._narrator = narrator
+        self.limits = limits
+        self.observe_s = observe_s
+        self.timeout_s = timeout_s
         self._baseline: list[Tally] = []
         self._at_release: dict[BackendKey, Tally] = {}
-        self._past, self._was_failing = Tally(), False
+        self._past = Tally()
+        self._was_failing = False
         self.begin_step(has_moved=False)
 
     def begin_step(self, *, has_moved: bool) -> None:
         """Forget earlier moves; `has_moved` says that the old release has just got sessions."""
         self._at_new, self._at_old = MoveExcuse(), MoveExcuse()
-        self._at_old.is_due, self._has_moved_to_new = has_moved, False
+        self._at_old.is_due = has_moved
+        self._has_moved_to_new = False
 
     def note_move(self) -> None:
         """Note that sessions have just moved to the release that is being judged."""
@@ -142,12 +154,14 @@ class ReleaseWatch:
         """Measure `pools` before the rollout, as the new release may also break the old one."""
         if not self.limits.requests_min:
             return
-        meter, lately = Meter(self._cluster, pools), Tally()
+        meter = Meter(self._cluster, pools)
+        lately = Tally()
         deadline = time.monotonic() + min(self.observe_s, PAST_S_MAX)
         while lately.clients < self.limits.requests_min and time.monotonic() < deadline:
             time.sleep(POLL_S)
             lately = summed((lately, *meter.read().values()))
-        ever, limits = summed(meter.earlier.values()), self.limits.for_past()
+        ever = summed(meter.earlier.values())
+        limits = self.limits.for_past()
         self._was_failing = compare([lately], [ever], limits).result != "good" or any(
             each.failing for pool in pools for each in self._cluster.backends(pool).values()
         )
@@ -200,14 +214,18 @@ class ReleaseWatch:
             excuse: returns whether the step may end with too little traffic, given the number of
                 clients served and whether its time is over.
         """
-        began_at, ours, theirs = time.monotonic(), list[Tally](), list[Tally]()
+        began_at = time.monotonic()
+        ours = list[Tally]()
+        theirs = list[Tally]()
         self._at_release |= {place: meter.earlier[place] for place in new}
         since = {place: self._since_release(place, meter.earlier[place]) for place in passed}
-        deadline, shown_at = began_at + self.observe_s + self.timeout_s, math.inf
+        deadline = began_at + self.observe_s + self.timeout_s
+        shown_at = math.inf
         earlier = self._baseline or [summed(meter.earlier[place] for place in old)]
         while True:
             time.sleep(min(PAUSE_S_MAX, POLL_S + (time.monotonic() - began_at) / 100))
-            grown, now = meter.read(), time.monotonic()
+            grown = meter.read()
+            now = time.monotonic()
             ours.append(summed(grown[place] for place in new))
             theirs.append(summed(grown[place] for place in old))
             self._at_new.add(ours[-1], now)
@@ -255,7 +273,8 @@ class ReleaseWatch:
         self, ours: Sequence[Tally], handicap: float, *, is_over: bool
     ) -> Comparison:
         """Do as `_compare`, but excuse the 4xx statuses of a move if later clients fare well."""
-        strict, later = self._compare(ours, handicap), self._at_new.later
+        strict = self._compare(ours, handicap)
+        later = self._at_new.later
         if strict.result in ("good", "scarce") or self._at_new.until == -math.inf:
             return strict
         excused = self._compare([each._replace(doubtful=0, denied=0) for each in ours], handicap)
@@ -267,7 +286,8 @@ class ReleaseWatch:
 
     def _compare(self, ours: Sequence[Tally], handicap: float) -> Comparison:
         """Compare the release with the old one and, if that finds no fault, with the past."""
-        limits, total = self.limits, summed(ours)
+        limits = self.limits
+        total = summed(ours)
         beside = compare(ours, self._baseline, limits, handicap=handicap)
         has_only_handshakes = total.timed < total.websockets + BATCH_MIN
         if (
@@ -319,7 +339,8 @@ class ReleaseWatch:
             since[place] = summed((before, grown[place]))
             if (late := compare([since[place]], [summed(old)], self.limits)).result == "broken":
                 raise BadReleaseError("failed", late.found, backend=place[1])
-            ours, theirs = _websockets_of(since[place]), _websockets_of(summed(old))
+            ours = _websockets_of(since[place])
+            theirs = _websockets_of(summed(old))
             if (late := compare([ours], [theirs], self.limits)).is_worse:
                 raise BadReleaseError("failed", late.found, backend=place[1])
 

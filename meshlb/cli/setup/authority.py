@@ -29,7 +29,8 @@ def authority_files(folder: Path) -> dict[str, tuple[int, bytes]]:
         public = b"".join(each.parsed.public_bytes(Encoding.PEM) for each in found)
     except FileNotFoundError:
         made = new_authority()
-        issuer, public = made.chain + made.key, made.chain
+        issuer = made.chain + made.key
+        public = made.chain
     except OSError as error:
         raise NodeRefusedError(f"{path}: {error.strerror or error}; nothing was written") from None
     except ValueError as error:

@@ -123,7 +123,8 @@ def _print_notes(converted: "Conversion") -> None:
         for default, instead in converted.defaults.items():
             echo(f"{default}: {instead}", err=True)
     if converted.fronted:
-        names, more_names = ", ".join(converted.fronted[:SHOWN_MAX]), converted.fronted[SHOWN_MAX:]
+        names = ", ".join(converted.fronted[:SHOWN_MAX])
+        more_names = converted.fronted[SHOWN_MAX:]
         print_error(
             f"is there a proxy in front of {names}{' and others' * bool(more_names)}? Add it to"
             " `trusted_proxies`: otherwise applications see it as the client, and see the scheme"

@@ -191,7 +191,8 @@ def init(
     _check_option("backend", ("pool", "app", "backend", 0, "address"), *backends)
     _check_option("floating", ("cluster", "addresses", 0), *floating)
     check_unused(floating, take_addresses=take_addresses)
-    local_ip, tls_line = _local_ip(address), TLS if tls else ""
+    local_ip = _local_ip(address)
+    tls_line = TLS if tls else ""
     wildcard = "[::]" if ":" in local_ip else "0.0.0.0"
     text = (
         LINK
@@ -611,7 +612,8 @@ def _token(config: Path, settings: "Settings") -> str:
     from meshlb.config.credential_files import known_revoked
     from meshlb.model import Address
 
-    cluster, admin = settings.cluster, settings.admin.bind
+    cluster = settings.cluster
+    admin = settings.admin.bind
     if cluster is None:
         raise NodeRefusedError(f"{config} has no [cluster] that another node could join")
     if not isinstance(admin, Address) or admin.host.startswith("127.") or admin.host == "::1":

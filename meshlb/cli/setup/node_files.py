@@ -196,7 +196,8 @@ def _lacking(
 
 def _share(folder: Path, path: Path, wanted: int) -> SharedFiles:
     """Give the node access to `path`, and to the folders on the way to it."""
-    shared, top = {}, folder.stat()
+    shared = {}
+    top = folder.stat()
     with suppress(OSError):
         for reached, descriptor in _way_to(path, folder):
             about = os.fstat(descriptor)
@@ -224,6 +225,7 @@ def _way_to(path: Path, folder: Path) -> Iterator[tuple[Path, int]]:
         stack.callback(os.close, descriptor := os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
         reached = folder
         for part in path.relative_to(folder).parts:
-            flags, reached = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, reached / part
+            flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+            reached = reached / part
             stack.callback(os.close, descriptor := os.open(part, flags, dir_fd=descriptor))
             yield reached, descriptor

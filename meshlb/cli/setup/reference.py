@@ -53,7 +53,9 @@ def options(name: str | None, schema: bool) -> None:
 def _chapters_of(name: str, text: str) -> list[str]:
     """Return the chapters of a table with its options, or of each option that is called `name`."""
     table, _, option = name.rpartition(".")
-    found, current, is_in = list[str](), "", False
+    found = list[str]()
+    current = ""
+    is_in = False
     for chapter in _CHAPTERS.split(text)[1:]:
         title = _TITLE.match(chapter)
         assert title is not None

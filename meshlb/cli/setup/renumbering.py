@@ -31,7 +31,8 @@ from meshlb.text.saved_files import text_of
 
 def renumber(folder: Path, pairs: Sequence[str]) -> None:
     """Put the new addresses into the node's files, and restart it if one of them is its own."""
-    changes, config = parse_pairs(pairs), folder / CONFIG
+    changes = parse_pairs(pairs)
+    config = folder / CONFIG
     if not os.path.exists(config):
         raise CommandUsageError(f"{config}: there is no such file; {next_step(folder)}")
     ConfigFile(config).recover()
@@ -46,7 +47,8 @@ def renumber(folder: Path, pairs: Sequence[str]) -> None:
         echo(f"meshlb: warning: {config} still names {', '.join(left)}; edit and push it", err=True)
     if after.node.data_dir is None:  # It forgets the voters, and then counts the seeds.
         echo("meshlb: warning: list only present nodes in `join`, or set `cluster.size`", err=True)
-    name, host = after.node.name, _address_of(after).host
+    name = after.node.name
+    host = _address_of(after).host
     if not {*changes.values()} & {*map(ip_address, _hosts(after))}:
         # Renumbered members may not know this node's address, so it has to reload and find them.
         # Only a witness reloads unasked, as another node's file may hold edits for a later push.
@@ -86,7 +88,8 @@ def parse_pairs(pairs: Sequence[str]) -> Renumbering:
 def _new_files(
     settings: Settings, config: Path, changes: Renumbering
 ) -> dict[str, tuple[int, bytes]]:
-    own, environment = settings.node.own_file or config, config.with_name(ENVIRONMENT)
+    own = settings.node.own_file or config
+    environment = config.with_name(ENVIRONMENT)
     if not own.resolve().is_relative_to(config.parent.resolve()):  # The node's user chooses it.
         raise NodeRefusedError(f"{own} is not in {config.parent}; edit it, and restart the node")
     here = _address_of(settings)
@@ -100,7 +103,8 @@ def _new_files(
 
 def _check_addresses(before: Settings, after: Settings, changes: Renumbering) -> None:
     """Refuse files with which the node could not start, or not be reached."""
-    old, new = _address_of(before), _address_of(after)
+    old = _address_of(before)
+    new = _address_of(after)
     if after.floats(new):
         raise NodeRefusedError(
             f"{new.host} is a floating address, which moves. Nothing was written"

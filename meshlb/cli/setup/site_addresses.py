@@ -50,7 +50,8 @@ def describe_conflicts(floating: Sequence[IpInterface]) -> str:
 
 
 def _why_unusable(given: str, interfaces: Interfaces) -> str:
-    address, there = ip_interface(given), interfaces.addresses()
+    address = ip_interface(given)
+    there = interfaces.addresses()
     for own in (each.address for each in there):
         if address.ip == own.ip:
             return "this machine already has it"

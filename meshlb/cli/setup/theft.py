@@ -95,7 +95,8 @@ def replace_stolen(
     """Replace the credentials of the node with the file `config`; `given` is the code, if any."""
     code = TheftCode(os.urandom(CLUSTER_SECRET_BYTES)) if given is None else TheftCode.parse(given)
     settings, cluster, file = _read(config)
-    theft, is_running = Theft(key_id_of(code.secret)), _is_bound(cluster.bind)
+    theft = Theft(key_id_of(code.secret))
+    is_running = _is_bound(cluster.bind)
 
     def reload(note: Theft = theft, *, force: bool = False) -> Any:
         if not is_running:

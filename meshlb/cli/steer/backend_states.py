@@ -247,9 +247,11 @@ def _set_state(
     if are_all and not is_node:
         if backends:
             raise CommandUsageError("give either a BACKEND or --all, not both")
-        path, timeout_s = f"/v1/pools/{in_path(the_pool(client, pool))}/state", POOL_STATE_S_MAX
+        path = f"/v1/pools/{in_path(the_pool(client, pool))}/state"
+        timeout_s = POOL_STATE_S_MAX
     elif is_node and not (backends or are_all) and pool is None:
-        path, timeout_s = "/v1/state", NODE_STATE_S_MAX
+        path = "/v1/state"
+        timeout_s = NODE_STATE_S_MAX
     elif backends and not is_node:
         places = the_backends(client, pool, backends)
         answers = _set_each(client, state, places, is_quiet=as_json)

@@ -69,7 +69,8 @@ def wait_for_empty(
     pause_s_max: float = POLL_S_MAX,
 ) -> Sequence[RemainderView]:
     """Poll `look` until all backends are empty twice in a row, or time is up; return its result."""
-    deadline, was_empty = _deadline(timeout_s), False
+    deadline = _deadline(timeout_s)
+    was_empty = False
     while True:
         lefts = look()
         is_empty = all(left.empty for left in lefts)
@@ -89,10 +90,12 @@ def wait_for_empty(
 
 def paced_shares(pins: int, spread_s: float) -> Iterator[tuple[float, float]]:
     """Yield ranges of the key space, such as (0, 0.05), each when it is due to move."""
-    began_at, done = time.monotonic(), 0.0
+    began_at = time.monotonic()
+    done = 0.0
     while done < 1:
         due = (time.monotonic() - began_at + POLL_S) / spread_s if spread_s else 1.0
-        start, done = done, min(due, done + STEP_PINS_MAX / max(1, pins), 1.0)
+        start = done
+        done = min(due, done + STEP_PINS_MAX / max(1, pins), 1.0)
         yield start, done
         time.sleep(max(0.0, began_at + done * spread_s - time.monotonic()))
 
@@ -117,7 +120,9 @@ class BackendWait:
         Raises:
             NodeRefusedError: a backend is unknown, or a node is too old.
         """
-        self._client, self._places, self._as_json = client, places, as_json
+        self._client = client
+        self._places = places
+        self._as_json = as_json
         self._ignored = ",".join(ignored)
         self._moved = 0
         self._held_back: dict[BackendKey, str] = {}
@@ -361,7 +366,8 @@ def _count(number: int, thing: str) -> str:
 
 def what_is_left(left: RemainderView) -> str:
     """Return the remainder of a backend as one line."""
-    name, nodes = f"{left.backend} of pool {left.pool}", left.nodes
+    name = f"{left.backend} of pool {left.pool}"
+    nodes = left.nodes
     if left.empty:
         return f"{name}: nothing is left at {', '.join(node.name for node in nodes)}"
     things = ("running request", "queued request", "tunnel", "pin")

@@ -30,7 +30,8 @@ def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
         failed_before = None
     answer = client.send("POST", "/v1/upgrade", timeout_s=UPGRADE_S_MAX)
     process = decode(NextProcess, answer)
-    pid, admin = process.pid, process.admin
+    pid = process.pid
+    admin = process.admin
     deadline = time.monotonic() + UPGRADE_S_MAX
     while time.monotonic() < deadline:
         time.sleep(UPGRADE_POLL_S)

@@ -135,7 +135,8 @@ def _apply(
     for_upgrade: bool,
 ) -> None:
     """Push the file. With `upgrade`, first check that nodes can upgrade, then upgrade them."""
-    rolling, due = RollingUpgrade(client, as_json=as_json), set[str]()
+    rolling = RollingUpgrade(client, as_json=as_json)
+    due = set[str]()
     if upgrade:
         preview = decode(PushPreviewView, send("POST", PREVIEW))
         refuse_if_any("not pushed, and nothing was changed", preview.faults)
@@ -267,7 +268,8 @@ def _files_of(contents: list[bytes], file: Path) -> dict[str, bytes]:
     from meshlb.config.attached_files import beside, named_in
     from meshlb.config.includes import document_of
 
-    documents, found = [document_of(each) for each in contents], dict[str, bytes]()
+    documents = [document_of(each) for each in contents]
+    found = dict[str, bytes]()
     try:
         for document in documents:
             found |= beside(document, file.absolute().parent)

@@ -126,13 +126,15 @@ def _send(client: AdminClient, method: str, body: dict[str, object] | None = Non
 
 def _follow(client: AdminClient, state: RebalanceView, *, is_quiet: bool) -> RebalanceView:
     """Print the progress of a rebalance until it has ended, and return its last state."""
-    printed, printed_at = "", -math.inf
+    printed = ""
+    printed_at = -math.inf
     while state.state == "running":
         counts = ", ".join(f"{node.name} {node.websockets:,}" for node in state.nodes)
         text = f"{_closed(state)}: {counts}"
         if not is_quiet and text != printed and time.monotonic() >= printed_at + PRINT_EVERY_S:
             plain_text.line(text)
-            printed, printed_at = text, time.monotonic()
+            printed = text
+            printed_at = time.monotonic()
         time.sleep(STEP_S)
         state = _send(client, "GET")
     if state.state == "none":
@@ -171,7 +173,9 @@ def _closed(state: RebalanceView) -> str:
 
 
 def _summary(state: RebalanceView) -> str:
-    closed, expected, noun = state.closed, state.expected, _noun(state)
+    closed = state.closed
+    expected = state.expected
+    noun = _noun(state)
     match state.state:
         case "none":
             return "this node knows of no rebalance"

@@ -47,7 +47,8 @@ class RollingUpgrade:
 
     def __init__(self, client: AdminClient, *, as_json: bool) -> None:
         """With `as_json`, the progress goes to stderr."""
-        self._client, self._as_json = client, as_json
+        self._client = client
+        self._as_json = as_json
         self.upgraded: list[str] = []
         self.by_hand: list[str] = []
 
@@ -122,7 +123,8 @@ class RollingUpgrade:
         self._done(name, process)
 
     def _upgrade_other(self, before: MemberUpgradeView) -> None:
-        name, pid = before.name, before.pid
+        name = before.name
+        pid = before.pid
         self._client.send("POST", f"/v1/upgrades/{in_path(name)}", pid=str(pid))
         changed_at = begun_at = time.monotonic()
         last = None
@@ -146,7 +148,8 @@ class RollingUpgrade:
 
     def _when_ready(self) -> Members:
         """Return the members once all are ready: an upgrade needs the others to stand in."""
-        begun_at, printed = time.monotonic(), set[str]()
+        begun_at = time.monotonic()
+        printed = set[str]()
         while True:
             members = self._ask()
             late = [each for each in members.values() if each.not_ready or not each.version]

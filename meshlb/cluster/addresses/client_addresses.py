@@ -41,7 +41,8 @@ class ClientAddresses:
 
     def __init__(self, mesh: Mesh, here: Callable[[], MemberAddresses]) -> None:
         """Listen to the other members in `mesh`; `here` returns this member's own state."""
-        self._mesh, self._here = mesh, here
+        self._mesh = mesh
+        self._here = here
         self._told = MemberAddresses(NodeStanding.CLOSED, ())
         self._known = Reports[MemberAddresses](
             mesh,

@@ -225,13 +225,20 @@ class FloatingAddresses:
             sites: knows which members are on the network of each address.
             permanent: knows which of the addresses belong to a machine, and must not move.
         """
-        self._mesh, self._interfaces, self._sites = mesh, interfaces, sites
-        self._neighbours, self._warnings = neighbours, TakeoverWarnings()
+        self._mesh = mesh
+        self._interfaces = interfaces
+        self._sites = sites
+        self._neighbours = neighbours
+        self._warnings = TakeoverWarnings()
         self._probes = NeighbourProbes(interfaces, neighbours, [str(each.ip) for each in addresses])
         self._looked_around_at = -LOOK_AROUND_EVERY_S
-        self._others, self.lacks = tuple[str, ...](), lacks
-        self._voters, self._may_serve = voters, may_serve
-        self._clients, self._will, self._permanent = clients, will, permanent
+        self._others = tuple[str, ...]()
+        self.lacks = lacks
+        self._voters = voters
+        self._may_serve = may_serve
+        self._clients = clients
+        self._will = will
+        self._permanent = permanent
         self.addresses = {str(address.ip): address for address in addresses}
         self._ahead_s = time.monotonic() - trio.current_time()
         self._lender = AddressLeases(netns, read_snapshot(will.found), now=self._now())
@@ -240,16 +247,20 @@ class FloatingAddresses:
         self._interface_indices: dict[str, int] = {}
         """Maps each floating address to the index of the interface in whose network it lies."""
         self._interfaces_at = -INTERFACES_POLL_S
-        self._saved_grants, self._fails_since = self._lender.granted, math.inf
+        self._saved_grants = self._lender.granted
+        self._fails_since = math.inf
         self._refusal, self._refused_until = "", 0.0
         """The kernel's latest error when interfaces were read or changed."""
         self._given = self._find_interfaces(self._now())
         """The interface that has each address now, as far as this process knows."""
         self._holder = Holder(mesh.name, netns, _draw, present=self._given, now=self._now())
-        self._told, self._told_at = dict[str, Acquired](), 0.0
+        self._told = dict[str, Acquired]()
+        self._told_at = 0.0
         self._announcing: dict[str, tuple[float, int]] = {}
         """When each address was taken, and how often it has been announced."""
-        self.taken, self._is_resting, self._is_away = 0, False, False
+        self.taken = 0
+        self._is_resting = False
+        self._is_away = False
         self._released: dict[str, str] = {}
         """Why this member last released each address, if that was its own decision."""
         self._used = set[str]()
@@ -290,7 +301,8 @@ class FloatingAddresses:
 
     def holdings(self) -> dict[str, Holding | None]:
         """Return the holder of each configured address, and since when and why it holds it."""
-        known, owners = self._holder.holders(self._now()), self.permanent_at()
+        known = self._holder.holders(self._now())
+        owners = self.permanent_at()
         return {a: None if a in owners else known.get(a) for a in self.addresses}
 
     def permanent_at(self) -> dict[str, NodeName]:
@@ -387,7 +399,8 @@ class FloatingAddresses:
         now = self._now()
         history = dict(self._holder.history)
         if history != self._told or (history and now >= self._told_at + HISTORY_EVERY_S):
-            self._told, self._told_at = history, now
+            self._told = history
+            self._told_at = now
             ages = {address: (now - taken.since, taken.why) for address, taken in history.items()}
             self._mesh.best_effort.post(TAKEN, ages)
 

@@ -84,9 +84,13 @@ class LostClients:
             connections: lists this machine's connections to some addresses and ports, in portions.
             tickler: opens a sender of notifications from an address.
         """
-        self._mesh, self._addresses = mesh, addresses
-        self._connections, self._ports, self._tickler = connections, ports, tickler
-        self._own, self._others = OwnClients(), OthersClients(addresses.addresses)
+        self._mesh = mesh
+        self._addresses = addresses
+        self._connections = connections
+        self._ports = ports
+        self._tickler = tickler
+        self._own = OwnClients()
+        self._others = OthersClients(addresses.addresses)
         self._informed: dict[str, set[NodeName]] = {}
         """Maps each address held here to the members that have its client list and need only
         changes."""
@@ -170,7 +174,8 @@ class LostClients:
         Raises:
             OSError: the kernel does not list them.
         """
-        spent_s, begun = 0.0, time.thread_time()
+        spent_s = 0.0
+        begun = time.thread_time()
         for portion in self._connections([*map(ip_address, addresses)], self._ports()):
             see(portion)
             spent_s += time.thread_time() - begun
@@ -231,7 +236,8 @@ class LostClients:
         Raises:
             OSError: the kernel does not list connections, or does not send packets.
         """
-        here, ip = set[bytes](), ip_address(address)
+        here = set[bytes]()
+        ip = ip_address(address)
         await self._list([address], here.update)
         lost = [*clients.difference([each[len(ip.packed) :] for each in here])]
         with self._tickler(ip) as tickler:

@@ -71,7 +71,8 @@ class NeighbourProbes:
             neighbours: asks the machines on these interfaces.
             floating: the floating addresses of the cluster.
         """
-        self._interfaces, self._neighbours = interfaces, neighbours
+        self._interfaces = interfaces
+        self._neighbours = neighbours
         self._floating = frozenset(floating)
         self._at: dict[int, _Interface] = {}
 
@@ -115,7 +116,8 @@ class NeighbourProbes:
 
         `others` are addresses of the other voter's machine, floating ones included.
         """
-        interface, replies = self._at[index], dict[str, ProbeReply]()
+        interface = self._at[index]
+        replies = dict[str, ProbeReply]()
         why_unproven = ""
 
         async def ask_one(address: str) -> None:

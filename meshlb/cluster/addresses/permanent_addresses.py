@@ -68,7 +68,9 @@ class PermanentAddresses:
         folder: Path | None,
     ) -> None:
         """Read the saved reports from `folder`; the caller closes `interfaces`."""
-        self._mesh, self._floating, self._interfaces = mesh, floating, interfaces
+        self._mesh = mesh
+        self._floating = floating
+        self._interfaces = interfaces
         self._listed = frozenset(str(each.ip) for each in floating)
         self.here: tuple[str, ...] = ()
         self._report: tuple[str, ...] = ()

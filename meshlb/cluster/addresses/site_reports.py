@@ -49,7 +49,9 @@ class SiteReports:
             refuses: returns whether this node must refuse visitors, if it has been cut off since
                 the given time.
         """
-        self._mesh, self._refuses, self.site = mesh, refuses, NO_SITE
+        self._mesh = mesh
+        self._refuses = refuses
+        self.site = NO_SITE
         remedy = "no action is needed: the other members report again"
         self._file = ClusterFile(
             folder, SITES_FILE, NO_CLUSTER, pack=_SAVED.pack, unpack=_SAVED.unpack, remedy=remedy

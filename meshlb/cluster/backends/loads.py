@@ -74,12 +74,17 @@ class BackendLoads:
             urgent: returns the part of `here` whose changes are sent at once.
             reports_none: also say that there is no load, so that others can tell it from silence.
         """
-        self._mesh, self._topic = mesh, topic
-        self._here, self._on_change, self._urgent = here, on_change, urgent
+        self._mesh = mesh
+        self._topic = topic
+        self._here = here
+        self._on_change = on_change
+        self._urgent = urgent
         self._told: dict[BackendId, int] = {}
         self._reports_none = reports_none
-        self._repeat_at, self._began_at = -math.inf, math.inf
-        self._due_at, self._audience = -math.inf, frozenset[NodeName]()
+        self._repeat_at = -math.inf
+        self._began_at = math.inf
+        self._due_at = -math.inf
+        self._audience = frozenset[NodeName]()
         self._reports = BackendReports[int](
             mesh, topic, self._receive, Until.GONE, greet=self._repeat_soon, on_end=self._subtract
         )
@@ -95,12 +100,14 @@ class BackendLoads:
 
     def _tick(self) -> float:
         """Broadcast what is due, and return the period until the next call."""
-        now, urgent = trio.current_time(), self._urgent()
+        now = trio.current_time()
+        urgent = self._urgent()
         if now < self._due_at:
             pages = self._pages(changed) if (changed := self._changed(urgent)) else []
         else:
             self._due_at = next_tick(now, BROADCAST_EVERY_S)
-            before, self._audience = self._audience, frozenset(self._mesh.others())
+            before = self._audience
+            self._audience = frozenset(self._mesh.others())
             is_repeating = now >= self._repeat_at or not self._audience <= before
             pages = self.news(everything=is_repeating)
             if is_repeating:

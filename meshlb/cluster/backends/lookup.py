@@ -68,7 +68,9 @@ class BackendLookup:
             ahead_s: returns how far the wall clock of a member is ahead, if that is known.
         """
         self._ahead_s = ahead_s
-        self._mesh, self._listed, self._since_ms = mesh, listed, since_ms
+        self._mesh = mesh
+        self._listed = listed
+        self._since_ms = since_ms
         self._survey = Survey[LookupReply]()
         mesh.broadcasts.handle(SOUGHT, self._receive_query)
         mesh.broadcasts.handle(FOUND, self._receive_answer)

@@ -55,7 +55,9 @@ class SharedObservations:
             here: returns this node's observations.
             on_change: called with the backends of which `elsewhere` returns something new.
         """
-        self._best_effort, self._here, self._on_change = mesh.best_effort, here, on_change
+        self._best_effort = mesh.best_effort
+        self._here = here
+        self._on_change = on_change
         self._sent: Mapping[BackendId, Observation] = {}
         self._reports = BackendReports[Observation](
             mesh,
@@ -72,7 +74,8 @@ class SharedObservations:
 
     def send_changes(self) -> None:
         """Send the observations that have changed to all members."""
-        before, self._sent = self._sent, self._here()
+        before = self._sent
+        self._sent = self._here()
         now = {**dict.fromkeys(before), **self._sent}
         if changed := {id_: seen for id_, seen in now.items() if seen != before.get(id_)}:
             self._best_effort.post(SERVING, *_pages(changed, is_first=False))

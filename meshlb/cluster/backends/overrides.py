@@ -78,7 +78,8 @@ class Setting(PayloadCodec[T]):
     ) -> None:
         """`form` is the type of its values; see `PayloadCodec`."""
         super().__init__(form)
-        self.name, self._is_valid = name, is_valid
+        self.name = name
+        self._is_valid = is_valid
 
     def value_of(self, override: SettingOverride | None) -> T | None:
         """Return the value of an override; None if there is none, or it is reset or malformed."""
@@ -209,13 +210,16 @@ class Overrides:
         self.locate: Callable[[Override], Sighting | None] = lambda override: Sighting()
         self.is_undiscovered: Callable[[Override], bool] = lambda override: False
         self.on_ended: Callable[[Sequence[Override]], None] = lambda overrides: None
-        self._me, self.disk = me, disk or DiskQueue()
-        self._file, self._ages = file, ages or ages_file(None, NO_CLUSTER)
+        self._me = me
+        self.disk = disk or DiskQueue()
+        self._file = file
+        self._ages = ages or ages_file(None, NO_CLUSTER)
         self._latest = {
             target_of(override): _Entry(override, was_in_use=True)
             for override in filter(_is_acceptable, file.load() or ())
         }
-        self._is_saved, self._ages_hash = True, hash(())
+        self._is_saved = True
+        self._ages_hash = hash(())
         with suppress(StoreError):  # Without the file, the week begins again.
             for age in self._ages.load() or ():
                 entry = self._latest.get(age.subject)
@@ -303,7 +307,8 @@ class Overrides:
                     entry.see(sighting)
                     entry.was_in_use = True
             if is_in_use:
-                entry.was_in_use, entry.absent_s = True, 0
+                entry.was_in_use = True
+                entry.absent_s = 0
                 # If the sender's override is outdated, make ours due at the next review.
                 entry.quiet_s = 0 if override == entry.override else REFRESH_EVERY_S
         return new
@@ -318,7 +323,8 @@ class Overrides:
         # The lowest rank is evicted first. 0: no member has had the target lately; 1: a member
         # has, but it is not here; 2: a reset; 3: an override that is in force here.
         def worth(target: OverrideTarget) -> tuple[int, ...]:
-            entry, is_incumbent = self._latest[target], target not in added
+            entry = self._latest[target]
+            is_incumbent = target not in added
             override = entry.override
             if self.locate(override) is None:
                 if entry.was_in_use and entry.absent_s < BRIEF_ABSENCE_S:
@@ -339,7 +345,8 @@ class Overrides:
 
         If `hears_all` is false, an unheard member may have a target, so nothing expires.
         """
-        due, last_hour_s = [], ABSENT_S_MAX - BRIEF_ABSENCE_S
+        due = []
+        last_hour_s = ABSENT_S_MAX - BRIEF_ABSENCE_S
         for entry in self._latest.values():
             entry.quiet_s += elapsed_s
             entry.see(sighting := self.locate(entry.override))
@@ -351,7 +358,8 @@ class Overrides:
                     entry.absent_s = last_hour_s
                 continue
             others_may_lack = entry.absent_s > 0 or not entry.was_in_use
-            entry.was_in_use, entry.absent_s = True, 0
+            entry.was_in_use = True
+            entry.absent_s = 0
             if others_may_lack or entry.quiet_s >= REFRESH_EVERY_S:
                 entry.quiet_s = 0
                 due.append(entry.override)

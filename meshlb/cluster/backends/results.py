@@ -43,7 +43,9 @@ class ResultsSurvey:
 
     def __init__(self, mesh: Mesh, here: Callable[[PoolName], Mapping[str, Tally]]) -> None:
         """Answer the other members from now on; `here` returns this node's counts."""
-        self._mesh, self._here, self._survey = mesh, here, Survey[ResultsReport]()
+        self._mesh = mesh
+        self._here = here
+        self._survey = Survey[ResultsReport]()
         mesh.broadcasts.handle(QUERY, self._answer)
         mesh.broadcasts.handle(REPORT, self._receive)
 

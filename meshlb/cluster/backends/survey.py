@@ -90,8 +90,10 @@ class BackendSurvey:
             here: returns this node's requests, tunnels and pins at a backend.
             close: carries out a `TunnelOrder` at this node.
         """
-        self._mesh, self._survey = mesh, Survey[BackendUse]()
-        self._here, self._close = here, close
+        self._mesh = mesh
+        self._survey = Survey[BackendUse]()
+        self._here = here
+        self._close = close
         mesh.broadcasts.handle(QUERY, self._answer)
         mesh.broadcasts.handle(REPORT, self._receive_report)
         mesh.broadcasts.handle(CLOSE, self._receive_close)

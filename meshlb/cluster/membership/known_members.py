@@ -28,7 +28,8 @@ class KnownMembers:
         self, file: ClusterFile[Iterable[MemberUpdate]], disk: DiskQueue | None = None
     ) -> None:
         """Read `file`; if it is unreadable, this node finds only members to which `join` leads."""
-        self._file, self._disk = file, disk or DiskQueue()
+        self._file = file
+        self._disk = disk or DiskQueue()
         self.addresses: tuple[Address, ...] = ()
         try:
             self.addresses = tuple(member.address for member in file.load() or ())

@@ -212,7 +212,8 @@ def why_minority(membership: Membership) -> str:
 
 def cost_of_leaving(membership: Membership) -> str:
     """Return what the other members cannot do without this node at present; empty for nothing."""
-    voters, me = membership.voters, membership.me.name
+    voters = membership.voters
+    me = membership.me.name
     there = {member.name for member in membership.members() if member.is_live} & voters
     needed = majority_of(len(voters))
     if there <= {me} or not len(there) >= needed > len(there - {me}):

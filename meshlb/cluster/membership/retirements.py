@@ -20,7 +20,8 @@ class Retirements:
     def __init__(
         self, membership: Membership, broadcasts: Broadcasts, forget: Callable[[NodeName], object]
     ) -> None:
-        self._membership, self._forget = membership, forget
+        self._membership = membership
+        self._forget = forget
         self._boots: dict[NodeName, int] = {}
         broadcasts.handle(RETIRING, self._receive)
 

@@ -139,8 +139,11 @@ class JoinAttempts:
             seeds: the addresses at which to look.
             alone_at: until then, names that lead only to this node may soon lead to others.
         """
-        self._me, self._alone_at = me, alone_at
-        self._known, self._untried, self._accepted = {me}, set[Address](), set[Address]()
+        self._me = me
+        self._alone_at = alone_at
+        self._known = {me}
+        self._untried = set[Address]()
+        self._accepted = set[Address]()
         self.extend(seeds)
 
     @property

@@ -36,7 +36,9 @@ class Tag:
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
         """Send `mine` to the others in `mesh`; call `on_change` when a member has sent its own."""
-        self._mesh, self.mine, self._on_change = mesh, mine, on_change
+        self._mesh = mesh
+        self.mine = mine
+        self._on_change = on_change
         self._topic, self._allowed = kind
         self._told: dict[NodeName, BootId] = {}
         """The members that have acknowledged `mine`, with their boot ids."""

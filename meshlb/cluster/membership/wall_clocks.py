@@ -35,7 +35,8 @@ class WallClocks:
 
     def __init__(self, mesh: Mesh, wall_s: Callable[[], float]) -> None:
         """Store the dependencies; `wall_s` reads the wall clock of this node."""
-        self._mesh, self._wall_s = mesh, wall_s
+        self._mesh = mesh
+        self._wall_s = wall_s
         self._ahead_s = Reports[Sequence[float]](
             mesh, WALL_CLOCK, self._receive, Until.GONE, greet=self._greet
         )

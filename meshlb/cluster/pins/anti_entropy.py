@@ -139,7 +139,8 @@ class RepairSchedule:
 
     def __init__(self, table: LocalTable, replication: Replication, ahead_s: float) -> None:
         """Start without peers; table time is `ahead_s` ahead of the clock of the `ticks`."""
-        self._me, self._ahead_s = table.name, ahead_s
+        self._me = table.name
+        self._ahead_s = ahead_s
         self._buckets = table.store.buckets
         self._streams = table.streams
         self._replication = replication
@@ -673,13 +674,15 @@ def _live(store: TableStore, bucket: BucketNumber, now: float) -> Records:
 def _between(
     store: TableStore, first: SessionKey, final: SessionKey
 ) -> Iterator[tuple[SessionKey, Pin]]:
-    after, limit = before(first), PAGE_PINS
+    after = before(first)
+    limit = PAGE_PINS
     while page := store.scan(after, limit):
         for key, pin in page:
             if key > final:
                 return
             yield key, pin
-        after, limit = page[-1][0], min(2 * limit, SCAN_PINS)
+        after = page[-1][0]
+        limit = min(2 * limit, SCAN_PINS)
 
 
 def _after(key: SessionKey) -> SessionKey:

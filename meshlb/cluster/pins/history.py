@@ -77,7 +77,10 @@ class History:
 
     def note(self, key: SessionKey, pin: Pin | PinRecord, *, teller: NodeName, now: float) -> None:
         """Record `pin`, as received from `teller`; a repeated one only extends its lifetime."""
-        backend, epoch, rank, stamp_ms = pin.backend, pin.epoch, int(pin.rank), pin.stamp_ms
+        backend = pin.backend
+        epoch = pin.epoch
+        rank = int(pin.rank)
+        stamp_ms = pin.stamp_ms
         until = pin.expires_at if isinstance(pin, Pin) else now + pin.expires_in_ms / 1_000
         if until < self._pack_at:
             self._pack_at = until
@@ -136,7 +139,8 @@ class History:
         changes, packed_whys = self._changes(key)
         whys = ChainMap(self._whys, packed_whys)
         notes: list[PinEvent] = []
-        before, ended_at = NO_BACKEND, 0.0
+        before = NO_BACKEND
+        ended_at = 0.0
         for seen in changes:
             backend, epoch, rank, _, claimer, teller, at, until = seen
             why = whys.get((key, epoch - 1)) if backend else None
@@ -147,7 +151,8 @@ class History:
             told = "" if teller == claimer else f" (reported by {teller})"
             line = f"{what} by {claimer}, epoch {epoch}{how}{told}"
             notes.append(PinEvent(at, f"{line}: {why}" if why else line))
-            before, ended_at = backend, until
+            before = backend
+            ended_at = until
         return tuple(notes)
 
 

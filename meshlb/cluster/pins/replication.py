@@ -252,7 +252,8 @@ class Replication:
             pull.copy.add(run, now)
             if run.last:
                 pull.copy.activate()
-                pull.copy, pull.is_replaying = None, True
+                pull.copy = None
+                pull.is_replaying = True
         except (StoreError, WireError) as error:
             _log.warning("copying a peer's stick table failed", peer=peer, reason=str(error))
             self._plain.add(peer)
@@ -419,7 +420,8 @@ class Replication:
             self._give_up()
 
     def _give_up(self) -> None:
-        pull, self._pull = self._pull, None
+        pull = self._pull
+        self._pull = None
         if pull is not None and pull.copy is not None:
             pull.copy.abandon()
 
@@ -483,7 +485,8 @@ class Replication:
 
     def next_deadline(self) -> float:
         """Return when to `flush` even without events; infinity for never."""
-        log_at, acks_at = self._coalescing.due_at, self._acks.due_at
+        log_at = self._coalescing.due_at
+        acks_at = self._acks.due_at
         return log_at if log_at < acks_at else acks_at
 
 

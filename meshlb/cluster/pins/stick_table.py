@@ -114,7 +114,9 @@ class MemberTable:
 
     def _renewed_in_grace(self, proposal: Proposal) -> Pin | None:
         """Renew an agreed pin that has only just expired: its last use may not have extended it."""
-        key, ttl_s, now = proposal.key, proposal.ttl_s, self._now()
+        key = proposal.key
+        ttl_s = proposal.ttl_s
+        now = self._now()
         pin = None if proposal.moved_from else self._replica.stored(key)
         if pin is None or pin.rank is not Rank.QUORATE or not is_in_grace(pin, ttl_s, now):
             return None

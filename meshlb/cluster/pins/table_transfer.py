@@ -91,7 +91,8 @@ class CopySender:
         if bucket is None or self._checksums_sent is None:
             self._checksums_sent = None  # A bucket that spans two runs may change in between.
             return ()
-        told, self._checksums_sent = self._checksums_sent, bucket
+        told = self._checksums_sent
+        self._checksums_sent = bucket
         return tuple(map(self._store.buckets.checksum_of, range(told, bucket)))
 
 

@@ -97,7 +97,9 @@ class _UnderWay:
     def __init__(
         self, topic: Topic[Any], message: Broadcast, members: Iterable[NodeName], may_skip: MaySkip
     ) -> None:
-        self.topic, self.message, self._may_skip = topic, message, may_skip
+        self.topic = topic
+        self.message = message
+        self._may_skip = may_skip
         self.waiting_for = set(members)
         self.acknowledged: set[NodeName] = set()
         self.gone: set[NodeName] = set()
@@ -131,7 +133,9 @@ class Broadcasts:
             members: returns the live members except this node.
             is_refused: returns whether a lockdown forbids a topic now.
         """
-        self._send, self._members, self._is_refused = send, members, is_refused
+        self._send = send
+        self._members = members
+        self._is_refused = is_refused
         self._handlers: dict[
             TopicName, tuple[Topic[Any], Handler[Any], Handler[Any], Deferral]
         ] = {}
@@ -297,7 +301,8 @@ class BestEffortBroadcasts:
         self, links: Callable[[], Iterable[Link]], is_refused: IsRefused = lambda topic: False
     ) -> None:
         """Store `links`, which returns the open links."""
-        self._links, self._is_refused = links, is_refused
+        self._links = links
+        self._is_refused = is_refused
         self._waiting: dict[NodeName, _Waiting] = defaultdict(_Waiting)
         self._on_opened: list[OnPeer] = []
         self._on_closed: list[OnPeer] = []
@@ -354,7 +359,8 @@ class BestEffortBroadcasts:
             if waiting.is_late or waiting.size_bytes > WAITING_BYTES_MAX:
                 self.missed += 1
                 waiting.encoded.clear()
-                waiting.size_bytes, waiting.is_late = 0, True
+                waiting.size_bytes = 0
+                waiting.is_late = True
 
     def _flush_batch(self) -> None:
         self._is_to_flush = False

@@ -109,7 +109,8 @@ class DatagramPort:
         for encoded in map(encode_message, messages):
             if batch and len(encoded) > room:
                 self._send_batch(to, batch)
-                batch, room = [], DATAGRAM_PLAIN_BYTES_MAX - _ARRAY_HEADER_BYTES_MAX
+                batch = []
+                room = DATAGRAM_PLAIN_BYTES_MAX - _ARRAY_HEADER_BYTES_MAX
             batch.append(encoded)
             room -= len(encoded)
         self._send_batch(to, batch)

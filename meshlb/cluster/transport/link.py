@@ -185,7 +185,8 @@ class Link:
             self._is_registered = False
             self._reactor.unregister(self._descriptor)
         if self.is_open:
-            self.is_open, self.close_reason = False, reason
+            self.is_open = False
+            self.close_reason = reason
             self._outbox.clear()
             self.outbox_bytes = 0
             self._scope.cancel()
@@ -318,7 +319,8 @@ class Link:
             frame = self._tls.encrypt(frame)
         self._sent_at = self._now()
         if (written := write_some(self._descriptor, frame)) < len(frame):
-            self._unwritten, self._stuck_since = frame[written:], self._sent_at
+            self._unwritten = frame[written:]
+            self._stuck_since = self._sent_at
             self._nap.deadline = min(self._nap.deadline, self._stuck_since + STALL_S)
             if self._is_registered:
                 self._reactor.watch(self._descriptor, READ | WRITE)

@@ -518,7 +518,8 @@ class LinkStreams:
     def flush(self) -> None:
         """Send the messages queued since the last call."""
         if self._waiting:
-            waiting, self._waiting = self._waiting, {}
+            waiting = self._waiting
+            self._waiting = {}
             self._encoded.clear()
             for link in waiting:
                 try:

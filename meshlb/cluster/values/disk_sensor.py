@@ -59,7 +59,9 @@ class DiskSensor:
 
     def readings(self, me: NodeName, failure: str | None, *, needs_proof: bool) -> list[Reading]:
         """Return the disk's fault, if any. With `needs_proof`, a quick disk gets a reading too."""
-        now, began_at, took_s = self._clock(), self._began_at, sorted(self._took_s.copy())
+        now = self._clock()
+        began_at = self._began_at
+        took_s = sorted(self._took_s.copy())
         waited_s = 0.0 if began_at is None else now - began_at
         if waited_s > HUNG_S + 2 * took_s[0]:  # A disk that is always this slow is not hung.
             return [Reading(me, Check.DISK_HUNG, amount=round(waited_s * 1000))]

@@ -39,7 +39,8 @@ class ValuePeers:
 
     def begin(self, emit: Callable[[Event], None]) -> None:
         """Call `emit` with each event from now on; call this before there is any stream."""
-        self._emit, self._last_view = emit, None
+        self._emit = emit
+        self._last_view = None
         self.view_changed()
 
     @property

@@ -193,7 +193,8 @@ class DurationSum:
 
     def sum_up(self) -> Histogram:
         """Return the histogram of all durations so far."""
-        new, self._new = self._new, []
+        new = self._new
+        self._new = []
         self._histogram.add(new)
         return self._histogram
 
@@ -264,11 +265,17 @@ class ReplicatedValues(Machine[Effect]):
             wall_ms: reads the cluster's date, in milliseconds since 1970.
             may_divide: returns whether all members can read a key divided among several values.
         """
-        self.machine, self._store, self.room = machine, store, room
-        self._streams, self._thread, self.clock_ms = streams, thread, wall_ms
+        self.machine = machine
+        self._store = store
+        self.room = room
+        self._streams = streams
+        self._thread = thread
+        self.clock_ms = wall_ms
         self.clock, self._lane = loop.now, loop.add(self)
-        self._may_divide, self._removed_voters = may_divide, RemovedVoters()
-        self.counters, self.frame = ValuesCounters(), TimeFrame()
+        self._may_divide = may_divide
+        self._removed_voters = RemovedVoters()
+        self.counters = ValuesCounters()
+        self.frame = TimeFrame()
         self.degraded: str | None = None
         self.disk = DiskSensor(self.clock)
         self.on_stored: Callable[[bytes], None] = lambda key: None
@@ -406,7 +413,8 @@ class ReplicatedValues(Machine[Effect]):
             ValuesError: this member does not have all keys.
         """
         if self._listed is not None and self._listed[0] is trio.lowlevel.current_task():
-            now_ms, listed = self._time().wall_ms, self._listed[1].expiries_ms
+            now_ms = self._time().wall_ms
+            listed = self._listed[1].expiries_ms
             live = (key for key, at_ms in listed.items() if not is_past(at_ms, now_ms))
             return [key for key in live if key > (after or b"")][:limit]
         if self.machine.abstains:
@@ -435,7 +443,8 @@ class ReplicatedValues(Machine[Effect]):
             upto = keys[-1] if len(keys) == RANGE_KEYS_MAX else upto
             return ValueRange([(key, None) for key in keys], upto)
         found: list[tuple[bytes, Value | None]] = []
-        size_bytes, offset_ms = 0, self.frame.offset_ms
+        size_bytes = 0
+        offset_ms = self.frame.offset_ms
         stored = self._store.live_values(after, now_ms=self._time().wall_ms)
         for count, (key, value) in enumerate(stored, 1):
             if upto is not None and key > upto:
@@ -577,8 +586,10 @@ class ReplicatedValues(Machine[Effect]):
 
     def _note_time(self, now: float, late_s: float = 0.0) -> float:
         """Return `now`; if this process was suspended or is late, extend all time limits."""
-        previous, lag_s = self.now, min(late_s, now - self.now)
-        stalled_s, self.now = now - previous, now
+        previous = self.now
+        lag_s = min(late_s, now - self.now)
+        stalled_s = now - previous
+        self.now = now
         if stalled_s > STALL_S:
             stalled_s -= LAG_STEP_S  # Each round uses up some time, so that limits are reached.
             self.stalled_s += stalled_s
@@ -600,7 +611,9 @@ class ReplicatedValues(Machine[Effect]):
         if now >= self._tells_time_at:
             self._tells_time_at = next_tick(now, WALL_CLOCK_S)
             self._events.append(self._time())
-        self._listed, machine, events = None, self.machine, self._events
+        self._listed = None
+        machine = self.machine
+        events = self._events
         if len(events) <= EVENTS_PER_ROUND_MAX:
             self._events = []
             self._untaken.clear()
@@ -639,7 +652,8 @@ class ReplicatedValues(Machine[Effect]):
 
     def _abstain_if_due(self, now: float) -> list[Effect]:
         """Begin or end an abstention, and return its effects."""
-        machine, since = self.machine, self._flushing_since
+        machine = self.machine
+        since = self._flushing_since
         is_hung = since is not None and now > since + HUNG_S
         reason = ""
         if self.degraded is not None:
@@ -686,7 +700,8 @@ class ReplicatedValues(Machine[Effect]):
             while (write := self._store.begin_commit()) is not None:
                 began_at = self.clock()
                 if self._store.is_durable:
-                    self._unsent, self._flushing_since = 0, began_at
+                    self._unsent = 0
+                    self._flushing_since = began_at
                     self._thread.submit(
                         self.disk.timed(write, self._store.unflushed_bytes), self._flushed
                     )
@@ -865,8 +880,11 @@ class _Command(ChangeAsked):
         values: ReplicatedValues,
     ) -> None:
         super().__init__(token, key, change, since, is_versioned, WAITS_SINCE_MS.get())
-        self._resolve, self._take, self._values = resolve, take, values
-        self._began_at, self._frame = values.clock(), values.frame
+        self._resolve = resolve
+        self._take = take
+        self._values = values
+        self._began_at = values.clock()
+        self._frame = values.frame
         if self.waits_since_ms:
             self.waits_since_ms += self._frame.offset_ms
         self._stalled_s = values.stalled_s
@@ -899,7 +917,8 @@ class _Command(ChangeAsked):
 
     def _change_by_dates(self, stored: Value | None) -> tuple[Value | None, Any]:
         """Apply the change, converting the stored expiry time to a date and back."""
-        offset_ms, resolve = self._values.frame.offset_since(self._frame), self._resolve
+        offset_ms = self._values.frame.offset_since(self._frame)
+        resolve = self._resolve
         shown = stored and moved(stored, -offset_ms)
         after, answer = self.change(shown if shown is None or resolve is None else resolve(shown))
         if after is shown:
@@ -915,7 +934,8 @@ class _Command(ChangeAsked):
             return ValuesError("TRYAGAIN", about)
         if after is None or self.key.startswith(OWN_KEYS):
             return None
-        room, value_bytes = self._values.room, len(after.data)
+        room = self._values.room
+        value_bytes = len(after.data)
         if value_bytes > room.value_bytes:
             return ValuesError("ERR", f"a value may have at most {room.value_bytes:,} bytes")
         more_bytes = value_bytes + (len(self.key) if stored is None else -len(stored.data))

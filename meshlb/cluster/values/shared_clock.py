@@ -101,9 +101,14 @@ class SharedClock:
         The reading must not be rounded down, or the date would lag behind that of local clients.
         `changes` returns a number that grows when values change.
         """
-        self._mesh, self._wall_ms, self._peers = mesh, wall_ms, peers
-        self._file, self._is_durable, self._is_failing = file, is_durable, False
-        self._has_values, self._had_values = has_values, has_values()
+        self._mesh = mesh
+        self._wall_ms = wall_ms
+        self._peers = peers
+        self._file = file
+        self._is_durable = is_durable
+        self._is_failing = False
+        self._has_values = has_values
+        self._had_values = has_values()
         self._changes = changes
         self._now = trio.lowlevel.current_clock().current_time
         self._clock = ClusterClock(mesh.name, stored, self._now(), wall_ms())
@@ -158,12 +163,14 @@ class SharedClock:
     def _tick(self) -> float:
         """Announce the clock if it is time; review it then, and for a while after any change."""
         now = self._now()
-        had_values, self._had_values = self._had_values, self._has_values()
+        had_values = self._had_values
+        self._had_values = self._has_values()
         if self._had_values and not had_values:  # An empty store's time is not kept up to date.
             self.store()
         is_stable = self._track_stability(self._mesh.name, self._had_values, self._wall_ms(), now)
         if now >= self._announce_at:
-            self._announce_at, is_stable = next_tick(now, ANNOUNCE_EVERY_S), False
+            self._announce_at = next_tick(now, ANNOUNCE_EVERY_S)
+            is_stable = False
             self._announce()
         if not is_stable:
             self._review()
@@ -206,7 +213,8 @@ class SharedClock:
 
     def _review(self) -> None:
         clock = self._clock
-        before, rank = clock.frame, clock.rank
+        before = clock.frame
+        rank = clock.rank
         if self._has_values():
             clock.outrank_standalone_peers()
         if not clock.review(self._now(), self._wall_ms(), self._peers()) and clock.rank == rank:
@@ -227,7 +235,8 @@ class SharedClock:
             with trio.move_on_after(SAVE_EVERY_S):
                 await self._changed.wait()
             if self._has_values() and (changes != self._changes() or self._now() >= store_at):
-                changes, store_at = self._changes(), self._now() + IDLE_SAVE_EVERY_S
+                changes = self._changes()
+                store_at = self._now() + IDLE_SAVE_EVERY_S
                 self.store()
             if not (self._changed.is_set() or self._is_failing) and self._now() < write_at:
                 continue

@@ -109,7 +109,8 @@ def _system_authorities() -> list[bytes]:
 
 
 def _missing_issuer(path: Path, own: x509.Certificate) -> str:
-    file, url = shlex.quote(str(path)), _issuer_url(own)
+    file = shlex.quote(str(path))
+    url = _issuer_url(own)
     issuer = issuer_of(own).rfc4514_string()
     lacks = f"{path}: expected the whole chain, but the certificate of {issuer} is missing"
     if url:

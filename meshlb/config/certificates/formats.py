@@ -68,7 +68,8 @@ class _Block(NamedTuple):
 
     @property
     def pem(self) -> bytes:
-        label, body = self.label.encode(), base64.encodebytes(self.der)
+        label = self.label.encode()
+        body = base64.encodebytes(self.der)
         return b"-----BEGIN %b-----\n%b-----END %b-----\n" % (label, body, label)
 
 
@@ -115,7 +116,8 @@ def key_in(path: Path, content: bytes, *, validate: bool) -> FoundKey:
     block = next((each for each in blocks if each.label.endswith(_KEY)), None)
     if block is None:
         raise ValueError(f"{path}: expected a private key, but {_instead(content, blocks)}")
-    old, new = _quoted(path), _quoted(path, "-plain.pem")
+    old = _quoted(path)
+    new = _quoted(path, "-plain.pem")
     if block.label == _LOCKED_KEY:
         raise ValueError(
             f"{path}: expected a key without a passphrase, but it has one; run"

@@ -39,9 +39,11 @@ def new_authority(seed: bytes | None = None) -> CertificatePair:
 
     The same `seed` gives the same bytes on every machine.
     """
-    drawn, curve = hashlib.sha512(seed or secrets.token_bytes()).digest(), ec.SECP256R1()
+    drawn = hashlib.sha512(seed or secrets.token_bytes()).digest()
+    curve = ec.SECP256R1()
     key = ec.derive_private_key(int.from_bytes(drawn[:44]) % (curve.group_order - 1) + 1, curve)
-    name, serial = _name(f"{CA_NAME} {drawn[44:48].hex()}"), int.from_bytes(drawn[48:]) + 1
+    name = _name(f"{CA_NAME} {drawn[44:48].hex()}")
+    serial = int.from_bytes(drawn[48:]) + 1
     builder = _builder(name, name, key, is_ca=True).serial_number(serial)
     # Only OpenSSL 3.2 and later sign deterministically; the wheels of cryptography have it.
     is_fixed = seed is not None and backend.ecdsa_deterministic_supported()
@@ -63,7 +65,8 @@ class Issuer:
 
     def __init__(self, path: Path) -> None:
         """Read the file; raise `ValueError` if it cannot sign certificates."""
-        self._chain, self._key = read_certificates(path), read_key(path)
+        self._chain = read_certificates(path)
+        self._key = read_key(path)
         is_usable = isinstance(self._key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey)
         own = [each for each in self._chain if are_a_pair(each, self._key) and is_authority(each)]
         if not (own and is_usable):

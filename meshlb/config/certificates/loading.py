@@ -115,7 +115,8 @@ def read_site_certificate(path: Path, context: ssl.SSLContext | None = None) -> 
 def _is_surely_strong(certificate: x509.Certificate) -> bool:
     """Return whether a certificate has a usual key and a usual signature."""
     try:
-        key, digest = certificate.public_key(), certificate.signature_hash_algorithm
+        key = certificate.public_key()
+        digest = certificate.signature_hash_algorithm
     except (ValueError, UnsupportedAlgorithm):
         return False
     if isinstance(key, rsa.RSAPublicKey):

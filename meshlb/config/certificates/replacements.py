@@ -60,11 +60,14 @@ class Replacements:
         self.accepted = dict(contents)
         self.refused: dict[Path, str] = {}
         self.former_roots = set(former_roots)
-        self._contents, self._renamed, self._now = contents, renamed, now
+        self._contents = contents
+        self._renamed = renamed
+        self._now = now
 
     def judge(self, settings: Settings) -> None:
         """Move unusable files from `accepted` to `refused`; `settings` has the contents in use."""
-        checks, count = list(self._checks(settings)), 0
+        checks = list(self._checks(settings))
+        count = 0
         while count != len(self.accepted):  # Tables may share a file that one of them refuses.
             count = len(self.accepted)
             for files, check in checks:
@@ -134,7 +137,8 @@ class Replacements:
         # If neither is valid, nothing is lost, and this machine's clock may be wrong.
         if (fault := self._date_fault(cert, new)) and not self._date_fault(cert, old):
             raise ValueError(fault)
-        before, after = _intermediates(old), _intermediates(new)
+        before = _intermediates(old)
+        after = _intermediates(new)
         may_be_cut = cert not in self._renamed and len(after) < len(before)
         if may_be_cut or issuer_of(new[0]) in before - after:
             raise ValueError(f"{cert}: the chain lacks an intermediate certificate; {_IF_INTENDED}")
@@ -147,7 +151,8 @@ class Replacements:
             )
 
     def _date_fault(self, path: Path, chain: Certificates) -> str | None:
-        begins, ends = chain[0].not_valid_before_utc, loading.usable_until(chain)
+        begins = chain[0].not_valid_before_utc
+        ends = loading.usable_until(chain)
         return Lifetime(path, begins, ends).fault(self._now)
 
     def _valid(self, ca: Path) -> Certificates:
@@ -156,7 +161,8 @@ class Replacements:
     def _check_authorities(self, ca: Path) -> None:
         """Refuse a bundle that may have lost a CA by accident: a truncated one can look valid."""
         Authorities(self._new(ca)).load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-        old, new = self._valid(ca), self._valid(self._new(ca))
+        old = self._valid(ca)
+        new = self._valid(self._new(ca))
         roots = (each for each in old if loading.is_root(each) and each not in new)
         self.former_roots.update(subject_of(each).rfc4514_string() for each in roots)
         if any(map(_may_issue, old)) and not any(map(_may_issue, new)):
@@ -171,9 +177,11 @@ class Replacements:
                 )
 
     def _check_lists(self, ca: Path, crl: Path) -> None:
-        new_ca, new_crl = self._new(ca), self._new(crl)
+        new_ca = self._new(ca)
+        new_crl = self._new(crl)
         Authorities(new_ca, revoked=new_crl).load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-        before, after = self._covered(ca, crl), self._covered(new_ca, new_crl)
+        before = self._covered(ca, crl)
+        after = self._covered(new_ca, new_crl)
         staying = self._valid(new_ca)
         names = {subject_of(each).rfc4514_string() for each in staying}
         if set(self._valid(ca)) <= set(staying):

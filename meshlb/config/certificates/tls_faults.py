@@ -137,7 +137,8 @@ def _cluster(table: Mapping[str, Any], directory: Path, node_name: str) -> Itera
 def _listener(
     option_path: OptionPath, listener: Mapping[str, Any], directory: Path
 ) -> Iterator[str]:
-    protocol, tls = listener.get("protocol", "http"), listener.get("tls")
+    protocol = listener.get("protocol", "http")
+    tls = listener.get("tls")
     shown = paths.show(option_path)
     if listener.get("sni") and protocol == "http" and tls is None:
         yield (
@@ -198,7 +199,8 @@ def _acme(document: Document, directory: Path) -> Iterator[str]:
     for option_path, acme in paths.find(document, "listener.*.tls.acme"):
         if not isinstance(acme, Mapping):
             continue
-        shown, names = paths.show(option_path), acme.get("names")
+        shown = paths.show(option_path)
+        names = acme.get("names")
         if not has_disk:
             yield (
                 f"{shown}: requires `node.data_dir`: without it every start would order new"

@@ -71,7 +71,8 @@ def allowed_params(min_version: str = "1.2", *, is_server: bool) -> TlsParams:
     Raises:
         ValueError: the machine's policy leaves nothing.
     """
-    policy, context = _machine_policy(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    policy = _machine_policy()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     of_python = context.get_ciphers()
     context.set_ciphers(own := SERVER_CIPHERS if is_server else CLIENT_CIPHERS)
     both = policy.ciphers & {c["name"] for c in context.get_ciphers() if c["protocol"] != "TLSv1.3"}

@@ -46,11 +46,14 @@ class TrustPeriods(NamedTuple):
         is_valid = any(start <= now < end for start, end in self.periods)
         if is_valid and now + soon <= ends:
             return None
-        state, moment = "expires soon, at" if is_valid else "expired at", ends
+        state = "expires soon, at" if is_valid else "expired at"
+        moment = ends
         remedy = "get the current list" if self.of_lists else "renew or remove it"
         remedy = f"{remedy}, and reload"
         if not is_valid and now < begins:
-            state, moment, remedy = "is not valid before", begins, "check this machine's clock"
+            state = "is not valid before"
+            moment = begins
+            remedy = "check this machine's clock"
         kind = "revocation list" if self.of_lists else "certificate"
         return TrustWarning(
             self.path,

@@ -140,7 +140,8 @@ def _spellings(raw: Any) -> Iterator[Any]:
     if text.isascii() and text.isdecimal():
         yield int(text)
     if (match := _NUMBER_AND_UNIT.fullmatch(text)) is not None:
-        number, unit = match[1], match[2].lower()
+        number = match[1]
+        unit = match[2].lower()
         if unit:
             yield number + UNITS.get(unit, unit)
             if unit == "m":  # It may also mean a minute.
@@ -177,7 +178,8 @@ def explain_syntax(error: tomllib.TOMLDecodeError, text: str) -> str:
     match = _POSITION.search(reason)
     if match is None:
         return f"not valid TOML: {reason}"
-    number, column = int(match[1]), int(match[2])
+    number = int(match[1])
+    column = int(match[2])
     # `tomllib` counts lines in the same way.
     line = text.replace("\r\n", "\n").split("\n")[number - 1]
     fault = f"line {number}: not valid TOML: {reason.removesuffix(match[0])} at column {column}"

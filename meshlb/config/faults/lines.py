@@ -75,7 +75,8 @@ class _Walk:
 
     def __init__(self, text: str) -> None:
         self._tokens = self._read(text)
-        self._token, self._line = "\n", 1
+        self._token = "\n"
+        self._line = 1
         self._lists: dict[OptionPath, int] = {}
 
     def _read(self, text: str) -> Iterator[tuple[str, int]]:

@@ -39,7 +39,8 @@ def with_files_and_lines(
     """Add its line to each fault, and its file unless that is the main file, `text`."""
     from meshlb.config.faults.lines import option_path_of, with_lines  # Needed only for a fault.
 
-    origins, by_file = origins_of(files), dict[str, list[str]]()
+    origins = origins_of(files)
+    by_file = dict[str, list[str]]()
     for fault in faults:
         is_own = own is not None and own.place_of(option_path_of(fault)) is not None
         name, moved = ("", fault) if is_own else _relocate(fault, origins)

@@ -87,7 +87,8 @@ def from_error(details: ErrorDetails) -> str:
         return f"{shown}: {details['msg']}"
     if details["type"] == FAULTY_ENTRY:
         return f"{shown}{details['msg']}"
-    given, kind = details["input"], paths.at(Settings, option_path)
+    given = details["input"]
+    kind = paths.at(Settings, option_path)
     if (
         isinstance(kind, ValueKind)
         and not kind.is_public

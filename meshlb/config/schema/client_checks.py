@@ -28,7 +28,8 @@ class ChecksByHost:
 
     def __init__(self, tls: TlsSettings, sites: Sites) -> None:
         """Follow `tls`, and then those of `sites` that have demands of their own."""
-        self._tls, self._sites = tls, sites
+        self._tls = tls
+        self._sites = sites
         self._own = ServerNames({name: host for host in tls.hosts for name in host.names})
         self.of_sites = {h: s.client_check for h, s in sites.special.items() if s.client_check}
 

@@ -171,7 +171,8 @@ def keys_with(role: Role, table: type[Table]) -> tuple[str, ...]:
 
 def keys_in_use(settings: Table) -> set[str]:
     """Return the keys of the options that the file gives, unless they are off or empty."""
-    fields, given = type(settings).model_fields, settings.model_fields_set
+    fields = type(settings).model_fields
+    given = settings.model_fields_set
     return {fields[name].alias or name for name in given if getattr(settings, name)}
 
 
@@ -179,8 +180,10 @@ def options_in_python(settings: Table) -> Iterator[str]:
     """Yield the options in use that need Python, at any depth; for a listener, without routes."""
     fields = type(settings).model_fields
     for name in sorted(settings.model_fields_set):
-        value, field = getattr(settings, name), fields[name]
-        key, declared = field.alias or name, declaration_of(field)
+        value = getattr(settings, name)
+        field = fields[name]
+        key = field.alias or name
+        declared = declaration_of(field)
         if declared is not None and declared.in_python and value != field.default:
             yield key
         for part in value if isinstance(value, tuple) else (value,):

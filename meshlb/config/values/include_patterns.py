@@ -33,7 +33,8 @@ INCLUDE_PATTERN: Final = public_kind(
 
 def patterns_in(document: Mapping[str, Any]) -> list[str]:
     """Return the valid entries of a document's `include`; the schema reports the others."""
-    stated, patterns = document.get("include"), []
+    stated = document.get("include")
+    patterns = []
     for raw in stated if isinstance(stated, list) else ():
         with suppress(ValueError):
             patterns.append(_read(raw, Path()))
@@ -47,7 +48,8 @@ def is_shared(name: str) -> bool:
 
 def matches(pattern: str, name: str) -> bool:
     """Return whether a path matches; as in a shell, `*` takes neither `/` nor hidden files."""
-    wanted, parts = pattern.split("/"), name.split("/")
+    wanted = pattern.split("/")
+    parts = name.split("/")
     return len(wanted) == len(parts) and all(
         part == each or (part[:1] not in ("", ".") and fnmatchcase(part, each))
         for each, part in zip(wanted, parts, strict=True)

@@ -260,7 +260,8 @@ def duration(least: str, most: str) -> ValueKind:
         return seconds
 
     allowed = f"a duration from {least} to {most} (units: ms, s, m, h, d)"
-    between, shape = (parse_duration(least), parse_duration(most)), _matching(_DURATION)
+    between = (parse_duration(least), parse_duration(most))
+    shape = _matching(_DURATION)
     return public_kind(
         allowed, read, lambda seconds: f'"{show_duration(seconds)}"', between, json=shape
     )
@@ -276,7 +277,8 @@ def size(least: str, most: str) -> ValueKind:
         return size_bytes
 
     allowed = f"a size from {least} to {most} (units: B, KiB, MiB, GiB)"
-    between, shape = (parse_size(least), parse_size(most)), _matching(_SIZE)
+    between = (parse_size(least), parse_size(most))
+    shape = _matching(_SIZE)
     return public_kind(
         allowed, read, lambda size_bytes: f'"{show_size(size_bytes)}"', between, json=shape
     )

@@ -132,7 +132,8 @@ def with_nat64(entries: Iterable[AllowedDestination]) -> Iterator[AllowedDestina
     for entry in entries:
         yield entry
         if isinstance(network := entry.network, IPv4Network):
-            first, length = _NAT64[int(network[0])], _NAT64.prefixlen + network.prefixlen
+            first = _NAT64[int(network[0])]
+            length = _NAT64.prefixlen + network.prefixlen
             yield AllowedDestination(entry.text, "", IPv6Network((first, length)), entry.ports)
 
 
@@ -213,7 +214,8 @@ def _parse_destination(authority: bytes, default_port: int | None) -> Address | 
     text = authority.decode("latin-1").lower()
     host, colon, port = text.rpartition(":")
     if not colon or port.endswith("]"):
-        host, port = text, ""
+        host = text
+        port = ""
     if port:
         default_port = whole_number(port, at_least=1, at_most=PORT_MAX)
     if default_port is None:

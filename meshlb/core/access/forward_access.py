@@ -67,7 +67,9 @@ class AccessCondition:
         """Return whether the request passes, or the list that its resolved address must be in."""
         if not (self._takes_client(asked) and self._takes_request(asked)):
             return False
-        to, host, port = self.to, asked.destination.host, asked.destination.port
+        to = self.to
+        host = asked.destination.host
+        port = asked.destination.port
         if to is None or to.has_name(host, port):
             return True
         if not to.has_networks(port):
@@ -184,7 +186,8 @@ def allowed_addresses_of(rules: Iterable[AccessRule], asked: AccessRequest) -> A
     Raises:
         DownstreamError: it is refused, whatever its destination resolves to.
     """
-    left, reason = [], "is not in `allow`"
+    left = []
+    reason = "is not in `allow`"
     for number, rule in enumerate(rules):
         if (found := rule.match(asked)) is None:
             continue

@@ -36,10 +36,14 @@ def _usual_range(text: str) -> tuple[int, int] | None:
     """Like `_range`, but faster, for forms such as `10.0.0.0/8` and `2001:db8::/32`; else None."""
     if found := _usual_ipv4(text):
         a, b, c, d, length = map(int, found.groups("32"))
-        offset, first, size = 0, a << 24 | b << 16 | c << 8 | d, 1 << 32 - length
+        offset = 0
+        first = a << 24 | b << 16 | c << 8 | d
+        size = 1 << 32 - length
     elif found := _usual_ipv6(text):
         digits = "".join([group.zfill(4) for group in found[1].split(":")]).ljust(32, "0")
-        offset, first, size = _IPV6_FROM, int(digits, 16), 1 << 128 - int(found[2])
+        offset = _IPV6_FROM
+        first = int(digits, 16)
+        size = 1 << 128 - int(found[2])
     else:
         return None
     return None if first % size else (offset + first, offset + first + size)

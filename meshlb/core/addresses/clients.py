@@ -88,7 +88,8 @@ class OwnClients:
 
     def end(self) -> ClientReportChanges:
         """End the pass; return the changes to report, which are considered reported from now on."""
-        closed, self._unseen = self._unseen, set()
+        closed = self._unseen
+        self._unseen = set()
         self.reported -= closed
         opened = set(islice(self._new, max(0, CLIENTS_MAX - len(self.reported))))
         self._new = set()
@@ -108,7 +109,8 @@ def pages(
     address: str, changes: ClientReportChanges, *, is_snapshot: bool = False
 ) -> list[ClientReport]:
     """Build the reports on a member's clients at one address, each of which fits a payload."""
-    packed, version = ip_address(address).packed, ip_address(address).version
+    packed = ip_address(address).packed
+    version = ip_address(address).version
     opened, closed = (
         [connection[len(packed) :] for connection in _connections_to(address, connections)]
         for connections in changes
@@ -143,7 +145,9 @@ class _ReportedClients:
     )
 
     def __init__(self, client_bytes: int) -> None:
-        self._client_bytes, self.expires_at, self.count = client_bytes, 0.0, 0
+        self._client_bytes = client_bytes
+        self.expires_at = 0.0
+        self.count = 0
         self._deltas: list[tuple[bytes, bytes]] = []
         self._compacted_bytes = self._delta_bytes = 0
 

@@ -171,7 +171,9 @@ class Holder:
             present: the addresses that an earlier process has left at the interfaces. They are held
                 until they are given up, because no voter may consider them free.
         """
-        self._me, self._netns, self._draw = me, netns, draw
+        self._me = me
+        self._netns = netns
+        self._draw = draw
         self._members: dict[NodeName, _Member] = {}
         self._asked: dict[int, _Asked] = {}
         self._leased_at = dict.fromkeys(present, now - (LEASE_S - KERNEL_S))
@@ -213,9 +215,11 @@ class Holder:
             return False
         if before is None or before.said.held != said.held:
             self._moved_at = now
-        able_since, known = now, dict[str, float]()
+        able_since = now
+        known = dict[str, float]()
         if before is not None and now < before.at + HEARD_S:
-            able_since, known = before.able_since if before.said.able else now, before.held_since
+            able_since = before.able_since if before.said.able else now
+            known = before.held_since
         held_since = {address: known.get(address, now) for address in said.held}
         keep_newest(self._members, sender, _Member(said, now, able_since, held_since), MEMBERS_MAX)
         self._latest.update(dict.fromkeys(said.held, sender))
@@ -279,7 +283,8 @@ class Holder:
         for address, asked_at in [*self._leased_at.items()]:
             if now >= asked_at + LEASE_S:
                 self._lose(address, now)
-        was_able, self._able = bool(self._able), tuple(sorted(able))
+        was_able = bool(self._able)
+        self._able = tuple(sorted(able))
         if self._able and not was_able:
             self._able_since = now
         members = {name: m for name, m in self._recent(now).items() if name in alive}
@@ -287,7 +292,8 @@ class Holder:
         given_up = tuple([a for a in self._leased_at if a not in self._able or a in yielded])
         self.had_last.difference_update(yielded)
         self.release(given_up, now)
-        self._unfit, self._slow = unfit, slow
+        self._unfit = unfit
+        self._slow = slow
         left = self._left_to_fitter(members, now)
         self._seek(members, voters.names if now < self._able_since + GATHER_S else (), now)
         number, named = round(now * 1_000_000), frozenset((*self._leased_at, *self._sought))
@@ -528,7 +534,8 @@ class Holder:
 
     def _has_majority(self, asked: _Asked, address: str) -> bool:
         """Return whether most voters lease `address`, and no rival relies on this member for it."""
-        answers, names = asked.answers[address], asked.voters.names
+        answers = asked.answers[address]
+        names = asked.voters.names
         is_new = address in self._site.rivals and address not in self._leased_at
         if is_new and self._me not in answers and asked.at < self._lends_until:
             return False
@@ -536,7 +543,8 @@ class Holder:
 
     def _has_network(self, asked: _Asked, address: str, now: float) -> bool:
         """Return whether the network's vote makes up for the missing majority."""
-        answers, names = asked.answers[address], asked.voters.names
+        answers = asked.answers[address]
+        names = asked.voters.names
         if NETWORK not in answers:
             return False
         if len(names) == VOTERS:

@@ -110,7 +110,8 @@ class AddressLeases:
         """The number of the latest request from each namespace."""
         self.granted = 0
         if left is not None and left.place == netns and 0 <= now - left.at < LEFT_S_MAX:
-            self._voters, self._latest = left.voters, left.latest
+            self._voters = left.voters
+            self._latest = left.latest
             self._leases = {a: _Lease(where, now + LEASE_S) for a, where in left.leases.items()}
 
     def snapshot(self, now: float) -> bytes:

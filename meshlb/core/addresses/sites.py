@@ -58,7 +58,8 @@ class Sites:
 
     def __init__(self, saved: Mapping[NodeName, SiteReport], now: float) -> None:
         """Start with the `reports` of an earlier process."""
-        self.reports, self.majority_at = dict(saved), now
+        self.reports = dict(saved)
+        self.majority_at = now
         self._settled_at = math.inf
         self._out: set[NodeName] = set()
         """The members that no majority reaches, as far as this one knows."""

@@ -150,7 +150,8 @@ class Balancer(Generic[B]):
 
     def take_back_picks(self) -> None:
         """Undo the picks that were made in advance, so that choices keep their order."""
-        put_back, self.undo_picks = self.undo_picks, None
+        put_back = self.undo_picks
+        self.undo_picks = None
         if put_back is not None:
             put_back()
 

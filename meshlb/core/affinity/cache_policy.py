@@ -49,7 +49,9 @@ class CachePolicy(Generic[B]):
             `change_count`. From `check_logins_from` on, a response that sets cookies or redirects
             has to be checked for a login, which needs a fresh cookie; see `CookieWriter.refreshed`.
         """
-        key, pin, rule = decision.key, decision.pin, decision.rule
+        key = decision.key
+        pin = decision.pin
+        rule = decision.rule
         sent_cookie = decision.client_cookie
         depends_on_id = id(rule) not in self._rules_without_ids or bool(decision.other_keys)
         if (
@@ -90,7 +92,8 @@ class CachePolicy(Generic[B]):
         self, decision: Decision[B], rule: KeyRule, key: SessionKey, now: float
     ) -> float:
         """Return until when `key`, one of `other_keys`, needs no touch and cannot alter routing."""
-        pin, backend = self._table.look_up(key, now), decision.backend
+        pin = self._table.look_up(key, now)
+        backend = decision.backend
         if pin is None or backend is None or pin.rank is not Rank.QUORATE:
             return now
         # See `SessionFinder._outranks`. The backend of an id that has lost may come back.

@@ -239,11 +239,9 @@ def around_value(
     plain = plain_name(name)
     needs_tls = rule.cookie.same_site == "none" or plain != name  # browsers reject it otherwise
     apart = SUFFIX_SEPARATOR + pool.encode()
-    lines, secure, needs_suffix = (
-        b"",
-        secure or rule.cookie.secure,
-        is_taken or rule.cookie.shares_name,
-    )
+    lines = b""
+    secure = secure or rule.cookie.secure
+    needs_suffix = is_taken or rule.cookie.shares_name
     if not is_taken:
         lines = _line(rule, name, secure=secure or needs_tls)
     if secure and needs_suffix:
@@ -269,7 +267,8 @@ def without_replacing(own: bytes, lines: bytes) -> bytes:
 
 def _line(rule: KeyRule, name: bytes, *, secure: bool) -> bytes:
     """Return a Set-Cookie line with `_VALUE` in place of the value."""
-    path, attributes = rule.cookie.path.encode(), b""
+    path = rule.cookie.path.encode()
+    attributes = b""
     if rule.cookie.same_site is not None and (secure or rule.cookie.same_site != "none"):
         attributes = b"; SameSite=" + rule.cookie.same_site.capitalize().encode()
     if rule.cookie.domain is not None:

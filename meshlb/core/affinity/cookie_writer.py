@@ -92,7 +92,8 @@ class CookieWriter(Generic[B]):
         with a form from another site only for two minutes after they were set (RFC 6265bis
         5.6.7.2), and those of the application are being set now.
         """
-        sent_cookie, rule = decision.client_cookie, decision.rule
+        sent_cookie = decision.client_cookie
+        rule = decision.rule
         if (
             sent_cookie is not None
             and rule is not None

@@ -71,7 +71,8 @@ class KeyForm:
     def __init__(
         self, decode: Callable[[bytes], bytes] | None, regex: str | None, *, ignores_case: bool
     ) -> None:
-        self._decode, self._ignores_case = decode, ignores_case
+        self._decode = decode
+        self._ignores_case = ignores_case
         self._expression = _compile("(?i)" * ignores_case + regex, decode) if regex else None
         self.is_verbatim = not (decode or regex or ignores_case)
 

@@ -68,7 +68,9 @@ class OldCookie:
     def __init__(
         self, name: str, servers: Sequence[OldServer], *, part: str, is_set: bool, attributes: str
     ) -> None:
-        self.name, self.part, self._attributes = name.encode(), part, attributes.encode()
+        self.name = name.encode()
+        self.part = part
+        self._attributes = attributes.encode()
         self.is_inserted = is_set and part == "whole"
         self.is_edited = is_set and part != "suffix"
         self._values = {server.name: server.cookie for server in servers}
@@ -120,7 +122,8 @@ class OldCookie:
 
     def names_none_of(self, backends: Container[BackendName], request: RequestHead) -> bool:
         """Return whether the request's cookie names a server, but none of `backends`."""
-        value, separator = self.value_in(request), _SEPARATORS.get(self.part, b"")
+        value = self.value_in(request)
+        separator = _SEPARATORS.get(self.part, b"")
         is_known = any(name in backends for name in self._names_in(value))
         return bool(value) and separator in value and not (is_known or value in self.of_other_pools)
 
@@ -200,8 +203,10 @@ class _NginxRing:
             if server.address.lower().startswith("unix:"):
                 host, port = server.address[len("unix:") :], ""
             elif not (colon and port.isdigit()):
-                host, port = server.address, ""
-            seed, point = crc32(f"{host}\0{port}".encode()), 0
+                host = server.address
+                port = ""
+            seed = crc32(f"{host}\0{port}".encode())
+            point = 0
             for _ in range(server.weight * POINTS_PER_WEIGHT):
                 point = crc32(point.to_bytes(4, "little"), seed)
                 owners.setdefault(point, server.name)
@@ -221,7 +226,8 @@ def _as_nginx(
     address: bytes, servers: Sequence[OldServer], up: set[BackendName]
 ) -> BackendName | None:
     """Hash like nginx's `ip_hash`, in which a server that is down keeps its range of hashes."""
-    bounds, number = list(accumulate(server.weight for server in servers)), 89
+    bounds = list(accumulate(server.weight for server in servers))
+    number = 89
     for _ in range(NGINX_TRIES):
         for byte in address[:3] if len(address) == 4 else address:
             number = (number * 113 + byte) % 6271
@@ -243,7 +249,9 @@ def _as_haproxy(
 @lru_cache(SERVER_MAPS_MAX)
 def _server_map(weights: tuple[int, ...]) -> list[int]:
     """Return HAProxy's server map: server indexes in one cycle of its weighted round robin."""
-    total, credit, places = sum(weights), [0] * len(weights), []
+    total = sum(weights)
+    credit = [0] * len(weights)
+    places = []
     for _ in range(total // math.gcd(*weights)):
         credit = [had + weight for had, weight in zip(credit, weights, strict=True)]
         owed = [each // total for each in credit]

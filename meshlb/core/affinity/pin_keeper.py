@@ -34,7 +34,9 @@ class PinKeeper(Generic[B]):
 
     def record(self, decision: Decision[B]) -> None:
         """Store the pin of a minted key now, unless it has one or the table is in strict mode."""
-        rule, key, backend = decision.rule, decision.key, decision.backend
+        rule = decision.rule
+        key = decision.key
+        backend = decision.backend
         if decision.pin is not None or decision.cookie is None or self._table.is_strict:
             return
         if rule is not None and key is not None and backend is not None:
@@ -66,7 +68,8 @@ class PinKeeper(Generic[B]):
 
     def renew(self, decision: Decision[B], now: float) -> None:
         """Keep the pins of `decision` alive, because its exchange or tunnel is still under way."""
-        rule, session_key = decision.rule, decision.key
+        rule = decision.rule
+        session_key = decision.key
         if rule is not None and session_key is not None:
             if decision.minted and now >= decision.minted_at + min(UNRECORDED_S_MAX, rule.reseal_s):
                 self.record(decision)

@@ -89,7 +89,9 @@ class RuleCheck:
         self, rules: Sequence[KeyRule], now: float, fault: RuleFault | None = None
     ) -> None:
         """Begin without evidence; `fault` is one that an earlier process has found."""
-        self.rules, self.fault, self.sampled_at = rules, fault, now
+        self.rules = rules
+        self.fault = fault
+        self.sampled_at = now
         self._app_cookies = {rule.name for rule in rules if rule.by is StickyBy.APP_COOKIE}
         self._room_sources: set[KeySource | None] = {
             r.kind.recorded_as for r in rules if not r.identifies_client
@@ -108,7 +110,8 @@ class RuleCheck:
         """By cookie name: when the backend that had set a value last replaced it once more."""
         self._address_hit_at: dict[int, float] = {}
         self._observations: dict[int, _Observation] = {}
-        self._last_hit_at, self._last_failure_at = -math.inf, now
+        self._last_hit_at = -math.inf
+        self._last_failure_at = now
         self._hits_since_failure = 0
 
     def add(self, sample: SessionSample) -> None:
@@ -124,7 +127,8 @@ class RuleCheck:
             self._hits_since_failure += sample.is_known
             return
         elif sample.is_known:
-            self._last_hit_at, self._hits_since_failure = now, self._hits_since_failure + 1
+            self._last_hit_at = now
+            self._hits_since_failure = self._hits_since_failure + 1
             keep_newest(self._address_hit_at, sample.address, now, FOLLOWED_MAX)
             self._observe(sample, sample.key, None)
         else:
@@ -195,7 +199,8 @@ class RuleCheck:
         keep_newest(self._observations, subject, observation, OBSERVATIONS_MAX)
         # A few odd clients must not keep up a fault that they could not have raised.
         if fault is not None and (self.fault is None or self._fault_with_enough_evidence(now)):
-            self._last_failure_at, self._hits_since_failure = now, 0
+            self._last_failure_at = now
+            self._hits_since_failure = 0
 
     @property
     def _has_no_recent_hit(self) -> bool:

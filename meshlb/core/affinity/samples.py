@@ -129,11 +129,13 @@ class SampledExchange(NamedTuple):
     ) -> SessionSample:
         """Return the sample of an exchange that has been routed like this."""
         request = self.request
-        agent, site = request.field(b"user-agent") or b"", request.field(b"sec-fetch-site")
+        agent = request.field(b"user-agent") or b""
+        site = request.field(b"sec-fetch-site")
         pairs = b";".join(request.cookies).split(b";", SENT_COOKIES_MAX)
         sent = [*request.lb_cookies, *(pair.partition(b"=")[2].strip() for pair in pairs)]
         stated = request.field(b"x-forwarded-for") or request.field(b"forwarded") or b""
-        address, is_relayed = parse_address(self.client.address), self.client.is_relayed
+        address = parse_address(self.client.address)
+        is_relayed = self.client.is_relayed
         is_private = address is None or not address.is_global
         hides_clients = by is KeySource.SOURCE_IP and address and is_private and not is_relayed
         # A form that succeeds is answered with a redirect too.
@@ -159,7 +161,8 @@ class SampledExchange(NamedTuple):
 
     def _session_cookies(self) -> Iterable[SessionCookie]:
         for cookie in self.cookies:
-            name, value = cookie.name, cookie.value
+            name = cookie.name
+            value = cookie.value
             if len(value) < ID_BYTES_MIN or _names_form_token(name) or self._is_own(name):
                 continue
             names = (rule.token.lower() for rule in self.rules)

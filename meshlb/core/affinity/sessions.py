@@ -97,8 +97,11 @@ class SessionFinder:
         takes_connections: bool,
     ) -> None:
         """Take the arguments of `BackendChooser`; `usable_backend` maps a pin to its backend."""
-        self._rules, self._table, self._sealer = tuple(rules), table, sealer
-        self._hash, self._usable_backend = hash_value, usable_backend
+        self._rules = tuple(rules)
+        self._table = table
+        self._sealer = sealer
+        self._hash = hash_value
+        self._usable_backend = usable_backend
         self._has_moved_here = has_moved_here
         self._earlier_keys = earlier_keys
         later = dict(rules_of_first_visits(rules, takes_connections=takes_connections))
@@ -162,7 +165,8 @@ class SessionFinder:
                     session = self._among_cookies(session, further, now)
             else:
                 continue
-            session.place, session.cookie_rule = place, cookie_rule
+            session.place = place
+            session.cookie_rule = cookie_rule
             return session
         return None
 
@@ -230,7 +234,8 @@ class SessionFinder:
         self, rule: KeyRule, value: bytes, now: float, pool: PoolName | None = None
     ) -> FoundSession:
         """Return the session of a key in `pool`; by default in this one, or else a related one."""
-        key, table = self._hash(rule, value, pool), self._table
+        key = self._hash(rule, value, pool)
+        table = self._table
         own = FoundSession(
             rule, value, key, change_count_of(table.change_counters, key), table.look_up(key, now)
         )
@@ -251,12 +256,14 @@ class SessionFinder:
             if rule.max_age_s is not None and now > cookie.made_at + rule.max_age_s:
                 continue  # Its successor may have another name or path, and so not replace it.
             if best is None or (best.is_of_related_pool and not cookie.is_of_related_pool):
-                best, position = cookie, place
+                best = cookie
+                position = place
             elif cookie is not best and _renews(cookie, best):
                 best = cookie
         if best is None:
             return None
-        key, table = best.key, self._table
+        key = best.key
+        table = self._table
         change_count = change_count_of(table.change_counters, key)
         return FoundSession(
             rule, key, key, change_count, table.look_up(key, now), 0, position, best

@@ -173,8 +173,10 @@ class Split(Generic[V]):
         self.take_back_picks()
         avoids_closed = not self.is_fixed or moves or failed
         weights = (self.open_pools(failed) if avoids_closed else None) or self._all_pools()
-        pools, bounds = list(weights), list(accumulate(weights.values()))
-        total, draws = bounds[-1], self._shared.count_draws(self.name, count)
+        pools = list(weights)
+        bounds = list(accumulate(weights.values()))
+        total = bounds[-1]
+        draws = self._shared.count_draws(self.name, count)
         return [pools[bisect(bounds, draw * _GOLDEN_RATIO % 1 * total)] for draw in draws]
 
     def put_back(self, count: int) -> None:
@@ -192,7 +194,8 @@ class Split(Generic[V]):
         self, request: RequestHead, now: float, asked: Collection[SessionKey] = ()
     ) -> Proposal | None:
         """Return a claim to await before `choose`; see `BackendChooser.inquiry`."""
-        first, look_up = self.pools[0], self._shared.table.look_up
+        first = self.pools[0]
+        look_up = self._shared.table.look_up
         sessions = first.chooser.sessions
         ids = sessions.ids_to_ask_about(request)
         if sessions.learning_rules:
@@ -349,7 +352,9 @@ class Split(Generic[V]):
         """Move a session out of `pool`: propose a version pin that outlasts its cookie there."""
         by_hash = NO_BACKEND if target else self._by_hash(session.found.key, failed)
         target = target or self.draw(1, failed, moves=True)[0]
-        rule, key, name = session.found.rule, session.found.key, version_name(target.name)
+        rule = session.found.rule
+        key = session.found.key
+        name = version_name(target.name)
         ttl_s = rule.ttl_s + rule.reseal_s
         return target, Proposal(
             key,
@@ -369,7 +374,8 @@ def _located(
     found: FoundSession, chooser: BackendChooser[Any], request: RequestHead | None, now: float
 ) -> PoolSession:
     """Return where the session is, by its pin or else by its cookie."""
-    pin, cookie = chooser.sessions.renewable_pin(found, now), found.cookie
+    pin = chooser.sessions.renewable_pin(found, now)
+    cookie = found.cookie
     if cookie is None or request is None:
         began_at = now if pin is None else pinned_at(pin, None)
     else:  # Cookies have whole seconds, and clients send the older one first (RFC 6265, 5.4).
@@ -389,7 +395,8 @@ def _yield_to_ids(sessions: Sequence[tuple[PoolSession, V]]) -> bool:
 
 def _confirmation(session: PoolSession, pool: Version) -> Proposal | None:
     """Return the claim by which a room that has left `pool` waits for its old server to save."""
-    rule, key = session.found.rule, session.found.key
+    rule = session.found.rule
+    key = session.found.key
     if not rule.is_shared:
         return None
     return Proposal(
@@ -403,7 +410,8 @@ def _precedence(found: tuple[PoolSession, Version]) -> tuple[object, ...]:
     Sessions in pools that other routes also lead to come last. Of the rest the newest is in use:
     the client has left the others while the route did not lead to their pools.
     """
-    session, is_shared = found[0], found[1].chooser.has_other_routes
+    session = found[0]
+    is_shared = found[1].chooser.has_other_routes
     rank = session.found.place, 0 if session.found.cookie else session.found.position
     return rank, session.overdue_s, is_shared, session.began_at if is_shared else -session.began_at
 

@@ -116,7 +116,9 @@ class ClusterClock:
     def __init__(self, me: NodeName, stored: StoredTime, now: float, wall_ms: float) -> None:
         """Start with a guess."""
         saved = stored.known
-        self._me, self._saved, self._started_at = me, saved, now
+        self._me = me
+        self._saved = saved
+        self._started_at = now
         guess_ms = resumed_ms(wall_ms, last_ms=saved.last_ms, offset_ms=saved.offset_ms)
         self._ahead_ms = guess_ms - now * 1000
         """How far the clock is ahead of monotonic time."""
@@ -171,7 +173,8 @@ class ClusterClock:
 
     def take_steps(self) -> list[ClockStep]:
         """Return the steps since the last call; they have to be stored together with the time."""
-        steps, self._steps = self._steps, []
+        steps = self._steps
+        self._steps = []
         return steps
 
     @property
@@ -221,7 +224,8 @@ class ClusterClock:
             return
         own = readings[self._me] = _Reading(self.report(now, wall_ms), now)
         votes = [readings[name] for name in sorted(voters) if name in readings]
-        quorum, is_sole = majority_of(len(voters)), tuple(voters) == (self._me,)
+        quorum = majority_of(len(voters))
+        is_sole = tuple(voters) == (self._me,)
         for name, each in readings.items():
             is_trusted = each.report.known.generation or name in voters
             if each is not own and each.report.name and is_trusted:
@@ -258,20 +262,25 @@ class ClusterClock:
             reading = _Reading(TimeReport(date_ms, SavedClock(1, date_ms, date_ms), date_ms), now)
         clock_id, theirs, _ = reading.report
         if not self._id:  # Of the two dates, the earlier one says how long this member was off.
-            mine, their_date_ms = self.known(now), reading.clock_ms(now) - theirs.offset_ms
+            mine = self.known(now)
+            their_date_ms = reading.clock_ms(now) - theirs.offset_ms
             clock_ms = resumed_ms(their_date_ms, last_ms=mine.last_ms, offset_ms=mine.offset_ms)
             self._set(min(clock_ms - now * 1000, self._ahead_ms), mine.offset_ms, now)
         self._step(theirs.last_ms - reading.at * 1000, StepCause.OTHER_CLUSTER, now)
         self._set(self._ahead_ms, theirs.offset_ms, now)
-        self._generation, self._id, self.is_former = max(1, theirs.generation), clock_id, False
-        self._confirmed_offset_ms, self._lowest_offset_ms = None, theirs.offset_ms
+        self._generation = max(1, theirs.generation)
+        self._id = clock_id
+        self.is_former = False
+        self._confirmed_offset_ms = None
+        self._lowest_offset_ms = theirs.offset_ms
 
     def _adopt(self, reading: _Reading, votes: list[_Reading], quorum: int, now: float) -> None:
         """Adopt a peer's clock if it wins by its rank, or because a majority uses it (E51)."""
         clock_id, (generation, clock_ms, date_ms), _ = reading.report
         ahead_ms = clock_ms - reading.at * 1000
         used = [each.report.name for each in votes]
-        users, own_users = used.count(clock_id), used.count(self._id)
+        users = used.count(clock_id)
+        own_users = used.count(self._id)
         is_far = abs(ahead_ms - self._ahead_ms) > DRIFT_MS
         if not self._id:
             is_better = max(1, generation) >= self._generation or users >= quorum
@@ -280,7 +289,8 @@ class ClusterClock:
         else:
             is_better = (generation, -clock_id) > self.rank
         if is_better:
-            self._generation, self._id = max(1, generation), clock_id
+            self._generation = max(1, generation)
+            self._id = clock_id
             self._set(ahead_ms, clock_ms - date_ms, now)
         elif clock_id == self._id and max(1, generation) >= self._generation:
             # Reports are delayed, and machines suspended, so the latest time is the most accurate.
@@ -297,7 +307,9 @@ class ClusterClock:
         walls = sorted(each.wall_ms(now) for each in votes)
         earliest_ms, latest_ms = majority_range(walls, quorum)
         known = max(each.report.known for each in votes)
-        generation, last_ms, offset_ms = known.generation, known.last_ms, known.offset_ms
+        generation = known.generation
+        last_ms = known.last_ms
+        offset_ms = known.offset_ms
         is_agreed = sum(abs(each - earliest_ms) <= DRIFT_MS for each in walls) >= quorum
         self._disputed_since = min(self._disputed_since, now)
         if not (is_agreed or has_all or now >= self._disputed_since + DISPUTE_S):
@@ -311,7 +323,9 @@ class ClusterClock:
 
     def _set_alone(self, now: float, wall_ms: float, *, has_peers: bool) -> None:
         """Set the clock as the only voter, unless the guess may yet turn out to be wrong."""
-        known, guess_ms, up_s = self.known(now), now * 1000 + self._ahead_ms, now - self._started_at
+        known = self.known(now)
+        guess_ms = now * 1000 + self._ahead_ms
+        up_s = now - self._started_at
         clock_ms = resumed_ms(wall_ms, last_ms=known.last_ms, offset_ms=known.offset_ms)
         is_suspect = self.frame.doubt_ms > LONG_PAUSE_MS and clock_ms > guess_ms - DRIFT_MS
         if self._generation and up_s < DISPUTE_S:
@@ -329,8 +343,10 @@ class ClusterClock:
 
     def _step(self, ahead_ms: float, cause: StepCause | None, now: float) -> None:
         """Step the clock; with a `cause`, stored expiry times have to be corrected for it."""
-        step_ms, self._ahead_ms = round(ahead_ms - self._ahead_ms), ahead_ms
-        step_ms, frame = step_ms if abs(step_ms) > DATE_OFF_MS else 0, self.frame
+        step_ms = round(ahead_ms - self._ahead_ms)
+        self._ahead_ms = ahead_ms
+        step_ms = step_ms if abs(step_ms) > DATE_OFF_MS else 0
+        frame = self.frame
         doubt_ms = frame.doubt_ms + step_ms
         self.frame = frame._replace(stepped_ms=frame.stepped_ms + step_ms, doubt_ms=doubt_ms)
         if cause is not None:
@@ -371,15 +387,18 @@ class ClusterClock:
             raise ValueError("a time in the clock report is not a finite number")
         if member in self._readings and not self._readings[member].is_legacy:
             return
-        clock_ms, offset_ms = int(report.clock_ms), self.known(now).offset_ms
+        clock_ms = int(report.clock_ms)
+        offset_ms = self.known(now).offset_ms
         is_proven = report.age_s >= PROVEN_AFTER_S and not (self._id and self._generation)
         if self.is_former:
             offset_ms, is_proven = 0, True
-        generation, clock_id = max(0, round(report.age_s / GENERATION_S)), 0
+        generation = max(0, round(report.age_s / GENERATION_S))
+        clock_id = 0
         if generation or report.name == self._id:  # It has adopted a clock that was set.
             clock_id = int(report.name)
         elif is_proven:
-            generation, clock_id = max(1, self._generation), max(1, clock_ms)
+            generation = max(1, self._generation)
+            clock_id = max(1, clock_ms)
         known = SavedClock(generation, clock_ms, clock_ms - offset_ms) if clock_id else SavedClock()
         self.hear(member, TimeReport(clock_id, known, clock_ms - offset_ms), now)
         self._readings[member] = self._readings[member]._replace(is_legacy=True)

@@ -233,7 +233,8 @@ def shares(hosts: Sequence[str], issuance: Issuance) -> list[tuple[str, ...]]:
     if issuance.chain and not split_off:
         split_off.append(frozenset(hosts).difference(issuance.names.split()))
     split_off.append(frozenset(host for host in hosts if as_ip(host) is not None))
-    own, others = tuple(hosts), []
+    own = tuple(hosts)
+    others = []
     for names in split_off:
         share = tuple(host for host in own if host in names)
         if 0 < len(share) < len(own):

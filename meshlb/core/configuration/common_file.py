@@ -89,7 +89,8 @@ class PushedFile(NamedTuple):
         Raises:
             ValueError: they are too large.
         """
-        packed, others = zlib.compress(content), b""
+        packed = zlib.compress(content)
+        others = b""
         if beside:
             others = msgpack.packb(dict(beside))
             packed += zlib.compress(others)

@@ -127,8 +127,10 @@ class Acceptor:
 
     def accept(self, asked: Accept) -> RecordAnswer | None:
         """Accept the value unless a greater ballot was promised; return None if it was accepted."""
-        key, ballot = asked.key, asked.ballot
-        record, following = self.known(key), next_of(ballot)
+        key = asked.key
+        ballot = asked.ballot
+        record = self.known(key)
+        following = next_of(ballot)
         promised = self._promised(key, record)
         if record.accepted == ballot and promised == following:
             return None
@@ -146,7 +148,8 @@ class Acceptor:
 
     def _has_accepted_another_list(self, asked: Accept) -> bool:
         """Return whether the other register may have decided on another list."""
-        following, founding = self._member.state.following, self._member.state.founding
+        following = self._member.state.following
+        founding = self._member.state.founding
         if asked.key == LIST_KEY:
             return founding.accepted != ZERO
         return following.value not in (None, asked.value)
@@ -157,7 +160,8 @@ class Acceptor:
         A member that abstains cannot wait for its disk. It shows an unwritten record as one with a
         change under way, so that no reader counts it towards a majority.
         """
-        record, member = self.known(asked.key), self._member
+        record = self.known(asked.key)
+        member = self._member
         if member.abstains and not (self.is_written(asked.key) and member.is_vote_written):
             record = record._replace(promised=next_of(next_of(record.promised)))
         if is_at_rest(record.accepted, record.promised, asked.known):
@@ -180,7 +184,8 @@ class Acceptor:
             told = KeyRecord(told.key, later.accepted, later.value, later.earlier)
         if told.accepted <= record.accepted or told.key in REGISTERS:
             return False
-        promised, writer = max(record.promised, told.accepted), told.accepted.proposer
+        promised = max(record.promised, told.accepted)
+        writer = told.accepted.proposer
         if record.accepted.proposer == writer and self.lender.has_granted(writer):
             promised = max(promised, next_of(next_of(told.accepted)))
         self._put(told.key, Record(promised, told.accepted, told.value, told.earlier))
@@ -222,7 +227,9 @@ class Acceptor:
     def differing(self, asked: RecordsPull) -> tuple[list[KeyRecord], ValueKey | None]:
         """Like `newer`, for packed ballots. They are not decoded, so older records are sent too."""
         found: list[KeyRecord] = []
-        room, theirs, upto = RECORDS_BYTES_MAX, set(asked.packed), asked.upto
+        room = RECORDS_BYTES_MAX
+        theirs = set(asked.packed)
+        upto = asked.upto
         limit = len(theirs) + KEY_BALLOTS_PER_MESSAGE_MAX
         scanned = self._records.scan_packed(asked.after, limit)
         for key, packed in scanned.items():
@@ -263,7 +270,8 @@ class Acceptor:
 
     def set_aside(self, key: bytes, record: Record) -> bool:
         """Keep `record` for the operator, with a date as its expiry; return whether that worked."""
-        time, value = self._member.state.time, record.value
+        time = self._member.state.time
+        value = record.value
         if time and value:
             record = record._replace(value=moved(value, -time.known.offset_ms))
         return self._records.set_aside(key, record)
@@ -285,7 +293,8 @@ class Acceptor:
         is_last = len(known) < limit
         size_bytes = sum(map(len, known.values()))
         while size_bytes > PACKED_BYTES_MAX:
-            size_bytes, is_last = size_bytes - len(known.popitem()[1]), False
+            size_bytes = size_bytes - len(known.popitem()[1])
+            is_last = False
         upto = None if is_last else ValueKey(next(reversed(known)))
         return RecordsPull(request, self._member.quorum.number, after, upto, (), (*known.values(),))
 
@@ -307,6 +316,7 @@ def _answer(
     """Build an answer, which includes the value only if its ballot differs from `known`."""
     _, accepted, value, earlier = record
     if known is None or accepted == known:
-        value, earlier = None, ()
+        value = None
+        earlier = ()
     leased_ms = math.ceil(leased_s * 1000)
     return RecordAnswer(request, vote, record.promised, accepted, value, earlier, leased_ms)

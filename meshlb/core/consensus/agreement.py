@@ -138,7 +138,8 @@ class Agreement:
         them, "available" applies them provisionally. With `is_flushed_late`, a power cut may undo
         commits; see `before_flush`. `is_behind` is what `DiskBehind` said last.
         """
-        self._name, self._is_strict = name, mode == "strict"
+        self._name = name
+        self._is_strict = mode == "strict"
         self._member = member = LocalMember(state, rng, name)
         self.is_disk_behind = member.is_behind = is_behind
         self._ballots = Ballots(member.state.store, member.state.reserved)
@@ -257,7 +258,8 @@ class Agreement:
 
     def should_abstain(self, *, is_disk_hung: bool) -> bool:
         """Return whether clients fare better if this member abstains, although it could vote."""
-        member, electorate = self._member, self._electorate
+        member = self._member
+        electorate = self._electorate
         if self._name not in member.unfit:
             return False
         if not set(self._delegates()) - member.unfit - electorate.witnesses:
@@ -276,8 +278,10 @@ class Agreement:
         Before a member begins to abstain, the caller drops the messages that wait for its disk,
         except `LeaseEnd`. While it abstains, no message or answer waits for the disk.
         """
-        member, said = self._member, Abstention(bool(reason), takes_records)
-        member.abstains, self._event_at = reason, now
+        member = self._member
+        said = Abstention(bool(reason), takes_records)
+        member.abstains = reason
+        self._event_at = now
         if said == self._abstention:
             return []
         self._abstention = said
@@ -539,7 +543,8 @@ class Agreement:
         if self._proposer.agreed_here:
             self._member.effects.append(OwnVote(Agreed(tuple(self._proposer.agreed_here))))
             self._proposer.agreed_here.clear()
-        out, self._member.effects = self._member.effects, []
+        out = self._member.effects
+        self._member.effects = []
         out += self._about_leases
         self._about_leases.clear()
         if self._member.abstains:
@@ -631,7 +636,8 @@ class Agreement:
 
     def _vote(self, sender: NodeName, asked: Prepare | Accept | Look, now: float) -> None:
         """Vote as an acceptor. A sender with another list of voters gets ours, and a refusal."""
-        key, acceptor = asked.key, self._acceptor
+        key = asked.key
+        acceptor = self._acceptor
         if key in REGISTERS:
             self._end_rest(now)
         if asked.voters != self._member.state.number:
@@ -838,7 +844,8 @@ class Agreement:
 
     def _continue_copying(self, now: float) -> None:
         """Compare records with the next voter; announce it once a majority is compared."""
-        member, is_short = self._member, self._proposer.abstentions.is_short
+        member = self._member
+        is_short = self._proposer.abstentions.is_short
         may_catch_up = member.is_behind and is_short and self._abstention.takes_records
         if not self._acceptor.is_voter or (member.abstains and not may_catch_up):
             return

@@ -67,12 +67,16 @@ def apply(
         store: the number of this member's store, which the ballots of its attempts name.
         doubt_ms: how long the value of `record` is kept after its expiry, which may be a guess.
     """
-    present, expired, changes = record.value, None, 0
+    present = record.value
+    expired = None
+    changes = 0
     earlier = came_from(record)
     accepted = earlier[0]
     if has_expired(present, wall_ms):
         present, expired = None, present
-    is_end, is_missed, is_marked = expired is not None, False, began_in_minority(record)
+    is_end = expired is not None
+    is_missed = False
+    is_marked = began_in_minority(record)
     for asked in waiting:
         asked.changes = -1
         if asked.tried and (ballot := _newest_in(asked.tried, earlier)) is not None:
@@ -104,7 +108,8 @@ def apply(
         is_missed = is_missed or (asked.is_versioned and seen is None)
         asked.changes = changes
     if expired is not None and not is_missed and wall_ms < expired.expires_at_ms + EXPIRED_KEPT_MS:
-        present, is_end = expired, is_end and changes > 0
+        present = expired
+        is_end = is_end and changes > 0
     elif expired is not None and not changes and wall_ms < expired.expires_at_ms + doubt_ms:
         present, is_end = expired, False
     others = tuple([each for each in earlier if each.proposer != store and each != ZERO])

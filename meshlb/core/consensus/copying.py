@@ -87,7 +87,8 @@ class Copying:
         self._compared.clear()
         self._timeouts.clear()
         self._after.clear()
-        self._peer, self.is_busy = None, False
+        self._peer = None
+        self.is_busy = False
 
     def stream_changed(self, peer: NodeName, *, knows_packed: bool) -> None:
         """Note that the stream to `peer` has opened or closed."""
@@ -102,7 +103,8 @@ class Copying:
         self._timeouts.pop(peer, None)
         self._after.pop(peer, None)
         if self._peer == peer:
-            self._peer, self.is_busy = None, False
+            self._peer = None
+            self.is_busy = False
 
     def is_caught_up(self) -> bool:
         """Return whether a majority, including this member, has been compared."""
@@ -129,7 +131,8 @@ class Copying:
             self._timeouts[self._peer] += 1
         peer = min(waiting, key=self._timeouts.__getitem__, default=None)
         if peer != self._peer:
-            self._peer, self.is_busy = peer, False
+            self._peer = peer
+            self.is_busy = False
             self._grace_s = 0.0
         if peer is not None:
             self._ask(KEYS_AT_LEISURE, now)
@@ -138,14 +141,16 @@ class Copying:
         assert self._peer is not None
         if not self.is_busy:  # A repeated request keeps its number, so that a late answer counts.
             self._request += 1
-        self._asked_at, self.is_busy = now, True
+        self._asked_at = now
+        self.is_busy = True
         after = self._after.get(self._peer)
         # After a majority, the peer is rarely ahead, and would only send its older records.
         if self._peer in self._know_packed and not self.is_caught_up():
             pull = self._acceptor.packed_pull(self._request, after, keys)
         else:
             pull = self._acceptor.pull(self._request, after, min(keys, KEY_BALLOTS_PER_MESSAGE_MAX))
-        self._asked_keys, self._asked_upto = keys, pull.upto
+        self._asked_keys = keys
+        self._asked_upto = pull.upto
         self._member.send(self._peer, pull, at_once=bool(self._member.abstains))
 
     def answer(self, asked: RecordsPull) -> Records:
@@ -184,7 +189,9 @@ class Copying:
 
     def apply(self) -> None:
         """Store the received records that are newer; they show that more may be missing."""
-        unapplied, self.unapplied, self.due_at = self.unapplied, (), math.inf
+        unapplied = self.unapplied
+        self.unapplied = ()
+        self.due_at = math.inf
         for record in unapplied:
             # With `state.is_whole`, a newer record without a stamp may be of a change under way.
             is_missed = record.accepted.stamp or not self._member.state.is_whole

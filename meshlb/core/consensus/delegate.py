@@ -37,8 +37,10 @@ class Delegate:
         proposer: Proposer,
         clock: WallClockEstimate,
     ) -> None:
-        self._member, self._records = member, records
-        self._proposer, self._clock = proposer, clock
+        self._member = member
+        self._records = records
+        self._proposer = proposer
+        self._clock = clock
         self._open: dict[int, tuple[NodeName, int, ChangeAsked]] = {}
         """The sender, the number of its request, and the change, by token."""
 

@@ -81,7 +81,8 @@ class DueKeys:
     def set_isolated(self, *, is_isolated: bool) -> None:
         """Set whether this member is a minority without any peer that could copy its records."""
         if not is_isolated:
-            self._unshared, self.unshared_deletions = None, {}
+            self._unshared = None
+            self.unshared_deletions = {}
         elif self._unshared is None:
             self._unshared = set()
 

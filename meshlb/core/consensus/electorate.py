@@ -366,7 +366,8 @@ class Electorate:
 
     def is_repeated(self, peer: NodeName, said: VotersState) -> bool:
         """Return whether `peer` has this member's list, and nothing is new but its progress."""
-        known, now = self.peers.get(peer), self._member.state
+        known = self.peers.get(peer)
+        now = self._member.state
         is_same = known is not None and _without_progress(known) == _without_progress(said)
         return is_same and said.number == now.number and said.origin == now.origin
 
@@ -430,10 +431,16 @@ class Electorate:
     ) -> None:
         """Take part under this list from now on, and no longer under any earlier one."""
         now = self._member.state
-        now.number, now.origin, now.ancestors, now.voters = number, origin, ancestors, voters
-        now.is_whole, now.following, now.founding = False, NOTHING, NOTHING
+        now.number = number
+        now.origin = origin
+        now.ancestors = ancestors
+        now.voters = voters
+        now.is_whole = False
+        now.following = NOTHING
+        now.founding = NOTHING
         if self._is_voter():
-            now.stray, now.former = StrayState.NOT, 0
+            now.stray = StrayState.NOT
+            now.former = 0
         elif now.stray is StrayState.NOT:
             now.stray = StrayState.STALE
         self._count()
@@ -495,7 +502,8 @@ class Electorate:
             self.stood_still(now)
         self._asked_at = now
         if self._members.has_majority:
-            self._few_since, self._had_enough = None, now >= self._streams_until
+            self._few_since = None
+            self._had_enough = now >= self._streams_until
             self._is_wait_over = self._has_given_up = False
             return False
         if self._few_since is None:
@@ -518,7 +526,8 @@ class Electorate:
 
     def is_short_of_votes(self, now: float) -> bool:
         """Return whether abstentions leave too few reachable voters for a majority."""
-        member, quorum = self._member, self._member.quorum
+        member = self._member
+        quorum = self._member.quorum
         votes = len(self.voting_peers) + (self._acceptor.is_voter and not member.abstains)
         if votes >= quorum.needed:
             self._short_at = None
@@ -533,9 +542,12 @@ class Electorate:
 
     def stood_still(self, now: float) -> None:
         """Reset the waiting times: this member was not running, and may have lost its streams."""
-        self._few_since, self._had_enough = None, False
-        self._absent, self._overdue = {}, []
-        self._short_at, self._short_after_s = None, ALONE_AT_START_S
+        self._few_since = None
+        self._had_enough = False
+        self._absent = {}
+        self._overdue = []
+        self._short_at = None
+        self._short_after_s = ALONE_AT_START_S
         if self._asked_at:
             self._streams_until = now + ALONE_AT_START_S
         self._asked_at = now
@@ -601,7 +613,8 @@ class Electorate:
             self._wanted = None
             return None
         if wanted.list != self._wanted:
-            self._wanted, self._wanted_since = wanted.list, now
+            self._wanted = wanted.list
+            self._wanted_since = now
         wait_s = TURN_S * sum(name < self._name for name in self.peers)
         if not self.number and len(self.founders().names) < self._members.founders:
             wait_s += LATE_FOUNDERS_S
@@ -631,7 +644,8 @@ class Electorate:
         """Return the list that ought to follow the present one; None if no change is due."""
         if not self.number:
             return self._first()
-        voters, quorum = self._member.state.voters, self._member.quorum
+        voters = self._member.state.voters
+        quorum = self._member.quorum
         left = [voter for voter in voters if not self._is_lost(voter)]
         if len(left) < quorum.needed or self._member.state.founding.accepted != ZERO:
             return self._of_those_left(left)
@@ -700,11 +714,9 @@ class Electorate:
         majority. But the lost voters may have agreed on a next list, and changed values under it.
         So if a remaining voter has accepted such a list, all of them continue with that one.
         """
-        voters, stores, renamed_voters = (
-            self._member.state.voters,
-            self._stores(),
-            self._renamed_voters(),
-        )
+        voters = self._member.state.voters
+        stores = self._stores()
+        renamed_voters = self._renamed_voters()
         accounted_for = self._given_up | self._under_this_list().keys() | renamed_voters.keys()
         if any(voter.name not in accounted_for for voter in voters):
             return None
@@ -731,7 +743,8 @@ class Electorate:
         If they are a majority, as when all members are restored from backups of different moments,
         they may be the only ones that have a confirmed value.
         """
-        quorum, told = self._member.quorum, self._under_this_list()
+        quorum = self._member.quorum
+        told = self._under_this_list()
         restored = [name for name in quorum.names if name in told and told[name].is_restored]
         if is_any_left and len(restored) < quorum.needed:
             return []
@@ -790,7 +803,8 @@ class Electorate:
 
     def _newcomer(self, voters: Collection[Voter]) -> Voter | None:
         """Return a member that ought to vote in addition to `voters`, if any."""
-        spares, missing = self._spares(), self._missing(voters)
+        spares = self._spares()
+        missing = self._missing(voters)
         return min(
             (spare for spare in spares if missing[self._failure_domain(spare)] > 0), default=None
         )

@@ -75,19 +75,24 @@ class Guesses:
     """
 
     def __init__(self, member: LocalMember, records: RecordStore, acceptor: Acceptor) -> None:
-        self._member, self._records, self._acceptor = member, records, acceptor
+        self._member = member
+        self._records = records
+        self._acceptor = acceptor
         self.frame = TimeFrame()
-        self.count, self.due_at = 0, math.inf
+        self.count = 0
+        self.due_at = math.inf
         self.is_correcting = self.is_apart = self.has_changed = False
         after = NOTE_KEYS
         while keys := self._keys_after(after, NOTE_KEYS):
-            self.count, after = self.count + len(keys), keys[-1]
+            self.count = self.count + len(keys)
+            after = keys[-1]
             for key in () if member.state.time else keys:  # Releases up to 0.4.0 ignore them.
                 self.drop(key)
 
     def use(self, frame: TimeFrame, steps: Iterable[ClockStep] = ()) -> None:
         """Follow a change of the time, and queue the corrections for the `steps` of the clock."""
-        self.frame, state = frame, self._member.state
+        self.frame = frame
+        state = self._member.state
         before = self.is_correcting, self.is_apart
         for step in steps:
             is_for_all = step.cause is StepCause.OTHER_CLUSTER
@@ -119,7 +124,8 @@ class Guesses:
         """Note that this member replaces the record `before` without asking any other."""
         if not self.frame.is_guess:
             return
-        old, doubt_ms = before.value, self.frame.doubt_ms
+        old = before.value
+        doubt_ms = self.frame.doubt_ms
         old_expiry_ms = old.expires_at_ms if old else 0
         note = self._note(place := _place_of(key))
         left_ms = round(old_expiry_ms - wall_ms + self.doubt_ms(key, old))
@@ -167,7 +173,8 @@ class Guesses:
                 left = self._corrected(note, step) if state.has_guessed_wrong else note
                 self._save(key, left if step.cause is StepCause.NEW_GUESS else None)
         if len(keys) == KEYS_PER_STEP:
-            state.corrected_upto, self.due_at = keys[-1], now + STEP_S
+            state.corrected_upto = keys[-1]
+            self.due_at = now + STEP_S
         else:
             state.corrected_upto, state.clock_steps = b"", tuple(later)
             self.use(self.frame)
@@ -180,8 +187,10 @@ class Guesses:
 
     def _corrected(self, note: UndoNote, step: ClockStep) -> UndoNote | None:
         """Correct the value that `note` is about, and return the note for its new record."""
-        record, doubt_ms = self._acceptor.known(note.key), step.corrected(note.new_doubt_ms)
-        value, is_own = record.value, record is NOTHING or record.accepted == note.accepted
+        record = self._acceptor.known(note.key)
+        doubt_ms = step.corrected(note.new_doubt_ms)
+        value = record.value
+        is_own = record is NOTHING or record.accepted == note.accepted
         if is_own and value and value.expires_at_ms == note.new_expiry_ms:
             value = moved(value, doubt_ms - note.new_doubt_ms)
             note = note._replace(new_expiry_ms=value.expires_at_ms, new_doubt_ms=doubt_ms)

@@ -101,7 +101,8 @@ class ReadLeases:
 
     def __init__(self, member: LocalMember, lender: GrantedLeases) -> None:
         """Take `lender`, the leases that this member grants as a voter, to itself as well."""
-        self._member, self._lender = member, lender
+        self._member = member
+        self._lender = lender
         self._store = member.state.store
         self._leases: dict[NodeName, _Lease] = {}
         """The leases of the other voters that have ever granted one on their present streams."""
@@ -200,7 +201,8 @@ class ReadLeases:
         self._nearest = near[: quorum.needed - 1]
         self._silent = set(self._nearest)
         self._request += 1
-        self._asked_at, self.due_at = now, math.inf
+        self._asked_at = now
+        self.due_at = math.inf
         asked = LeaseAsk(self._request, quorum.number)
         for name in near:
             if name in self._nearest or name not in self._leases or now < self._asks_all_until:

@@ -434,7 +434,8 @@ class Proposer:
     def _look(self, attempt: _Attempt, now: float) -> None:
         attempt.looks += 1
         attempt.covered = len(attempt.waiting)
-        request, number = self._next_request(attempt), attempt.quorum.number
+        request = self._next_request(attempt)
+        number = attempt.quorum.number
         message = Look(request, number, attempt.key, attempt.known.accepted)
         self._ask(attempt, LOOK, message, now)
 
@@ -443,10 +444,12 @@ class Proposer:
             self._give_up(attempt, list(attempt.waiting), now)
             return
         self._owned.pop(attempt.key, None)
-        attempt.looks, attempt.awaits_until = LOOKS_MAX, math.inf
+        attempt.looks = LOOKS_MAX
+        attempt.awaits_until = math.inf
         attempt.known = self._acceptor.known(attempt.key)
         self._ballots.observe(attempt.known.promised)
-        request, number = self._next_request(attempt), attempt.quorum.number
+        request = self._next_request(attempt)
+        number = attempt.quorum.number
         ballot = self._ballots.new(number, min(attempt.backoffs * LEAD, LEAD_MAX))
         message = Prepare(request, number, attempt.key, ballot, attempt.known.accepted)
         self._ask(attempt, PREPARE, message, now)
@@ -469,7 +472,8 @@ class Proposer:
         if attempt.quorum.names == (self._name,):
             before = self._acceptor.known(attempt.key)
             self._guesses.changed(attempt.key, before, ballot, value, self._clock.wall_ms(now))
-        request, number = self._next_request(attempt), attempt.quorum.number
+        request = self._next_request(attempt)
+        number = attempt.quorum.number
         message = Accept(request, number, attempt.key, ballot, proposed.value, proposed.earlier)
         self._ask(attempt, ACCEPT, message, now)
 
@@ -481,7 +485,8 @@ class Proposer:
         attempt.backoffs += 1
         wait_s = self._rng.uniform(longest_s / 4, longest_s)
         latest_s = now - attempt.asked_at
-        trip_s, self._outbid_after_s = min(latest_s, self._outbid_after_s), latest_s
+        trip_s = min(latest_s, self._outbid_after_s)
+        self._outbid_after_s = latest_s
         wait_s = max(wait_s, trip_s * self._rng.uniform(*BACKOFF_TRIPS))
         self.timers.set(attempt.key, min(now + wait_s, attempt.waiting[0].deadline))
 
@@ -489,11 +494,15 @@ class Proposer:
         self, attempt: _Attempt, phase: AttemptPhase, message: Prepare | Accept | Look, now: float
     ) -> None:
         attempt.phase = phase
-        attempt.message, attempt.asked_at = message, now
-        attempt.answers, attempt.leased_until, attempt.may_lease = {}, {}, True
+        attempt.message = message
+        attempt.asked_at = now
+        attempt.answers = {}
+        attempt.leased_until = {}
+        attempt.may_lease = True
         names = attempt.quorum.names
         is_asked = self._name in names and self._acceptor.votes_on(attempt.key)
-        attempt.asked, wait_s = (), LOOK_TIMEOUT_S
+        attempt.asked = ()
+        wait_s = LOOK_TIMEOUT_S
         if phase is LOOK and attempt.key not in REGISTERS and not self._asks_all:
             is_slow = self._name in self._member.unfit  # Its own answer may wait for its disk.
             few = attempt.quorum.needed - (is_asked and not is_slow)
@@ -525,7 +534,8 @@ class Proposer:
 
     def _promisers(self, attempt: _Attempt, now: float) -> Sequence[NodeName]:
         """Return the other voters whose promises are enough for a new key; none to ask all."""
-        member, few = self._member, attempt.quorum.needed - 1
+        member = self._member
+        few = attempt.quorum.needed - 1
         is_troubled = member.unfit or member.abstainers or now < self._prepares_all_until
         if is_troubled or attempt.key in REGISTERS:
             return ()
@@ -541,7 +551,8 @@ class Proposer:
         self._wait_for_all(attempt, now)
 
     def _wait_for_all(self, attempt: _Attempt, now: float) -> None:
-        attempt.asked, attempt.resend_at = (), now + RESEND_S
+        attempt.asked = ()
+        attempt.resend_at = now + RESEND_S
         self.timers.set(attempt.key, min(attempt.resend_at, attempt.waiting[0].deadline))
 
     def _vote_too(self, attempt: _Attempt, message: Prepare | Accept | Look, now: float) -> None:
@@ -588,7 +599,8 @@ class Proposer:
             return  # once both have the same list, the attempt restarts or is asked again
         attempt.is_refused |= answer.vote is not DONE
         if answer.leased_ms:
-            known, until = attempt.leased_until, now + answer.leased_ms / 1000
+            known = attempt.leased_until
+            until = now + answer.leased_ms / 1000
             known[answer.accepted] = max(known.get(answer.accepted, until), until)
         self._voted(voter, attempt, answer, now)
 
@@ -636,7 +648,8 @@ class Proposer:
 
     def _looked(self, attempt: _Attempt, done: list[RecordAnswer], now: float) -> None:
         """Use the newest record if a majority has it with no write pending; else keep asking."""
-        quorum, record = attempt.quorum, attempt.known
+        quorum = attempt.quorum
+        record = attempt.known
         count = sum([answer is AGREED for answer in done])
         is_survey = self._asks_all and attempt.key not in REGISTERS
         if count >= quorum.needed and not is_survey:
@@ -748,7 +761,8 @@ class Proposer:
         self._owned[attempt.key] = attempt.proposed.accepted
         if len(self._owned) > OWNED_MAX:
             self._owned.popitem(last=False)
-        self._quickest, self._accepted_after_s = attempt.answers, now - attempt.asked_at
+        self._quickest = attempt.answers
+        self._accepted_after_s = now - attempt.asked_at
         self._hold(attempt, attempt.proposed, now)
         self._finish(attempt, attempt.proposed.accepted, now)
 
@@ -765,7 +779,8 @@ class Proposer:
         is_news = abstentions != self.abstentions
         if not is_news and is_alone == self.is_alone:
             return
-        self.abstentions, self.is_alone = abstentions, is_alone
+        self.abstentions = abstentions
+        self.is_alone = is_alone
         self._asks_all = abstentions.is_read_only or abstentions.must_look
         if not abstentions.delegates:
             self.last_delegated = None
@@ -783,7 +798,8 @@ class Proposer:
     @property
     def can_survey(self) -> bool:
         """Whether enough voters are connected to find the latest value without their votes."""
-        quorum, there = self._member.quorum, len(self.near) + self._acceptor.is_voter
+        quorum = self._member.quorum
+        there = len(self.near) + self._acceptor.is_voter
         return there >= max(quorum.needed, len(quorum.keepers) if self._takes_newest else 0)
 
     @property
@@ -811,7 +827,8 @@ class Proposer:
 
     def _surveyed(self, attempt: _Attempt, newest: Record, count: int, now: float) -> None:
         """Continue with the `newest` record seen; `count` voters have it with no write pending."""
-        quorum, accepted = attempt.quorum, newest.accepted
+        quorum = attempt.quorum
+        accepted = newest.accepted
         has_all = attempt.answers.keys() >= set(self.near)
         if self.abstentions.must_look:
             if has_all:
@@ -828,7 +845,8 @@ class Proposer:
             if has_all:
                 self._look_again(attempt, now)
             return
-        wall_ms, attempt.changes = self._clock.wall_ms(now), 0
+        wall_ms = self._clock.wall_ms(now)
+        attempt.changes = 0
         for change in attempt.waiting[: attempt.covered]:
             if apply([change], newest, now, wall_ms=wall_ms, store=self._ballots.store).changes:
                 change.answer = self._failure(change)
@@ -841,7 +859,8 @@ class Proposer:
         """Ask the delegate for the value, or to replace the one that was `fetched`."""
         # A slow delegate may answer a request of an earlier process, so numbers must not repeat.
         self._forget_request(attempt)
-        attempt.request, attempt.message = self._rng.getrandbits(62) | 1 << 62, None
+        attempt.request = self._rng.getrandbits(62) | 1 << 62
+        attempt.message = None
         self._requests[attempt.request] = attempt
         head = attempt.request, attempt.key, int(self._clock.wall_ms(now))
         self.timers.set(attempt.key, attempt.waiting[0].deadline)
@@ -850,7 +869,8 @@ class Proposer:
             if len(self._delegates(attempt)) > 1:
                 self.timers.expedite(attempt.key, now + RESEND_S)
         else:
-            attempt.phase, has_value = REPLACE, fetched.value is not None
+            attempt.phase = REPLACE
+            has_value = fetched.value is not None
             message = DelegateAsk(*head, fetched.version, has_value, attempt.proposed.value)
             for change in attempt.waiting[: attempt.covered]:
                 change.tried[NO_VERSION] = change.answer
@@ -911,10 +931,14 @@ class Proposer:
         attempt.made_from = record.accepted
         if attempt.ends and not attempt.ends.isdisjoint(came_from(record)):
             attempt.has_ended = True
-        waiting, wall_ms = attempt.waiting[:count], self._clock.wall_ms(now)
-        store, doubt_ms = self._ballots.store, self._guesses.doubt_ms(attempt.key, record.value)
+        waiting = attempt.waiting[:count]
+        wall_ms = self._clock.wall_ms(now)
+        store = self._ballots.store
+        doubt_ms = self._guesses.doubt_ms(attempt.key, record.value)
         made = apply(waiting, record, now, wall_ms=wall_ms, store=store, doubt_ms=doubt_ms)
-        attempt.changes, attempt.is_end, attempt.proposed = made.changes, made.is_end, made.record
+        attempt.changes = made.changes
+        attempt.is_end = made.is_end
+        attempt.proposed = made.record
         return made.changes > 0 or made.record.value is not record.value
 
     def _finish(self, attempt: _Attempt, version: Ballot | None, now: float) -> None:

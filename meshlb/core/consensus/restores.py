@@ -113,7 +113,9 @@ class RestoreCheck:
         state = self._member.state
         is_due = now >= (self._counted_at + COUNT_EVERY_S if has_changed else self.due_at)
         if is_due or state.floor is not self._counted_floor:
-            self.due_at, self._counted_at, self._counted_floor = math.inf, now, state.floor
+            self.due_at = math.inf
+            self._counted_at = now
+            self._counted_floor = state.floor
             state.history = state.history._replace(changes=state.history.changes + 1)
             return [name for name in self._member.quorum.names if self.catch_up(name)]
         if has_changed and self.due_at == math.inf:
@@ -132,7 +134,8 @@ class RestoreCheck:
 
     def _votes_with(self, peer: NodeName) -> bool:
         """Return whether both are voters, and `peer` has passed the comparison."""
-        theirs, voters = self._peers.get(peer), self._member.quorum.by_store
+        theirs = self._peers.get(peer)
+        voters = self._member.quorum.by_store
         return theirs is not None and theirs.store in voters and self._member.state.store in voters
 
     def before_flush(self) -> DiskFlushed:
@@ -142,7 +145,8 @@ class RestoreCheck:
 
     def flushed(self, event: DiskFlushed) -> list[NodeName]:
         """Note what survives a power cut from now on; return the voters that have to be told."""
-        before, self._flushed = self._flushed or {}, dict(event.progress)
+        before = self._flushed or {}
+        self._flushed = dict(event.progress)
         news = [name for name, progress in event.progress.items() if before.get(name) != progress]
         return [name for name in news if self._votes_with(name)]
 
@@ -150,7 +154,8 @@ class RestoreCheck:
 
     def is_own_disk_restored(self, peer: NodeName, said: VotersState) -> bool:
         """Return whether `peer` remembers a later state of this member's store."""
-        state, mine = self._member.state, self._progress(peer)
+        state = self._member.state
+        mine = self._progress(peer)
         if self._peers.get(peer) is None:  # Later states repeat what this member has just said.
             self._is_recognised |= any(each.store == mine.store for each in said.remembered)
         has_begun_again = state.origin != said.origin and state.number > said.number
@@ -181,7 +186,8 @@ class RestoreCheck:
 
     def remember(self, peer: NodeName, said: VotersState) -> None:
         """Store how far the disk of `peer` has got, if both are voters."""
-        state, latest = self._member.state, said.flushed
+        state = self._member.state
+        latest = said.flushed
         self.met = {*self.met, peer}.intersection(self._member.quorum.names)
         heard = state.history.heard
         if latest.store and self._votes_with(peer) and (peer, latest) not in heard:
@@ -199,7 +205,8 @@ class RestoreCheck:
         """Keep back the messages of a new stream, because some overtake the peer's state."""
         self.lost(peer)
         if not self._peers:
-            self._awaits_until, self._is_recognised = now + OTHERS_AWAITED_S, False
+            self._awaits_until = now + OTHERS_AWAITED_S
+            self._is_recognised = False
         self._peers[peer] = None
         if self._member.state.history.heard:
             self.held[peer] = deque(maxlen=HELD_MAX)

@@ -232,10 +232,12 @@ class LocalMember:
         self.is_behind = False
         self.abstainers: dict[NodeName, bool] = {}
         self.unfit: frozenset[NodeName] = frozenset()
-        self._store, self._rng = store, rng
+        self._store = store
+        self._rng = rng
         self._written = (-1, 0, 0, 0)
         """The fields that `may_ask` needs, as it last saw them on disk."""
-        packed, new_store = store.load_state(), rng.getrandbits(STORE_BITS) | 1
+        packed = store.load_state()
+        new_store = rng.getrandbits(STORE_BITS) | 1
         self.state = _unpack(packed) if packed else VoteState(new_store)
         self._saved: tuple[Any, ...] = _contents(self.state) if packed else ()
         self._saved_vote = self._written_vote = _vote(self.state) if packed else ()
@@ -249,9 +251,13 @@ class LocalMember:
         The number also depends on the peer's `evidence`, because a snapshot with memory draws the
         same random numbers each time that it is restored.
         """
-        now, salt = self.state, zlib.crc32(repr(evidence).encode())
-        now.store, now.former = (self._rng.getrandbits(STORE_BITS) ^ salt) | 1, 0
-        now.stray, now.is_restored, now.is_whole = StrayState.RESTORED, True, False
+        now = self.state
+        salt = zlib.crc32(repr(evidence).encode())
+        now.store = (self._rng.getrandbits(STORE_BITS) ^ salt) | 1
+        now.former = 0
+        now.stray = StrayState.RESTORED
+        now.is_restored = True
+        now.is_whole = False
 
     @property
     def is_saved(self) -> bool:
@@ -260,10 +266,13 @@ class LocalMember:
 
     def _name_store(self, new_store: int) -> None:
         """Find out which voter this store belongs to, if the member was renamed."""
-        now, name = self.state, self.name
+        now = self.state
+        name = self.name
         names = {voter.store: voter.name for voter in now.voters}
         if now.stray is StrayState.RENAMED and names.get(now.former) == name:
-            now.store, now.former, now.stray = now.former, 0, StrayState.NOT
+            now.store = now.former
+            now.former = 0
+            now.stray = StrayState.NOT
         elif names.get(now.store, name) != name:
             now.store, now.former, now.stray = new_store, now.store, StrayState.RENAMED
 

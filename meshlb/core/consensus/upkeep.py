@@ -128,7 +128,8 @@ class Upkeep:
         `may_clear`: others have everything that this member may remove.
         """
         self.due_at = now + STEP_S
-        state, voters = self._member.state, self._member.quorum.names
+        state = self._member.state
+        voters = self._member.quorum.names
         if not is_alone and self._notes.stale and voters and self._name not in voters:
             state.stray = state.stray or StrayState.STALE
         if state.stray and may_clear:
@@ -143,7 +144,8 @@ class Upkeep:
             # The clock is reliable now, so walk again to find the values that were kept.
             self._has_spared = self._is_walking = self._notes.is_complete = False
             self._notes.has_all_stale = False
-            self._walked, self._walk_at = None, now
+            self._walked = None
+            self._walk_at = now
         self._notes.soon_ms = self._clock.wall_ms(now + WALK_MARGIN * self._walk_every_s)
         if self._is_walking or (self._notes.needs_walk and now >= self._walk_at):
             self._walk(now)
@@ -165,7 +167,8 @@ class Upkeep:
 
     def rest(self, now: float) -> None:
         """Put `run` off until the next tick, if nothing will be due before."""
-        notes, until = self._notes, next_tick(now)
+        notes = self._notes
+        until = next_tick(now)
         has_work = self._member.state.stray or self._is_walking or notes.stale or notes.deletions
         if not has_work and notes.expiries.due_at > self._clock.wall_ms(until):
             self.due_at = until
@@ -187,11 +190,14 @@ class Upkeep:
         if not self._is_walking:
             self._is_walking = self._notes.is_complete = True  # unless there is no room again
             self._notes.has_all_stale = True
-            self._notes.distant_ms, self._unlisted_bytes = math.inf, 0
+            self._notes.distant_ms = math.inf
+            self._unlisted_bytes = 0
             self._walk_began_at = now
-        wall_ms, examined = self._clock.wall_ms(now), 0
+        wall_ms = self._clock.wall_ms(now)
+        examined = 0
         for key, at_ms in self._records.scan_expiries(self._walked, LOOKS_PER_STEP):
-            before, self._walked = self._walked, key
+            before = self._walked
+            self._walked = key
             if at_ms is None or 0 < at_ms <= wall_ms:
                 for found in self._records.scan(before, 1):  # `get` would fill the cache.
                     self._examine(*found, now)
@@ -205,7 +211,8 @@ class Upkeep:
         if not self._is_walking:
             took_s = min(now - self._walk_began_at, WALK_S_MAX)
             self._walk_every_s = max(WALK_AGAIN_S, WALK_MARGIN * took_s)
-            self._walked, self._walk_at = None, self._walk_began_at + self._walk_every_s
+            self._walked = None
+            self._walk_at = self._walk_began_at + self._walk_every_s
 
     def _examine(self, key: bytes, record: Record, now: float) -> None:
         """Add a key to `DueKeys`; if that may be full, handle the key's expiry at once."""
@@ -221,11 +228,13 @@ class Upkeep:
         """Delete an expired value if it is this member's turn; return whether a deletion began."""
         if record.value is None or not record.value.expires_at_ms:
             return False
-        voters, wall_ms = self._member.quorum.names, int(self._clock.wall_ms(now))
+        voters = self._member.quorum.names
+        wall_ms = int(self._clock.wall_ms(now))
         ends_ms = record.value.expires_at_ms + EXPIRED_KEPT_MS
         ends_ms += self._turn(key, voters) * TURN_MS
         if ends_ms <= wall_ms and (doubt_ms := self._guesses.doubt_ms(key, record.value)):
-            ends_ms, self._has_spared = ends_ms + doubt_ms, True
+            ends_ms = ends_ms + doubt_ms
+            self._has_spared = True
         if is_due := ends_ms <= wall_ms:
             self._start(now, ValueKey(key), _read, None)  # Reading an expired value deletes it.
             ends_ms = wall_ms + TURN_MS * (len(voters) + 1)

@@ -46,7 +46,8 @@ class Blame:
 
     def __init__(self, reports: Mapping[NodeName, Report], witnesses: Collection[NodeName]) -> None:
         """`reports` has every live member, including this node."""
-        self._reports, self._witnesses = reports, witnesses
+        self._reports = reports
+        self._witnesses = witnesses
         self._own: defaultdict[NodeName, set[Check]] = defaultdict(set)
         self._accusers: defaultdict[NodeName, set[NodeName]] = defaultdict(set)
         self.diagnoses: list[Diagnosis] = []

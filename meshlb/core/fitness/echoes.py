@@ -85,12 +85,14 @@ class EchoRecord:
     def __init__(self, *, has_worked: bool = False) -> None:
         self._rounds = deque[EchoRound](maxlen=ROUNDS_MAX)
         self._bursts = 0
-        self.state, self.has_worked = PathState.UNSURE, has_worked
+        self.state = PathState.UNSURE
+        self.has_worked = has_worked
 
     def add(self, latest: EchoRound) -> None:
         """Record a round, and judge again."""
         self._rounds.append(latest)
-        state, is_faulty = self._judge(), latest.lost or latest.fastest_s > SLOW_S
+        state = self._judge()
+        is_faulty = latest.lost or latest.fastest_s > SLOW_S
         if not (state is PathState.UNSURE and self.state.is_bad and is_faulty):
             self.state = state
         self.has_worked |= self.state is PathState.GOOD
@@ -114,7 +116,8 @@ class EchoRecord:
             return PathState.SLOW
         # A machine that stops or starts is silent for whole rounds.
         heard = [each for each in self._rounds if each.fastest_s < math.inf]
-        lost, sent = [each.lost for each in heard if each.lost], sum(2 * e.sent for e in heard)
+        lost = [each.lost for each in heard if each.lost]
+        sent = sum(2 * e.sent for e in heard)
         is_lossy = len(lost) >= SURE_ROUNDS and sum(lost) >= LOSS_MIN * sent
         return PathState.LOSSY if is_lossy else PathState.UNSURE
 

@@ -114,14 +114,16 @@ class Judge:
 
         Without `may_decide`, duties stay as they are. With `only_reports`, this node keeps all.
         """
-        step_s, self._reviewed_at = min(max(0.0, now - self._reviewed_at), STEP_S_MAX), now
+        step_s = min(max(0.0, now - self._reviewed_at), STEP_S_MAX)
+        self._reviewed_at = now
         was_idle = self._is_idle
         self._is_idle = not any(each.readings or each.reasons for each in reports.values())
         for state in self._states.values():
             state.quiet_s += step_s
         if was_idle and self._is_idle and not self.given_up:
             return
-        self._members, self._reports = members, reports
+        self._members = members
+        self._reports = reports
         self.blame = Blame(reports, {name for name in members if members[name].is_witness})
         if may_decide:
             for duty in Duty.AWAITED if members[self._me].is_witness else Duty:
@@ -150,13 +152,16 @@ class Judge:
         if round(state.unfit_s - extra_s, 1) >= min(_after_s(each, duty) for each in reasons):
             doubled_s = 2 * state.hold_down_s if state.quiet_s < RELAPSE_S else 0.0
             state.hold_down_s = min(max(HOLD_DOWN_S, doubled_s), HOLD_DOWN_S_MAX)
-            state.reasons, state.quiet_s, state.unfit_s = reasons, 0.0, None
+            state.reasons = reasons
+            state.quiet_s = 0.0
+            state.unfit_s = None
 
     def _consider_return(self, duty: Duty, state: _DutyState) -> None:
         holders = self._holders(duty)
         for holder in holders:
             if reasons := self._advantages(holder, duty):
-                state.reasons, state.quiet_s = reasons, 0.0
+                state.reasons = reasons
+                state.quiet_s = 0.0
                 return
         is_needed = all(self._is_unfit(holder, duty) for holder in holders)
         if (
@@ -164,7 +169,8 @@ class Judge:
             or state.quiet_s >= state.hold_down_s
             or all(map(self._is_cleared, state.reasons))
         ):
-            state.reasons, state.quiet_s = [], 0.0
+            state.reasons = []
+            state.quiet_s = 0.0
 
     # Comparing nodes.
 

@@ -165,7 +165,8 @@ class PeerPathSensor:
 
     def __init__(self, me: NodeName, timings: Timings, is_far: Callable[[Member], bool]) -> None:
         """`is_far` says whether a member may be distant, so that a steady delay is not a fault."""
-        self._me, self._is_far = me, is_far
+        self._me = me
+        self._is_far = is_far
         self._slow_s = max(SLOW_S_MIN, timings.ping_timeout_s / 2)
         self._dial_rounds = max(ROUNDS, round(2 * timings.contact_max_s))
         self._peers: Mapping[NodeName, Member] = {}
@@ -232,7 +233,8 @@ class PeerPathSensor:
     def _learn(self, peer: NodeName, sample: _Sample, now: float) -> None:
         """Update the path's baseline, and schedule the first large ping to a new peer."""
         known = usual = self.usual.get(peer) or UsualPath()
-        trip_s, age_s = sample.round_trip_s, now - usual.seen_at
+        trip_s = sample.round_trip_s
+        age_s = now - usual.seen_at
         if trip_s < usual.round_trip_s or age_s > USUAL_KEPT_S:
             usual = UsualPath(trip_s, now, usual.large_at)
         elif age_s > WINDOW_S and trip_s < usual.round_trip_s + self._slow_s:
@@ -299,7 +301,8 @@ class PeerPathSensor:
         """Return a large ping for the member that has had none for longest."""
         if not self._large_at:
             return []
-        peer, seq = min(self._large_at, key=self._large_at.__getitem__), next(self._sequence)
+        peer = min(self._large_at, key=self._large_at.__getitem__)
+        seq = next(self._sequence)
         self._large_at[peer] = now
         if -math.inf not in self._large_at.values():
             self._next_large_at = now + LARGE_EVERY_S

@@ -85,7 +85,8 @@ def bounded(readings: Iterable[Reading]) -> tuple[Reading, ...]:
         for each in readings
     }
     rows = sorted(unique.values(), key=lambda each: (each.subject, each))
-    failing, passing = [r for r in rows if r.is_failing], [r for r in rows if not r.is_failing]
+    failing = [r for r in rows if r.is_failing]
+    passing = [r for r in rows if not r.is_failing]
     del failing[fitting(failing, FAILING_BYTES_MAX) :]
     return (*failing, *passing[: fitting(passing, PASSING_BYTES_MAX)])
 
@@ -119,7 +120,8 @@ class WireReport(NamedTuple):
             for members, check, subject, amount, detail, duties, _ in self.reasons
             if check in known and self.author in members and len(members) <= 2
         ]
-        offered, given_up = _duties(self.offered), _duties(self.given_up)
+        offered = _duties(self.offered)
+        given_up = _duties(self.given_up)
         return Report(offered, given_up, tuple(readings), tuple(reasons), self.load)
 
     def shortened(self, bytes_max: int) -> "WireReport":

@@ -155,7 +155,8 @@ class Limit:
     def configure(self, *, requests_per_s: float, burst: int) -> bool:
         """Change the rate and the burst, and keep counting; return whether they have changed."""
         before = self._requests_per_s, self._burst
-        self._requests_per_s, self._burst = requests_per_s, burst
+        self._requests_per_s = requests_per_s
+        self._burst = burst
         return before != (requests_per_s, burst)
 
     def share(self, *, part: float, processes: int, keys_max: int) -> None:

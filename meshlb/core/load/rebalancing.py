@@ -137,7 +137,8 @@ def _shares(wanted: Counts, total: int) -> dict[NodeName, int]:
     for name in sorted(wanted, key=wanted.__getitem__, reverse=True):
         if total:
             shares[name] = math.ceil(total * wanted[name] / rest)
-            total, rest = total - shares[name], rest - wanted[name]
+            total = total - shares[name]
+            rest = rest - wanted[name]
     return shares
 
 
@@ -164,17 +165,23 @@ class Rebalance:
             rate: the most connections that all nodes together close in a second.
             outsiders: the number of further nodes to which clients may go without being counted.
         """
-        total, tries = sum(counts.values()), TRIES_PER_NODE * (len(counts) + outsiders)
+        total = sum(counts.values())
+        tries = TRIES_PER_NODE * (len(counts) + outsiders)
         self.ending: Ending | None = None
-        self._kind, self._noun = kind, NOUNS[kind]
-        self._rate, self._allowance, self._stepped_at = rate, 0.0, now - STEP_S
+        self._kind = kind
+        self._noun = NOUNS[kind]
+        self._rate = rate
+        self._allowance = 0.0
+        self._stepped_at = now - STEP_S
         self._doors = len(counts) + outsiders
         self._budget = CLOSES_PER_WEBSOCKET_MAX * total + tries
         self._size = max(ROUND_MIN, round(FIRST_ROUND_FRACTION * total))
         self._size_max = max(ROUND_MIN, round(ROUND_FRACTION_MAX * total))
         self._tries = max(tries, self._size_max)
         self._left_to_close: dict[NodeName, int] = {}
-        self._ordered_at, self._closed_before, self._closed_after = now, 0, 0
+        self._ordered_at = now
+        self._closed_before = 0
+        self._closed_after = 0
         self._latest_total = total
         self._return_mark = 0, total
         """How many were closed, and how many open, when the return of clients was judged last."""
@@ -195,7 +202,8 @@ class Rebalance:
                 self._size = min(2 * self._size, self._size_max)
                 self._begin_round(counts, closed=closed)
         self._latest_total = sum(counts.values())
-        passed_s, self._stepped_at = min(STEP_S, now - self._stepped_at), now
+        passed_s = min(STEP_S, now - self._stepped_at)
+        self._stepped_at = now
         if not self._left_to_close:
             return {}
         whole, self._allowance = divmod(self._allowance + self._rate * passed_s, 1)
@@ -224,7 +232,8 @@ class Rebalance:
     def _returns(self, counts: Counts, closed: int) -> tuple[int, int, float]:
         """Return how many clients were asked to come back, how many have, and how many should."""
         closed_then, total_then = self._return_mark
-        asked, seen = closed - closed_then, len(counts) / self._doors
+        asked = closed - closed_then
+        seen = len(counts) / self._doors
         by_chance = 2 * math.sqrt(asked * seen * (1 - seen))  # More than usual go to outsiders.
         return asked, max(0, sum(counts.values()) - total_then + asked), asked * seen - by_chance
 
@@ -246,12 +255,15 @@ class Rebalance:
     def _judge_spread(self, counts: Counts, closed: int) -> Ending | None:
         if not surplus_of(counts):
             return None
-        emptiest, fullest = min(counts, key=counts.__getitem__), max(counts, key=counts.__getitem__)
+        emptiest = min(counts, key=counts.__getitem__)
+        fullest = max(counts, key=counts.__getitem__)
         if closed == self._closed_before:
-            one, why = self._noun.removesuffix("s"), _WHY_THEY_STAY[self._kind]
+            one = self._noun.removesuffix("s")
+            why = _WHY_THEY_STAY[self._kind]
             return Ending("failed", f"{fullest} found no {one} to close: {why}")
         closed_then, distance_then = self._spread_mark
-        asked, distance = closed - closed_then, _distance(counts)
+        asked = closed - closed_then
+        distance = _distance(counts)
         is_gaining = True
         if asked >= self._tries:
             self._spread_mark = closed, distance
@@ -280,7 +292,8 @@ class RebalanceSchedule:
     ) -> None:
         """Note which nodes are ready; the `silent` ones keep their previous state."""
         if ready.items() - self._ready.items():
-            self._attempts, self._since = 0, now
+            self._attempts = 0
+            self._since = now
         self._ready = {name: boot for name, boot in self._ready.items() if name in silent}
         self._ready.update(ready)
 

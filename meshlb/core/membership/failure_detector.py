@@ -149,7 +149,8 @@ class ProbeRotation:
         first, second = live[:middle], live[middle:]
         self._rng.shuffle(first)
         self._rng.shuffle(second)
-        self._order, self._turn = first + second, 0
+        self._order = first + second
+        self._turn = 0
 
 
 def _live(view: View, name: NodeName) -> Member | None:
@@ -207,7 +208,8 @@ class MemberProber:
         self._disturbed_at = now
         if self.rests_until == math.inf:
             return
-        self.rests_until, timings = math.inf, self._timings
+        self.rests_until = math.inf
+        timings = self._timings
         for name in silent:
             if self._probe is None or self._probe.target != name:
                 self.rotation.expedite(name)
@@ -290,7 +292,8 @@ class MemberProber:
 
     def _conclude(self) -> NodeName | None:
         """End the current probe; return its target if that has stayed silent."""
-        probe, self._probe = self._probe, None
+        probe = self._probe
+        self._probe = None
         if probe is None or probe.heard:
             return None
         self._health.probe_failed(
@@ -425,7 +428,9 @@ class Suspicions:
             if self._deadline(suspicion) > now:
                 continue
             if suspicion.heard and not suspicion.reprieved:
-                suspicion.started_at, suspicion.heard, suspicion.reprieved = now, False, True
+                suspicion.started_at = now
+                suspicion.heard = False
+                suspicion.reprieved = True
                 reprieved.append(name)
             else:
                 given_up.append(name)

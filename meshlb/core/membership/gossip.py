@@ -127,7 +127,8 @@ class Outbox:
         return bool(self._news)
 
     def drain(self) -> list[Effect]:
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
     def emit(self, effect: Effect) -> None:

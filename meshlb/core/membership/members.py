@@ -160,7 +160,8 @@ def age_of(update: MemberUpdate, known: Member | None) -> ReportAge:
     """Return how the life that `update` is about relates to the life of `known`."""
     if known is None:
         return ReportAge.FIRST
-    reported, held = (update.incarnation, update.boot_id), (known.incarnation, known.boot_id)
+    reported = (update.incarnation, update.boot_id)
+    held = (known.incarnation, known.boot_id)
     if reported == held:
         return ReportAge.SAME
     if reported < held:
@@ -228,7 +229,8 @@ class View:
 
     def __init__(self, me: Member, met: Mapping[NodeName, float] = MappingProxyType({})) -> None:
         """Start with this node; `met` has the `since` of members known to the previous process."""
-        self._my_name, self._met = me.name, met
+        self._my_name = me.name
+        self._met = met
         self._members: dict[NodeName, Member] = {me.name: me}
 
     @property

@@ -188,7 +188,8 @@ class Membership:
 
     def may_lose_tie(self, now: float) -> bool:
         """Return whether a group that is out of reach needs only one more vote for a majority."""
-        missed, enough = self._majority.out_of_reach(now), max(2, self._majority.needed - 1)
+        missed = self._majority.out_of_reach(now)
+        enough = max(2, self._majority.needed - 1)
         if len(missed) < enough:
             return False
         live = self._view.others(MemberState.ALIVE, MemberState.SUSPECT)
@@ -441,7 +442,8 @@ class Membership:
 
     def _may_rest(self) -> bool:
         """Return whether the pings for the majority reach all members as often as probes would."""
-        proven, others = self._majority.proven, 0
+        proven = self._majority.proven
+        others = 0
         for member in self._view.all()[1:]:
             if member.state is MemberState.ALIVE and member.name in proven:
                 others += 1
@@ -571,7 +573,8 @@ class Membership:
     def _apply(self, told: MemberUpdate, now: float) -> MemberChange:
         """Merge a report into the view, and update suspicions, probes and contacts accordingly."""
         change = self._view.apply(told, now)
-        before, after = change.before, change.after
+        before = change.before
+        after = change.after
         if after is None or not change.outcome.replaces:
             return change
         self._prober.end_rest(now)

@@ -80,7 +80,9 @@ class TieBreaker:
     """
 
     def __init__(self, outbox: Outbox, timings: Timings, *, is_strict: bool) -> None:
-        self._outbox, self._view, self._is_strict = outbox, outbox.view, is_strict
+        self._outbox = outbox
+        self._view = outbox.view
+        self._is_strict = is_strict
         self._dial_s = timings.contact_max_s + SETTLE_S
         """The time in which members that can reach each other have a stream."""
         self._reports: dict[NodeName, tuple[TieReport, float]] = {}
@@ -125,7 +127,8 @@ class TieBreaker:
 
     def review(self, cut: Collection[NodeName], now: float, *, has_majority: bool) -> bool:
         """Return whether to stand aside; `cut` are peers that are silent in spite of a stream."""
-        me, live = self._view.me, self._view.others(MemberState.ALIVE, MemberState.SUSPECT)
+        me = self._view.me
+        live = self._view.others(MemberState.ALIVE, MemberState.SUSPECT)
         self._majority_since = min(self._majority_since, now) if has_majority else math.inf
         keepers = {each.name: each for each in (me, *live) if each.synced}
         unreached = self._note_absences(keepers, cut, now) if me.synced else ()
@@ -139,7 +142,8 @@ class TieBreaker:
         # Members with SITES pass reports on, whatever their mode.
         needed = Feature.TIES if self._is_strict else Feature.SITES
         if is_idle or any(needed not in each.versions.features for each in (me, *live)):
-            self.tie, self._losing_since = NO_TIE, math.inf
+            self.tie = NO_TIE
+            self._losing_since = math.inf
             return False
         if unreached and now >= self._report_at:
             report = TieReport(me.name, unreached, has_majority, self.count_pools())
@@ -166,7 +170,8 @@ class TieBreaker:
         self, keepers: Collection[NodeName], cut: Collection[NodeName], now: float
     ) -> tuple[NodeName, ...]:
         """Return the members to report; keep absences for the hold-down time, as links flap."""
-        me, unreached = self._view.me.name, []
+        me = self._view.me.name
+        unreached = []
         self._absences = {
             name: absence
             for name, absence in self._absences.items()
@@ -191,7 +196,8 @@ class TieBreaker:
             has_lost = keepers[name].stands_aside  # Only the first two reasons reverse a decision.
             return not has_majority, not pools, has_lost, -pools, len(rivals[name]), name
 
-        winners, losers = set[NodeName](), set[NodeName]()
+        winners = set[NodeName]()
+        losers = set[NodeName]()
         for name in sorted(filter(rivals.get, rivals), key=rank):
             if rivals[name] & winners:
                 losers.add(name)

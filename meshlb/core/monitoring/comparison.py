@@ -211,11 +211,13 @@ def compare(
     handicap: float = 1.0,
 ) -> Comparison:
     """Compare the new release's counts per period with the old one's; see also `handicap_of`."""
-    new, old = summed(new_periods), summed(old_periods)
+    new = summed(new_periods)
+    old = summed(old_periods)
     errors = f"{new.failed:,} of {new.clients:,} failed (old: {old.failed:,} of {old.clients:,})"
     if exceeds((new.failed, new.clients), (old.failed, old.clients), limits.errors_max):
         return Comparison("broken", errors)
-    new_s, old_s = typical_s(new_periods), typical_s(old_periods) * handicap
+    new_s = typical_s(new_periods)
+    old_s = typical_s(old_periods) * handicap
     limit_s = max(old_s * limits.slowdown_max, old_s + limits.noise_s) if old_s else math.inf
     times = f"responses took {duration(new_s)} (old: {duration(old_s or None)})"
     excesses = list(_excesses(new, old, limits))
@@ -237,7 +239,8 @@ def compare(
 
 def _excesses(new: Tally, old: Tally, limits: Thresholds) -> Iterator[Comparison]:
     """Yield the outcomes that can be normal, but are too common next to the old release's."""
-    count, old_count = new.clients + new.waiting, old.clients + old.waiting
+    count = new.clients + new.waiting
+    old_count = old.clients + old.waiting
     detours_max = max(DETOUR_MARGIN, limits.doubtful_max)
     for symptom, hits, old_hits, factor, margin in (
         # A long poll is counted again when it ends, which halves the old release's share at most.
@@ -257,7 +260,8 @@ def _excesses(new: Tally, old: Tally, limits: Thresholds) -> Iterator[Comparison
             is_significant = exceeds((hits, count), (old_hits, old_count), margin, factor)
             found = f"{hits:,} of {count:,} {symptom} (old: {old_hits:,} of {old_count:,})"
             yield Comparison("worse" if is_significant else "unclear", found)
-    drops, old_drops = (new.dropped, new.websockets), (old.dropped, old.websockets)
+    drops = (new.dropped, new.websockets)
+    old_drops = (old.dropped, old.websockets)
     margin = max(DROPPED_MARGIN, limits.doubtful_max)
     are_many = new.dropped >= FAILURES_MIN or 2 * new.dropped > max(2, new.websockets)
     if are_many and min(1, _share(*drops)) > _share(*old_drops) + margin:
@@ -269,7 +273,8 @@ def _excesses(new: Tally, old: Tally, limits: Thresholds) -> Iterator[Comparison
 
 
 def _batches(periods: Sequence[Tally]) -> list[Tally]:
-    batches, batch = [], Tally()
+    batches = []
+    batch = Tally()
     for period in periods:
         batch = summed((batch, period))
         if batch.timed >= BATCH_MIN:

@@ -252,7 +252,8 @@ class Episode:
 
     def add(self, failures: Iterable[_Unserved], served: int, now: float) -> None:
         """Add a step with failures."""
-        reasons, label_sets = Counter[str](), Counter[TrafficScope]()
+        reasons = Counter[str]()
+        label_sets = Counter[TrafficScope]()
         for label_set, reason, count in failures:
             reasons[reason] += count
             label_sets[label_set] += count
@@ -973,7 +974,8 @@ def _locate(service: TrafficScope, failing: Sequence[tuple[TrafficScope, Episode
     similar = {scope: episode for scope, episode in failing if episode.share >= NEAR_RATIO * worst}
     widest = min(map(_narrowness, similar))
     chosen = {scope: each for scope, each in similar.items() if _narrowness(scope) == widest}
-    reasons, label_sets = Counter[str](), Counter[TrafficScope]()
+    reasons = Counter[str]()
+    label_sets = Counter[TrafficScope]()
     for episode in chosen.values():
         reasons.update(episode.reasons)
         label_sets.update(episode.places)

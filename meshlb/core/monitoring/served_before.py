@@ -98,7 +98,8 @@ class _Page:
     """When the first symptom or refusal since the last good response came."""
 
     def add_good(self, took_s: float = 0.0, times: int = 1) -> None:
-        self.good, self.worse_since = self.good + times, None
+        self.good = self.good + times
+        self.worse_since = None
         self.usual_s += (took_s - self.usual_s) * max(1 / self.good, 1 - DECAY)
         while self.good > GOOD_MAX:
             self.good //= 2
@@ -125,7 +126,8 @@ class _Streak:
 
 def _looping(samples: Iterable[ClientSample]) -> set[tuple[str, int]]:
     """Return the pools and addresses whose redirects lead to nothing but the same redirects."""
-    redirects, arrived = Counter[tuple[str, int, int, int]](), set()
+    redirects = Counter[tuple[str, int, int, int]]()
+    arrived = set()
     for each in samples:
         if each.redirects:
             redirects[each.pool, each.address, each.page, each.query] += 1
@@ -180,8 +182,10 @@ class ServedBefore:
             in_outage: the services whose present state must not become their usual one.
             false_claims: the outcomes in which clients claim what the node knows to be false.
         """
-        self._now, self._in_outage = now, in_outage
-        by_row, by_service = defaultdict(list), defaultdict(list)
+        self._now = now
+        self._in_outage = in_outage
+        by_row = defaultdict(list)
+        by_service = defaultdict(list)
         looping = _looping(sample for _, sample in samples)
         for listener, sample in samples:
             label_set = TrafficScope("", listener, sample.route, sample.pool, sample.backend)
@@ -215,7 +219,8 @@ class ServedBefore:
         false_claims: Collection[str],
     ) -> Counter[RowKey]:
         """Divide the clients of each row evenly among the remarks of its samples."""
-        found, now = Counter[RowKey](), self._now
+        found = Counter[RowKey]()
+        now = self._now
         for key, count in counts.items():
             label_set, outcome, rest = TrafficScope("", *key[:4]), key[4], count
             if outcome == Remark.BRIEF:
@@ -251,7 +256,8 @@ class ServedBefore:
 
     def _drop_pages(self) -> None:
         """Drop the oldest pages of the pools that have most, so that quiet pools keep theirs."""
-        sizes, ranks = Counter[str](), {}
+        sizes = Counter[str]()
+        ranks = {}
         for key, page in reversed(self._pages.items()):
             sizes[page.pool] += 1
             ranks[key] = sizes[page.pool]
@@ -268,7 +274,8 @@ class ServedBefore:
         page = self._known_page(label_set, checksum) or self._touch(label_set, checksum)
         if long_lived:
             page.add_good(times=long_lived)
-        learns, times = label_set.service not in self._in_outage, max(1, min(long_lived, brief))
+        learns = label_set.service not in self._in_outage
+        times = max(1, min(long_lived, brief))
         return brief > 0 and page.add_symptom(Remark.BRIEF, self._now, learns=learns, times=times)
 
     def _is_outlier(self, label_set: TrafficScope, sample: ClientSample, problem: str) -> bool:
@@ -287,7 +294,8 @@ class ServedBefore:
         is_usual = known or (listener_wide and listener_wide.good >= NEW_PAGES_MIN)
         if sample.is_crawler and not is_usual and label_set.service in self._users:
             return True
-        key, fresh = (label_set.service, problem), _Streak(sample.address, self._now, known)
+        key = (label_set.service, problem)
+        fresh = _Streak(sample.address, self._now, known)
         streak: _Streak = _lru_entry(self._streaks, key, fresh)
         streak.page = streak.page or known
         if streak.address != sample.address or known not in (0, streak.page):
@@ -302,7 +310,8 @@ class ServedBefore:
         self, label_set: TrafficScope, sample: ClientSample, *, loops: bool
     ) -> Remarks:
         """Learn from a served client; return remarks if its redirect or delay is unusual."""
-        own, took_s = self._known_page(label_set, sample.page), sample.took_ms / 1000
+        own = self._known_page(label_set, sample.page)
+        took_s = sample.took_ms / 1000
         page = own or self._family(label_set, sample)
         symptoms = _lru_entry(self._symptoms, label_set.service, set())
         symptom = Remark.REDIRECTED if sample.redirects else None
@@ -350,7 +359,8 @@ class ServedBefore:
         self, label_set: TrafficScope, sample: ClientSample, *, lies: bool
     ) -> Remarks:
         """Return the remarks on a refused client; `lies` means that it made a false claim."""
-        outcome, has_pages = sample.outcome, (label_set.listener, _ANY) in self._pages
+        outcome = sample.outcome
+        has_pages = (label_set.listener, _ANY) in self._pages
         page = self._known_page(label_set, sample.page) if sample.page else None
         if sample.page and has_pages and not (page or self._family(label_set, sample)):
             # A backend has to answer even if it does not have the page.

@@ -121,7 +121,9 @@ class Schedule:
     """When the sender repeats a message that is not queued, such as the heartbeat."""
 
     def __init__(self) -> None:
-        self._tried_at, self._failures, self._reason = -math.inf, 0, ""
+        self._tried_at = -math.inf
+        self._failures = 0
+        self._reason = ""
 
     def due_at(self, every_s: float) -> float:
         return self._tried_at + (min(every_s, RETRY_S_MAX) if self._failures else every_s)
@@ -129,7 +131,8 @@ class Schedule:
     def note(self, failure: PostFailure | None, now: float) -> None:
         """Record the result of an attempt."""
         self._failures = self._recent_failures(now) + 1 if failure else 0
-        self._tried_at, self._reason = now, failure.reason if failure else ""
+        self._tried_at = now
+        self._reason = failure.reason if failure else ""
 
     def failure(self, now: float) -> str:
         """Return the reason after a second failure, when all nodes have had a turn; else empty."""
@@ -152,8 +155,11 @@ class Outbox:
     """The notices that the cluster has posted, and those that wait at this node."""
 
     def __init__(self, me: str, now: float, queued: Iterable[Notice] = ()) -> None:
-        self._me, self._started_at, self._retry_at = me, now, -math.inf
-        self._announced_at, self._paused_until = now, -math.inf
+        self._me = me
+        self._started_at = now
+        self._retry_at = -math.inf
+        self._announced_at = now
+        self._paused_until = -math.inf
         self.state = SenderState()
         self.observe_at = now + LISTEN_S
         """When to call `observe`: a finding's delay, or the wait for a ticket, ends then."""
@@ -200,7 +206,8 @@ class Outbox:
             )
             if each.is_start and each.id not in present and not is_unknown:
                 changes[each._replace(is_start=False)] = each.course.hold_s or END_AFTER_S
-        before, self._differs_since = self._differs_since, {}
+        before = self._differs_since
+        self._differs_since = {}
         self.observe_at = math.inf if self.state.ticket else self._started_at + LISTEN_S
         for each, delay_s in changes.items():
             change = each.id, each.is_start, each.course.trend
@@ -313,7 +320,8 @@ class Outbox:
 
     def note_success(self) -> None:
         """End the pause after a failure."""
-        self.state, self._retry_at = SenderState(self.state.ticket), -math.inf
+        self.state = SenderState(self.state.ticket)
+        self._retry_at = -math.inf
 
     def note_failure(
         self, notice: Notice, now: float, *bundled: Notice, is_rejected: bool = False
@@ -354,7 +362,9 @@ class Outbox:
 
     def withdraw(self) -> None:
         """Stop posting, until the next `observe`."""
-        self.state, self.queue, self._differs_since = SenderState(), [], {}
+        self.state = SenderState()
+        self.queue = []
+        self._differs_since = {}
         self.deferred.clear()
 
     def _go_last(self, failures: int) -> None:

@@ -75,7 +75,8 @@ class ClaimMachine:
     def __init__(self, name: NodeName, store: PinStore, *, is_strict: bool = False) -> None:
         """Create the machine of the node `name`, with the pins that `store` already has."""
         self._node = node = LocalNode(name, is_strict)
-        self.stamps, self.counters = node.stamps, node.counters
+        self.stamps = node.stamps
+        self.counters = node.counters
         self.replica = replica = Replica(store, node)
         self._fallback = fallback = Fallback(node, replica)
         unconfirmed = UnconfirmedPins(replica)
@@ -164,7 +165,8 @@ class ClaimMachine:
 
         The sick owner needs this node to agree on any pin, and so will learn of this pin.
         """
-        node, key = self._node, proposal.key
+        node = self._node
+        key = proposal.key
         is_fit_owner = node.name != node.resigned_owner and node.name in node.slots.owners
         if not is_fit_owner or node.is_strict:
             return
@@ -303,7 +305,8 @@ class ClaimMachine:
         node.view_id = change.view_id
         node.quorate = change.quorate
         self._end_stall(node.resigned_owner)
-        node.excused, node.resigned_owner = change.excused, change.resigned_owner
+        node.excused = change.excused
+        node.resigned_owner = change.resigned_owner
         excused_peer = None if change.excused == node.name else change.excused
         node.barrier.enter(change.view_id, node.slots.owners - {node.name}, excused_peer, now)
         self._backup.view_changed(now)
@@ -325,7 +328,8 @@ class ClaimMachine:
     def _advance_barrier(self, advance: Callable[[], None], now: float) -> None:
         """Call `advance`, and continue with whatever has waited for its effect on the barrier."""
         barrier = self._node.barrier
-        was_complete, awaited_handover = barrier.is_complete, barrier.awaits_handover
+        was_complete = barrier.is_complete
+        awaited_handover = barrier.awaits_handover
         advance()
         if awaited_handover and not barrier.awaits_handover:
             for peer in sorted(self._caught_up):

@@ -269,7 +269,8 @@ class Claimer:
         self, token: int, pin: Pin, now: float, outcome: ClaimOutcome = ClaimOutcome.HIT
     ) -> None:
         if pin.rank is Rank.PROVISIONAL:
-            outcome, self.alone_until = ClaimOutcome.PROVISIONAL, now + ALONE_S
+            outcome = ClaimOutcome.PROVISIONAL
+            self.alone_until = now + ALONE_S
         self._node.effects.append(ClaimDone(token, pin, outcome))
 
 

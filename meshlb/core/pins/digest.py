@@ -52,7 +52,8 @@ def bucket_of(key: SessionKey) -> BucketNumber:
 
 def bucket_range(bucket: BucketNumber) -> tuple[SessionKey, SessionKey]:
     """Return the first and the last key that can be in a bucket."""
-    first, beyond_last = bucket << _SHIFT, (bucket + 1) << _SHIFT
+    first = bucket << _SHIFT
+    beyond_last = (bucket + 1) << _SHIFT
     return _key(first), _key(beyond_last - 1)
 
 

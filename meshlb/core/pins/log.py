@@ -114,14 +114,16 @@ class ReplicationLog:
             Whether it has stopped early, after `DELTA_SPAN_MAX` numbers.
         """
         if now >= self._mark_at:
-            self._old_seq, self._marked_seq = self._marked_seq, self.last_seq
+            self._old_seq = self._marked_seq
+            self._marked_seq = self.last_seq
             self._mark_at = now + ENTRY_S
             self._marks_to_wait = max(0, self._marks_to_wait - 1)
             if not self._marks_to_wait:
                 self._expected.clear()
         if self.last_seq <= SHORT_LOG_ENTRIES:
             return False
-        before, stop_seq = len(self._entries), self._trimmed_seq + DELTA_SPAN_MAX
+        before = len(self._entries)
+        stop_seq = self._trimmed_seq + DELTA_SPAN_MAX
         upto = min(stop_seq, self.last_seq - 1, *(it.acked_seq for it in self._readers.values()))
         old_seq = max(self._old_seq, 0 if self._marks_to_wait else self.last_seq - READ_ENTRIES_MAX)
         for seq in range(self._trimmed_seq + 1, upto + 1):
@@ -273,7 +275,8 @@ class LogPositions:
         Returns:
             False if there is a gap before `delta`, so that the table has to be pulled from `peer`.
         """
-        boot_id, seq = delta.boot_id, delta.upto_seq
+        boot_id = delta.boot_id
+        seq = delta.upto_seq
         known = self.position(peer)
         if known.boot_id == boot_id:
             has_gap = delta.after_seq > known.seq

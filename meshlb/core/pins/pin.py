@@ -363,7 +363,8 @@ def pin_from_record(record: PinRecord, *, now: float) -> Pin:
     lifetime_s = record.expires_in_ms / MS_PER_S
     if lifetime_s > LIFETIME_S_MAX:  # a comparison takes half as long as `min`
         lifetime_s = LIFETIME_S_MAX
-    expires_at, ends_at = now + lifetime_s, NEVER
+    expires_at = now + lifetime_s
+    ends_at = NEVER
     if record.ends_in_ms:
         ends_at = now + min(record.ends_in_ms / MS_PER_S, LIFETIME_S_MAX)
         expires_at = min(expires_at, ends_at)

@@ -72,7 +72,9 @@ class PinQuota:
     """
 
     def __init__(self) -> None:
-        self.records_max, self.records, self.now = sys.maxsize, 0, 0.0
+        self.records_max = sys.maxsize
+        self.records = 0
+        self.now = 0.0
         self.trial: OrderedDict[SessionKey, Pin] = OrderedDict()
         self.waiting: OrderedDict[SessionKey, Pin] = OrderedDict()
         self.counts: Counter[BackendId] = Counter()
@@ -115,7 +117,8 @@ class PinQuota:
     def pop(self, key: SessionKey) -> Pin:
         """Remove the pin of `key`, and return it."""
         pins = self.trial if key in self.trial else self.waiting
-        pin, bucket = pins.pop(key), bucket_of(key)
+        pin = pins.pop(key)
+        bucket = bucket_of(key)
         if not pins:
             pins.clear()  # This frees its hash table.
         self._keys[bucket].remove(key)
@@ -133,7 +136,8 @@ class PinQuota:
         """Yield the pins after one key and up to another, in order; None is no limit."""
         if not self._keys:
             return
-        first, end = bucket_of(after) if after else 0, bucket_of(upto) + 1 if upto else BUCKETS
+        first = bucket_of(after) if after else 0
+        end = bucket_of(upto) + 1 if upto else BUCKETS
         for bucket in range(first, end):
             for key in self._keys.get(bucket, ()):
                 if (not after or key > after) and (not upto or key <= upto):

@@ -144,8 +144,10 @@ class Barrier:
         present = owners if excused is None else owners | {excused}
         if self._former - present:
             self._exposed |= self._former
-        self._former, self._exposed = self._former & present | owners, self._exposed & present
-        self._view_id, self._excused = view_id, excused
+        self._former = self._former & present | owners
+        self._exposed = self._exposed & present
+        self._view_id = view_id
+        self._excused = excused
         self._owners = owners
         self._missing = {owner for owner in owners if self._markers.get(owner) != view_id}
         if (

@@ -165,7 +165,8 @@ class UnconfirmedPins:
         proposed = self._pins.get(key)
         if proposed is None:
             return None
-        pin, known = proposed.pin, self._replica.stored(key)
+        pin = proposed.pin
+        known = self._replica.stored(key)
         is_decided = known is not None and (known.epoch, known.rank) >= (pin.epoch, pin.rank)
         if is_decided or proposed.until <= now or pin.expires_at <= now:
             self.forget(key)

@@ -123,7 +123,8 @@ def write_header(version: ProxyVersion, address_pair: AddressPair) -> bytes:
     )
     ports = address_pair.source.port, address_pair.destination.port
     if source.version != destination.version:
-        source, destination = _as_ipv6(source), _as_ipv6(destination)
+        source = _as_ipv6(source)
+        destination = _as_ipv6(destination)
     if version is ProxyVersion.V1:
         return b"PROXY TCP%d %b %b %d %d\r\n" % (
             source.version,
@@ -203,7 +204,8 @@ def _read_binary(begun: bytes) -> ProxyHeader | None:
     if len(begun) < size:
         return None
     header = begun[:size]
-    family, transport = protocol >> 4, protocol & 0x0F
+    family = protocol >> 4
+    transport = protocol & 0x0F
     if command == _LOCAL:
         return ProxyHeader(size, None)  # whatever follows is ignored (2.2)
     if family > _UNIX or transport > _DATAGRAM:

@@ -156,7 +156,8 @@ def shares_of(candidates: Sequence[Candidate]) -> list[int]:
     warmest = max((each.warmth for each in candidates if each.weight > 0), default=0)
     for index, candidate in enumerate(candidates):
         if candidate.warmth < warmest:
-            part, share = candidate.warmth / warmest, shares[index]
+            part = candidate.warmth / warmest
+            share = shares[index]
             shares[index] = math.ceil(part * share * (total - share) / (total - part * share))
     return shares
 
@@ -233,7 +234,9 @@ class RoundRobin:
             self._take_apart()
             if self._unused:
                 self._refund_unused()
-            self._used, self._rescaled, self._entered_by = 0, {}, None
+            self._used = 0
+            self._rescaled = {}
+            self._entered_by = None
         if self._find_offset is not None:
             self._skip_turns(candidates)
         self._used += 1
@@ -259,7 +262,8 @@ class RoundRobin:
             gained = share + had
             credit[candidate.name] = gained, total
             if best is None or gained > best_credit:
-                best, best_credit = candidate, gained
+                best = candidate
+                best_credit = gained
         if best is not None:
             credit[best.name] = best_credit - total, total
         return best
@@ -279,7 +283,8 @@ class RoundRobin:
     def _refund_unused(self) -> None:
         """Undo the unused choices by the shares that they were made with."""
         unused = Counter(candidate.name for candidate in self._unused)
-        count, total = len(self._unused), self._total
+        count = len(self._unused)
+        total = self._total
         for candidate, share in zip(self._seen, self._shares, strict=True):
             if share > 0:
                 refund = unused[candidate.name] * total - count * share
@@ -288,16 +293,19 @@ class RoundRobin:
         if not self._used:
             self._credit |= self._rescaled
             if self._entered_by is not None:
-                self._credit, self._find_offset = {}, self._entered_by
+                self._credit = {}
+                self._find_offset = self._entered_by
 
     def _skip_turns(self, candidates: Sequence[C]) -> None:
         """Leave the first turns to the processes that come before this one."""
         round_turns = min(sum(candidate.weight for candidate in candidates), SKIPPED_MAX)
         if round_turns > 0 and self._find_offset is not None:
-            find_offset, self._find_offset = self._find_offset, None
+            find_offset = self._find_offset
+            self._find_offset = None
             for _ in range(find_offset() % round_turns):
                 self.choose(candidates)
-            self._used, self._entered_by = 0, find_offset
+            self._used = 0
+            self._entered_by = find_offset
 
     def _next(self) -> Any:
         """Choose among the grouped candidates by looking at only one of each weight."""
@@ -312,7 +320,9 @@ class RoundRobin:
                 or credit > best_credit
                 or (credit == best_credit and index < best_index)
             ):
-                best, best_credit, best_index = equals, credit, index
+                best = equals
+                best_credit = credit
+                best_index = index
         if best is None:
             return None
         paid, index, chosen = best.heap[0]
@@ -410,7 +420,8 @@ class LeastConnections:
         return chosen
 
     def put_back(self, chosen: Candidate) -> None:
-        turn, self._turn = self._turn, None
+        turn = self._turn
+        self._turn = None
         if turn is not None:
             self._turns.put_back(turn)
         if turn is None or chosen.warmth == self._warm[0].warmth:
@@ -424,7 +435,8 @@ class LeastConnections:
     def _idlest_of(self, candidates: Sequence[C]) -> list[C]:
         """Return the candidates with the fewest connections; of equals, those taken longest ago."""
         if candidates is not self._seen or not self._left:
-            self._seen, self._left = candidates, LOOKED_AT_MAX
+            self._seen = candidates
+            self._left = LOOKED_AT_MAX
             self._looks += 1
             known = self._was_idlest
             ranked = [
@@ -537,7 +549,8 @@ class MultiProbe:
         if candidates is not self._seen:
             self._lay_out(candidates)
             self._seen = candidates
-        places, owners = self._places, self._owners
+        places = self._places
+        owners = self._owners
         if not places:
             return None
         best: C | None = None
@@ -549,7 +562,8 @@ class MultiProbe:
             owner, weight = owners[at]
             distance = (places[at] - probe) % RING / weight
             if best is None or distance < least:
-                best, least = owner, distance
+                best = owner
+                least = distance
         return best
 
     def put_back(self, chosen: Candidate) -> None:

@@ -144,7 +144,9 @@ def page_of(lines: Sequence[Line], notes: Notes, used: Usage) -> tuple[str, Targ
     stats = [line for line in stats if line.words[1] not in _NOT_ABOUT_PAGE]
     if not stats:
         return None
-    path, realm, users = DEFAULT_URI, "HAProxy Statistics", set[User]()
+    path = DEFAULT_URI
+    realm = "HAProxy Statistics"
+    users = set[User]()
     for line in stats:
         match line.words[1:]:
             case ("uri", uri, *_):

@@ -105,7 +105,8 @@ class Globals:
         self.used.mark(line)
 
     def _read_store(self, store: Section) -> None:
-        certificates, keys = self.certificates, self.certificates
+        certificates = self.certificates
+        keys = self.certificates
         for line in store.lines:
             match line.words:
                 case ("crt-base", folder, *_):
@@ -147,7 +148,8 @@ class BindReader:
     """Reads the options after the address of a `bind` into its listener."""
 
     def __init__(self, draft: Draft, known: Globals, *, is_http: bool) -> None:
-        self._notes, self._lost = draft.notes, draft.lost
+        self._notes = draft.notes
+        self._lost = draft.lost
         self._known = known
         self._is_http = is_http
 
@@ -203,13 +205,15 @@ class BindReader:
         if (options.pop("ssl-min-ver", "") == "TLSv1.3" or flags) and has_tls:
             listener.options.setdefault("tls", {})["min_version"] = "1.3"
         named = [options.pop(word) for word in ("ca-file", "ca-verify-file") if word in options]
-        verify, revoked = options.pop("verify", "none"), options.pop("crl-file", "")
+        verify = options.pop("verify", "none")
+        revoked = options.pop("crl-file", "")
         if verify == "none" or not has_tls:
             return
         if not named:
             self._note(line, "verify", verify, listener)
             return
-        authority, tls = self._known.authorities / named[0], listener.options.setdefault("tls", {})
+        authority = self._known.authorities / named[0]
+        tls = listener.options.setdefault("tls", {})
         tls["client_ca"] = str(authority)
         if verify == "optional":
             tls["client_verify"] = "optional"

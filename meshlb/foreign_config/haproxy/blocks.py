@@ -88,7 +88,8 @@ def lines_of(
             comment_line = raw.strip(" \t\r#=*-")
             comments_above = [*comments_above, comment_line] if comment_line else []
             continue
-        comment, comments_above = " ".join(filter(_is_prose, comments_above)), []
+        comment = " ".join(filter(_is_prose, comments_above))
+        comments_above = []
         line = Line(SourceLine(start.file, number), tuple(words))
         if words[0] in (".if", ".elif", ".else", ".endif"):
             _enter(blocks, line, raw, variables)
@@ -164,7 +165,8 @@ def holds(test: str, variables: Mapping[str, str]) -> bool:
     """Return whether the condition of a block holds for the newest HAProxy with all features."""
     # Replace each predicate by 0 or 1, then apply the tightest rewrite until none matches.
     expression = _PREDICATE.sub(lambda each: str(int(_is_true(each[0], variables))), test)
-    expression, before = re.sub(r"\s", "", expression), ""
+    expression = re.sub(r"\s", "", expression)
+    before = ""
     while expression != before:
         before = expression
         for pattern, result in _REDUCED:

@@ -138,7 +138,8 @@ def _read_steps(lines: Sequence[Line], health: Options, notes: Notes) -> None:
         notes.about(connects[0], _CONNECTS)
         return
     for line in rules:
-        kind, value = line.value, "".join(line.words[2:3])
+        kind = line.value
+        value = "".join(line.words[2:3])
         if kind == "connect":
             continue
         if kind == "expect":
@@ -159,7 +160,8 @@ def _read_page(check: Line, lines: Sequence[Line], health: Options, notes: Notes
     sent = [line for line in lines if line.words[:2] == ("http-check", "send")]
     for line in sent:
         rest = line.words[2:]
-        method, path = after(rest, "meth") or method, after(rest, "uri") or path
+        method = after(rest, "meth") or method
+        path = after(rest, "uri") or path
         at_fields = (at for at, word in enumerate(rest) if word == "hdr")
         fields |= {"".join(rest[at + 1 : at + 2]).lower(): rest[at + 2 :][:1] for at in at_fields}
     host = "".join(fields.pop("host", ()))
@@ -197,7 +199,8 @@ def _read_expects(expects: Sequence[Line], health: Options, notes: Notes) -> Non
         kind, pattern = _expectation(line)
         option = None if health.get("method") == "HEAD" else _BODY_OPTIONS.get(kind)
         if left := statuses & (_expected(kind, pattern) or set()):
-            statuses, is_read = left, True
+            statuses = left
+            is_read = True
         elif option and option not in health and fits(f"pool.*.health.{option}", pattern):
             health[option], is_read = pattern, True
         else:
@@ -229,7 +232,8 @@ def _expectation(line: Line) -> tuple[str, str]:
 
 def _expected(kind: str, pattern: str) -> set[int] | None:
     """Return the statuses that `http-check expect` accepts; None if it examines something else."""
-    is_negated, kind = kind.startswith("! "), kind.removeprefix("! ")
+    is_negated = kind.startswith("! ")
+    kind = kind.removeprefix("! ")
     if kind == "status":
         found = _listed(pattern.split(","))
     elif kind == "rstatus":

@@ -267,7 +267,8 @@ def unknown(test: str, client: ClientContext, instead: str = "") -> Condition:
     load = _OF_LOAD.match(test.replace("get_gp", "rate") if client.counts_rates else test)
     if load and not re.search(r"(?:req|conn)_\S+ (?:gt 0|ge [01])$", test):  # These always hold.
         # Overload is spare capacity below a bound, or a counter above a bound.
-        kind, holds = "load", bool(load["spare"]) == bool(load["below"])
+        kind = "load"
+        holds = bool(load["spare"]) == bool(load["below"])
     return one_of([Criterion("unknown", instead or usual, f"{kind} {client.bias}", holds=holds)])
 
 
@@ -317,7 +318,9 @@ def _of_text(
     match: re.Match[str], converters: list[str], arguments: "AclArguments", client: ClientContext
 ) -> Condition | None:
     """Return the condition of a test of the host, the path, or a named value; see `_SAMPLE`."""
-    what, name, values = match["what"], (match["name"] or "").lower(), arguments.values
+    what = match["what"]
+    name = (match["name"] or "").lower()
+    values = arguments.values
     method = arguments.method or match["method"] or "str"
     ignores_case = arguments.ignores_case or "lower" in converters
     is_exact = client.is_exact and client.is_http
@@ -407,11 +410,14 @@ def _exact_value(
 
     `hdr` tests each element of a list. Routes also see a repeated header as a list.
     """
-    option, name, index = _OPTION_OF_SAMPLE[match["what"]], match["name"], match["index"]
+    option = _OPTION_OF_SAMPLE[match["what"]]
+    name = match["name"]
+    index = match["index"]
     text = _expression(method, value)
     is_list = client.is_exact and (client.bias >= 0 or match["what"] == "hdr")
     if option == "header" and is_list and name.lower() != "host":
-        start, end = "^" if index == "1" else r"(?:^|,\s*)", "$" if index == "-1" else r"(?:\s*,|$)"
+        start = "^" if index == "1" else r"(?:^|,\s*)"
+        end = "$" if index == "-1" else r"(?:\s*,|$)"
         text = _expression(method, value, start, end)
         if client.bias < 0 and ((index and method != "str") or (method != "reg" and "," in value)):
             return None
@@ -441,7 +447,8 @@ def _of_certificate(sample: str, arguments: "AclArguments") -> Condition | None:
     if compare is None or sample not in OF_HAPROXY or not values:
         return None
     try:
-        name, ignores_case = OF_HAPROXY[sample], arguments.ignores_case
+        name = OF_HAPROXY[sample]
+        ignores_case = arguments.ignores_case
         found = _any(compare(name, each, ignores_case=ignores_case) for each in values)
     except ExpressionError:
         return None
@@ -611,7 +618,8 @@ def statuses_of(values: Sequence[str]) -> tuple[int, ...]:
     found: set[int] = set()
     for value in values if compare is None else values[1:]:
         first, colon, last = value.partition(":")
-        least, most = parse_number(first), parse_number(last if colon else first)
+        least = parse_number(first)
+        most = parse_number(last if colon else first)
         if least is None or most is None:
             return ()
         if compare is None:

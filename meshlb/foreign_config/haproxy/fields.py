@@ -63,9 +63,13 @@ def edit_of(line: Line, client: ClientContext) -> tuple[str, str, str] | tuple[(
             name += "" if colon else "*"
             value = value.strip()
         case ("reqrep" | "reqirep", old, new, *_) if _HOST_LINE.fullmatch(old):
-            action, name, value = "set_request", "Host", new.partition(":")[2].strip()
+            action = "set_request"
+            name = "Host"
+            value = new.partition(":")[2].strip()
         case ("option", "forwardfor", *rest) if "header" in rest[:-1]:
-            action, name, value = "set_request", rest[rest.index("header") + 1], "%[src]"
+            action = "set_request"
+            name = rest[rest.index("header") + 1]
+            value = "%[src]"
         case ("unique-id-header", name, *_):
             action, value = "set_request", "%[unique-id]"
         case _:
@@ -116,7 +120,8 @@ def rewrite_of(line: Line) -> tuple[str, str] | None:
             return f"{short['path']}(/.*)?$", f"{become}\\1"
         case ("reqrep" | "reqirep", pattern, new, *_) if old := _REQUEST_LINE.match(pattern):
             # The first group is the method, and in some files includes the first slash.
-            slash, rest = old["slash"] or "", pattern[old.end() :].replace("[/]?", "/?")
+            slash = old["slash"] or ""
+            rest = pattern[old.end() :].replace("[/]?", "/?")
             new = new.removeprefix(r"\1" if slash else r"\1 ")
             return slash + rest, slash + re.sub(r"\\(\d)", lambda at: rf"\{int(at[1]) - 1}", new)
     return None

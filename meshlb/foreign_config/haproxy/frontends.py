@@ -156,7 +156,8 @@ def _client_of(
 
 def _route_connections(routes: ListenerRoutes, found: Iterable[tuple[Case, Target]]) -> None:
     """Convert rules for a TCP listener, which can only refuse networks and choose pools by SNI."""
-    options, names = routes.listener.options, dict[str, list[str]]()
+    options = routes.listener.options
+    names = dict[str, list[str]]()
     has_tls = "tls" in options or bool(routes.listener.certificates)
     for case, target in found:
         asked = options_of(case)

@@ -106,7 +106,8 @@ class StickTables:
                 counted = _counted_by(line)
                 if counted is None or number not in (None, counted[0]):
                     continue
-                who, table = _client_options(counted[1]), after(line.words, "table")
+                who = _client_options(counted[1])
+                table = after(line.words, "table")
                 if name and table and name != table:
                     continue
                 if number is None and who != {}:

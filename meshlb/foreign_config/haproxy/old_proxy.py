@@ -55,7 +55,8 @@ def _read_cookie(
     pool: PoolDraft, lines: Sequence[Line], servers: Servers, rules: list[Options], notes: Notes
 ) -> dict[str, str]:
     """Put HAProxy's `cookie` (`rules[0]`) into `old_proxy`; return {server: cookie value}."""
-    line, key = last_line(lines, "cookie"), last_line(lines, "dynamic-cookie-key")
+    line = last_line(lines, "cookie")
+    key = last_line(lines, "dynamic-cookie-key")
     if line is None or not rules or rules[0].get("name") != line.value:
         return {}
     rest = line.words[2:]
@@ -132,7 +133,8 @@ def _xxh64(text: bytes) -> int:
         return rotate(lane + word * _P2, 31) * _P1
 
     stripes, longs, words = (len(text) // size * size for size in (32, 8, 4))
-    digest, lanes = _P5, [_P1 + _P2, _P2, 0, -_P1]
+    digest = _P5
+    lanes = [_P1 + _P2, _P2, 0, -_P1]
     if stripes:
         for stripe in struct.iter_unpack("<4Q", text[:stripes]):
             lanes = list(map(mix, lanes, stripe))

@@ -316,7 +316,9 @@ class ListenerRoutes:
     def _changes(self, line: Line, section: ProxySection) -> tuple[str, Condition]:
         """Return a regex for the tests of `line` that edits affect, and the edited requests."""
         tests = "\n".join(map(" ".join, tests_in([line], section.acls)))
-        earlier, changed, where = list[str](), list[str](), NEVER
+        earlier = list[str]()
+        changed = list[str]()
+        where = NEVER
         for edit, owner in self._edits_before(line, section).items():
             if not (pattern := access.changed_by(edit)):
                 continue
@@ -340,7 +342,8 @@ class ListenerRoutes:
             return negated(plain) if client.bias < 0 else plain
         doubt = self._condition(line, section, replace(client, changed=changed))
         if client.bias < 0:
-            plain, doubt = negated(plain), negated(doubt)
+            plain = negated(plain)
+            doubt = negated(doubt)
         return any_of([plain, all_of([edited, doubt])])
 
     def _looks_at_path(self, line: Line, section: ProxySection) -> bool:
@@ -460,7 +463,8 @@ class ListenerRoutes:
         options: Options = {}
         instead = f"{NO_COUNTERPART}, and may refuse requests: see `refuse` of a route"
         if line.text.startswith(("redirect", "http-request redirect")):
-            options, instead = redirection_by(line, self.draft.notes), _NO_REDIRECT
+            options = redirection_by(line, self.draft.notes)
+            instead = _NO_REDIRECT
             target = replace(target, options=options, is_for_tls=is_for_tls(line, client))
             if not any(
                 access.turns_away(title, each)
@@ -468,10 +472,8 @@ class ListenerRoutes:
             ):
                 client = replace(client, bias=0)
         elif own_status(line) is not None:
-            options, instead = (
-                answer_options(line, self.draft.notes),
-                "set the `answer` of a route to its text",
-            )
+            options = answer_options(line, self.draft.notes)
+            instead = "set the `answer` of a route to its text"
             target = replace(target, options=options or target.options)
             if "refuse" in options:
                 self._refuse(target, line, section, allowed, first)
@@ -628,7 +630,8 @@ class ListenerRoutes:
         try:
             entries = values_in(look_up, self.client.directory) if look_up else []
         except UnreadableError as error:
-            look_up, instead = None, f"{error}; put the file there, and import again"
+            look_up = None
+            instead = f"{error}; put the file there, and import again"
         first = self._condition(line, self.own)
         target = Target("", {"refuse": 503}, title=line.text, place=line.place)
         fallback = last_line(self.own.lines, "default_backend")

@@ -56,7 +56,8 @@ _CHANGED: Final = NOT_STICKY + "rules read the request as the client sent it, be
 
 def stored_by(lines: Sequence[Line], before: Stored) -> Stored:
     """Return the variables, headers and path as the rules in `lines` leave them."""
-    stored, acls = dict(before), acls_of(lines)
+    stored = dict(before)
+    acls = acls_of(lines)
     for line in lines:
         if line.words[0] not in ("http-request", "tcp-request"):
             continue
@@ -103,7 +104,8 @@ def _assigned(words: Sequence[str], stored: Stored) -> Stored:
         case ("set-uri" | "set-pathq" | "replace-uri" | "replace-pathq", *_):
             return {"path": [PATH.noting(_CHANGED)], "query": [UNKNOWN]}
         case (action, text) if found := re.match(r"set-var(-fmt)?\(([^,)]+)", action):
-            place, keys = f"var {found[2]}", (_of_format if found[1] else keys_of)(text, stored)
+            place = f"var {found[2]}"
+            keys = (_of_format if found[1] else keys_of)(text, stored)
             # A fetch that finds nothing leaves the variable as it is.
             return {place: either([*keys, *_at(place, stored)]) if _may_fail(text) else keys}
     return {}
@@ -228,9 +230,13 @@ def _field(key: ForeignKey, kind: str, index: int, marks: str, count: int) -> Fo
         return QUERY
     mark = re.escape(marks) if len(marks) == 1 else f"[{re.escape(marks)}]"
     other = f"[^{earlier[2] or ''}{re.escape(marks)}]"
-    edge, gap, text = (f"{mark}*", f"{mark}+", f"{other}+")
+    edge = f"{mark}*"
+    gap = f"{mark}+"
+    text = f"{other}+"
     if kind == "field":
-        edge, gap, text = "", mark, f"{other}*"
+        edge = ""
+        gap = mark
+        text = f"{other}*"
     most = f"{{0,{count - 1}}}" if count else "*"
     group = f"({other}+)" if count == 1 else f"({text}(?:{gap}{text}){most})"
     if index > 0:
@@ -242,7 +248,8 @@ def _field(key: ForeignKey, kind: str, index: int, marks: str, count: int) -> Fo
 
 def _substituted(key: ForeignKey, pattern: str, new: str, flags: str) -> Keys:
     """Return the keys for a `regsub` that keeps one group, or cuts off the beginning or the end."""
-    is_first, is_last = pattern.startswith(("^", ".*")), pattern.endswith(("$", ".*", ".*)", ".+)"))
+    is_first = pattern.startswith(("^", ".*"))
+    is_last = pattern.endswith(("$", ".*", ".*)", ".+)"))
     has_branches = "|" in re.sub(r"\([^()]*\)", "", pattern)
     if is_first and is_last and not has_branches:
         return _replaced([key], "(?i)" * ("i" in flags) + pattern, new)

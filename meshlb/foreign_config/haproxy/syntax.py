@@ -107,7 +107,8 @@ def words_of(raw: str, variables: Mapping[str, str] | None = None) -> list[str]:
     while at < len(raw):
         piece = (_QUOTED if is_quoted else _PLAIN).match(raw, at)
         assert piece is not None
-        at, text = piece.end(), piece[0]
+        at = piece.end()
+        text = piece[0]
         if (escape := piece["escape"]) is not None:
             text = _ESCAPES.get(escape, f"\\{escape}")
             if escape[1:]:
@@ -115,7 +116,8 @@ def words_of(raw: str, variables: Mapping[str, str] | None = None) -> list[str]:
             elif escape == "$" and not is_quoted:
                 text = "\\$"
         elif text == '"':
-            is_quoted, text = not is_quoted, ""
+            is_quoted = not is_quoted
+            text = ""
         elif is_quoted:
             if text[1:] and variables is not None:
                 text = value_of(piece, variables)

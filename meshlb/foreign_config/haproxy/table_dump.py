@@ -59,7 +59,8 @@ class TableDump:
 
 def parse_table(text: str) -> TableDump:
     """Return the table in `text`, which may have prompts and commands around it."""
-    table, follows_entry = TableDump(), False
+    table = TableDump()
+    follows_entry = False
     for number, saved in enumerate(text.split("\n"), 1):
         line = saved.strip().lstrip("> ")
         if (entry := _ENTRY.fullmatch(line)) and table.name:

@@ -19,7 +19,8 @@ class HealthChecks:
     """The checks of an `http` or `stream` block, by the upstream that they test."""
 
     def __init__(self, top: Directive, notes: Notes) -> None:
-        self._notes, self._is_http = notes, top.name != "stream"
+        self._notes = notes
+        self._is_http = top.name != "stream"
         self._matches = {each.value: each for each in top.all("match")}
         self._checks: dict[str, list[tuple[Directive, Scope]]] = {}
         scopes = [Scope((top,))]

@@ -226,7 +226,8 @@ class Variables:
             for each in http.all("geo", "map")
             if each.words
         }
-        self._hidden, self._written = hidden, written
+        self._hidden = hidden
+        self._written = written
         self._cached: dict[str, Values] = {}
         """The values of each `map` at its first use, which nginx keeps if its source changes."""
         self._texts: dict[str, frozenset[str]] = {}
@@ -420,7 +421,8 @@ def _strict_comparison(
 
     `found` is the comparison as routes make it, and `undecided` is the same test as an unknown.
     """
-    is_expression, unusual = operator.startswith("~"), NEVER
+    is_expression = operator.startswith("~")
+    unusual = NEVER
     if name.startswith("arg_") or name == "ssl_server_name":
         return undecided  # nginx takes the first parameter, in either case, and does not decode it.
     if name == "request_uri":
@@ -471,7 +473,8 @@ def _methods(is_taken: Callable[[str], bool], text: str) -> Condition:
 
 def _comparison(name: str, operator: str, value: str) -> Condition | None:
     """Return the condition that a variable has a value; without an `operator`, any value."""
-    is_expression, ignores_case = operator.startswith("~"), "*" in operator
+    is_expression = operator.startswith("~")
+    ignores_case = "*" in operator
     if name in _HOSTS:
         if is_expression or not operator:
             return hosts_of(value or ".")

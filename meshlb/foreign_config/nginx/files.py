@@ -36,7 +36,8 @@ def files_for(scope: Scope) -> Options | None:
     location = scope.blocks[0]
     if any(location.all(*_OTHER_HANDLERS)) or _inherits_alias(scope):
         return None
-    tries, index = location.last("try_files"), index_names(scope)
+    tries = location.last("try_files")
+    index = index_names(scope)
     is_exact = location.words[:1] == ("=",)
     if "index.html" not in index and not is_exact:
         return None
@@ -78,7 +79,8 @@ def _inherits_alias(scope: Scope) -> bool:
 
 def files_before(scope: Scope) -> Options:
     """Return the options for the files that a location tries before it passes a request on."""
-    tries, folder = scope.blocks[0].last("try_files"), scope.value("root").rstrip("/")
+    tries = scope.blocks[0].last("try_files")
+    folder = scope.value("root").rstrip("/")
     if tries is None or scope.peek("alias") or not _is_folder(folder):
         return {}
     tried = frozenset(tries.words[:-1])
@@ -109,7 +111,8 @@ def _aliased(target: str, location: Directive) -> Options | None:
         target, _, file = target.rpartition("/")
         before, _, name = path.rpartition("/")
         if name != file:
-            before, options = "", {"rewrite": f"/{file}"}
+            before = ""
+            options = {"rewrite": f"/{file}"}
     elif path.endswith("/") > target.endswith("/"):
         return None
     else:

@@ -234,7 +234,8 @@ class _Http:
 
     def _server(self, scope: Scope) -> ServerBlock:
         """Read the hosts of a server, except names such as `_`, which no request has."""
-        names, lost = list[tuple[str, ...]](), list[Directive]()
+        names = list[tuple[str, ...]]()
+        lost = list[Directive]()
         for directive in scope.own("server_name"):
             for name in directive.words:
                 names.append(found := tuple(host_patterns(name or "~^$")))

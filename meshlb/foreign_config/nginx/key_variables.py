@@ -119,7 +119,8 @@ class RequestVariables:
             if not value or (operator.startswith("~") and "(" in value):
                 if_found = operator != "="
         for each in block.all("set"):
-            name, new = each.value[1:], self.keys_of("".join(each.words[1:]))
+            name = each.value[1:]
+            new = self.keys_of("".join(each.words[1:]))
             self._values[name] = overridden(self._values.get(name, ()), new, if_found=if_found)
 
     def _match(self, subject: Keys, test: str) -> None:

@@ -116,7 +116,8 @@ class ServerAccess:
         """Return what clients have to pass in all of `scopes`, one after the other."""
         found: Gates = [(ALWAYS, {})]
         for scope in scopes:
-            own, both = self._by_method(scope), []
+            own = self._by_method(scope)
+            both = []
             for where, first in found if own != found else ():
                 for inner_where, second in [(ALWAYS, first)] if "refuse" in first else own:
                     if first and second and first != second and "refuse" not in second:
@@ -130,7 +131,8 @@ class ServerAccess:
         found = self._by_address(scope)
         for limit in scope.own("limit_except"):
             known = len(self.http.losses)
-            inner, others = self._by_address(scope.within(limit)), negated(free_methods(limit))
+            inner = self._by_address(scope.within(limit))
+            others = negated(free_methods(limit))
             for each in limit.all(*limit.names - {"allow", "deny", *LOGINS}):
                 if loss := loss_of(each):
                     self.http.losses.append(loss)
@@ -144,7 +146,8 @@ class ServerAccess:
 
     def _by_address(self, scope: Scope) -> Gates:
         """Return the gates for `allow`, `deny` and the login of one scope."""
-        rules, login = scope.group("allow", "deny"), self._login(scope)
+        rules = scope.group("allow", "deny")
+        login = self._login(scope)
         skips_login = is_either(scope) and bool(login)
         # With `satisfy any`, allowed addresses skip the login, and all others may still log in.
         found = allowed(rules) if skips_login else refused(rules)
@@ -177,7 +180,8 @@ class ServerAccess:
 
 def _read_users(scope: Scope, directive: Directive, http: HttpBlock) -> Options:
     """Return the options for a file of users; if it cannot be read, the route refuses everybody."""
-    realm, file = directive.value, scope.value("auth_basic_user_file")
+    realm = directive.value
+    file = scope.value("auth_basic_user_file")
     if not file or "$" in realm + file:
         http.lose(directive, _NO_FILE)
         return {}
@@ -204,7 +208,8 @@ def _read_users(scope: Scope, directive: Directive, http: HttpBlock) -> Options:
 
 def _read_service(scope: Scope, directive: Directive, server: ServerAccess) -> Options:
     """Return the options for the service to which an `auth_request` leads."""
-    http, location = server.http, server.find(directive.value)
+    http = server.http
+    location = server.find(directive.value)
     proxy_pass = None if location is None else location.blocks[0].last("proxy_pass")
     match = _TARGET.fullmatch(
         _expand(proxy_pass.value, location, server) if location and proxy_pass else ""
@@ -274,7 +279,8 @@ def _set_for_listener(header: Directive, listener: Options) -> bool:
 def _read_subrequest(location: Scope, auth: Options, http: HttpBlock, listener: Options) -> None:
     """Convert what `location` changes in the request to the service."""
     for each in location.group("proxy_set_header"):
-        name, value = each.value.lower(), "".join(each.words[1:])
+        name = each.value.lower()
+        value = "".join(each.words[1:])
         is_passed = value.lower() == f"$http_{name}".replace("-", "_")
         if name == "host" and fits("listener.*.routes.*.auth.host", value):
             auth["host"] = value

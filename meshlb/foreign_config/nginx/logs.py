@@ -106,7 +106,8 @@ def read_tracing(servers: Sequence[Scope], listener: ListenerDraft, notes: Notes
 
 def trace_of(location: Scope, listener: ListenerDraft) -> Options:
     """Return the option for the route of `location`, if it differs from its listener."""
-    tracing, is_traced = listener.options.get("tracing"), _switch(location) is not None
+    tracing = listener.options.get("tracing")
+    is_traced = _switch(location) is not None
     return {"trace": is_traced} if tracing and tracing["by_default"] != is_traced else {}
 
 

@@ -155,7 +155,8 @@ def _add_server(draft: Draft, pool: PoolDraft, server: Directive) -> Options | N
     text, *flags = server.words or ("",)
     given = dict(flag.partition("=")[::2] for flag in flags)
     address = backend_address(text, 80)
-    why, weight = "", parse_number(given.get("weight", ""))
+    why = ""
+    weight = parse_number(given.get("weight", ""))
     if address is None:
         why = address_fault(text)
     elif "down" in given:
@@ -190,7 +191,8 @@ def _read_method(
     keys_of: Callable[[str], Keys],
 ) -> None:
     """Read a directive of an `upstream` that is not a `server`."""
-    words, found = directive.words, list[Options]()
+    words = directive.words
+    found = list[Options]()
     match (directive.name, *words):
         case ("least_conn" | "least_time" | "fair", *_):
             pool.options["balance"] = "least-connections"
@@ -338,8 +340,10 @@ class HttpBlock:
 
     def __init__(self, draft: Draft, http: Directive, directory: Path) -> None:
         """Read the block; `draft` gets each pool once a server passes requests on to it."""
-        self.notes, self.defaults = draft.notes, draft.defaults
-        self.directory, self.is_snippet = directory, draft.is_part
+        self.notes = draft.notes
+        self.defaults = draft.defaults
+        self.directory = directory
+        self.is_snippet = draft.is_part
         self.upstreams = {each.value: each for each in http.all("upstream")}
         self.losses: list[Loss] = []
         self.written = frozenset(written_in(http))

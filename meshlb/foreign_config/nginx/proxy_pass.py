@@ -144,7 +144,8 @@ def _path_changes(
     Without a `path_regex`, `{1}` stands for the path behind that of the location.
     """
     location = scope.blocks[0]
-    text, own = "".join(location.words[-1:]), expression_in(location)
+    text = "".join(location.words[-1:])
+    own = expression_in(location)
     for each in location.all("rewrite"):
         if redirects(each):
             continue
@@ -163,7 +164,8 @@ def _path_changes(
         else:
             yield expression.where, options
     if uri is not None and "$" in uri:  # It refers to groups in the pattern of the location.
-        options, uri = None if own is None else own.rewrite_to(uri), None
+        options = None if own is None else own.rewrite_to(uri)
+        uri = None
         if options is not None:
             yield ALWAYS, options
             return

@@ -132,7 +132,8 @@ def target_of(url: str, scheme: str, names: Sequence[str] = ()) -> str | None:
     url = re.sub(r"\$(?:http_)?host(?::\$server_port)?\b|\$server_name\b", "{host}", url)
     match = _SITE.fullmatch(url)
     assert match is not None
-    site, rest = match[1] or "", match[2]
+    site = match[1] or ""
+    rest = match[2]
     if "$" in site:
         site, _, more = site.partition("$")
         rest = f"${more}{rest}"

@@ -78,9 +78,11 @@ def read_script(server: ServerDraft, scope: Scope, here: Condition) -> bool:
             server.close(here, Loss(each, NO_SUCH_FILE))
     running = ALWAYS
     for each in scope.blocks[0].block or ():
-        own, test = scope, EVERYBODY
+        own = scope
+        test = EVERYBODY
         if each.name == "if":
-            own, test = scope.within(each), server.variables.condition_of(each)
+            own = scope.within(each)
+            test = server.variables.condition_of(each)
             test = _test_to_use(server, each, test)
         for line in (each.block or ()) if each.name == "if" else [each]:
             if not (running and any(test)) and line.name != "set":
@@ -153,7 +155,8 @@ def _read_line(
         return _respond(server, line, scope, test.within(here), is_guard=is_guard)
     where = possible(all_of([here, test.strict]))
     if line.name == "rewrite":
-        paths, target = _paths_of(server, line), "".join(line.words[1:2])
+        paths = _paths_of(server, line)
+        target = "".join(line.words[1:2])
         where = possible(all_of([where, paths]))
         names = re.findall(r"\$\{?(\w+)", target.partition("?")[0])
         if is_per_client(any_of(unknown(name) for name in names if "_" in name), surely=True):
@@ -207,7 +210,8 @@ def _respond(
 ) -> bool:
     """Convert a `return`, or a `rewrite` that redirects; see `_read_line`."""
     names = [word for each in scope.peek("server_name") for word in each.words]
-    block, where = scope.blocks[0], certain(test.routed)
+    block = scope.blocks[0]
+    where = certain(test.routed)
     around = replace(scope, blocks=scope.blocks[block.name == "if" :])
     kind = nginx_files.media_type_of(around)
     # An expression in an `if` would replace the groups of the location.
@@ -225,7 +229,8 @@ def _respond(
     elif not answers:
         server.http.notes.loses_route(line, _NO_ANSWER)
         answers = [(ALWAYS, refusal(NOT_FOUND))] if line.name == "return" else []
-    first, is_success = len(server.routes), line.name == "return" and line.value[:1] == "2"
+    first = len(server.routes)
+    is_success = line.name == "return" and line.value[:1] == "2"
     # nginx skips these lines for the methods that `limit_except` restricts.
     limits = () if is_guard and not is_success else around.blocks[0].all("limit_except")
     methods = all_of(map(free_methods, limits))

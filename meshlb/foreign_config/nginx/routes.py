@@ -105,7 +105,9 @@ def _refuse_dot_segments(server: ServerDraft) -> None:
 
 
 def _read_location(server: ServerDraft, rule: LocationRule) -> None:
-    scope, here, first = rule.scope, rule.where, len(server.routes)
+    scope = rule.scope
+    here = rule.where
+    first = len(server.routes)
     if not certain(here):
         if scope.peek("internal") or has_stricter_rules(
             server, [scope], possible(here), after=rule
@@ -115,7 +117,8 @@ def _read_location(server: ServerDraft, rule: LocationRule) -> None:
         else:
             server.http.notes.loses_route(scope.blocks[0], _ONLY_PATTERNS)
         return
-    chain, own = [scope], first
+    chain = [scope]
+    own = first
     if scope.last("internal"):
         server.add(here, refusal(NOT_FOUND), scope)
     elif rule.folder:

@@ -75,11 +75,10 @@ class _Stream:
     def read(self) -> None:
         top = Scope((self.stream,))
         for server in self.stream.all("server"):
-            scope, first = (
-                Scope((server, self.stream), top.usage, server),
-                len(self.draft.listeners),
-            )
-            passed, listens = scope.last("proxy_pass"), scope.own("listen")
+            scope = Scope((server, self.stream), top.usage, server)
+            first = len(self.draft.listeners)
+            passed = scope.last("proxy_pass")
+            listens = scope.own("listen")
             # These only serve `proxy_pass` and the checks of its pool.
             scope.own("health_check", "set")
             for name in ("health_check_timeout", "split_clients"):
@@ -130,7 +129,8 @@ class _Stream:
                 self._close(each, OTHER_ADDRESS, listener)
 
     def _listen(self, scope: Scope, listen: Directive, passed: Directive) -> None:
-        found, flags = _addresses_of(listen), listen.words[1:]
+        found = _addresses_of(listen)
+        flags = listen.words[1:]
         if not found:
             self.draft.notes.loses_route(listen, "expected an IP address and a port; left out")
         for address in found:
@@ -149,10 +149,8 @@ class _Stream:
                 listener.options["proxy_protocol"] = True
             self._restrict(scope, listener)
             if "ssl" in flags:
-                certificates, keys = (
-                    scope.group("ssl_certificate"),
-                    scope.group("ssl_certificate_key"),
-                )
+                certificates = scope.group("ssl_certificate")
+                keys = scope.group("ssl_certificate_key")
                 for cert, key in zip(certificates, keys, strict=False):
                     files = [str(self.directory / each.value) for each in (cert, key)]
                     listener.add_certificate(cert.place, files[0], files[1])
@@ -213,7 +211,9 @@ class _Stream:
 
     def _split(self, scope: Scope, listener: ListenerDraft, split: Directive) -> None:
         """Divide the clients of a listener as `split_clients` does."""
-        notes, shares, pools = self.draft.notes, Counter[str](), list[PoolDraft]()
+        notes = self.draft.notes
+        shares = Counter[str]()
+        pools = list[PoolDraft]()
         for each in split.block or ():
             if not re.fullmatch(r"\*|[0-9]{1,3}(\.[0-9]{1,2})?%", each.name):
                 notes.loses_route(each, "expected a percentage or `*`; left out")

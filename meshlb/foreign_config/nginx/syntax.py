@@ -210,7 +210,9 @@ class Files:
         opened: list[tuple[SourceLine, tuple[str, ...]]] = []
         words: list[str] = []
         comments = dict(_comments(text, start.line))
-        at, line, place = 0, start.line, start
+        at = 0
+        line = start.line
+        place = start
         while at < len(text):
             match = _TOKEN.match(text, at)
             if match is None:
@@ -230,7 +232,8 @@ class Files:
                     end = _end_of_lua(text, match.end())
                     line += text.count("\n", at, end)
                     found[-1].append(Directive(place, words[0], tuple(words[1:])))
-                    at, words = end, []
+                    at = end
+                    words = []
                     continue
                 opened.append((place if words else SourceLine(start.file, line), tuple(words)))
                 found.append([])

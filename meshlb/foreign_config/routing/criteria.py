@@ -151,7 +151,8 @@ def _is_matched(plain: Criterion, expression: Criterion) -> bool | None:
         return host_expression_of(expression.value).matches(plain.value.encode())
     if plain.option != "path":
         return None
-    compiled, path = path_expression_of(expression.value), plain.value.encode(errors="replace")
+    compiled = path_expression_of(expression.value)
+    path = plain.value.encode(errors="replace")
     if plain.is_exact:
         return compiled.groups_in(compared_path(path)) is not None
     begun = re.split(rb"[*%]", path.lower().rstrip(b"/"))[0]

@@ -70,7 +70,8 @@ class PathExpression:
 def path_expression(text: str, *, ignores_case: bool = False) -> PathExpression | None:
     """Return an expression of PCRE for paths; None if RE2 cannot express it."""
     if text.startswith("(?i)"):
-        text, ignores_case = text.removeprefix("(?i)"), True
+        text = text.removeprefix("(?i)")
+        ignores_case = True
     if _EVERY_PATH.fullmatch(text):
         return PathExpression(text or "^", ALWAYS)
     text, excluded = _without_lookahead(text)

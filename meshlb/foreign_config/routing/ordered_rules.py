@@ -100,7 +100,8 @@ def _in_capitals(case: Case) -> Case:
 def _place_of(case: Case) -> _Place:
     """Return the host and the path of a case, empty for any, and whether the path is exact."""
     asked: dict[str, Criterion] = {each.option: each for each in case if each.holds}
-    host, path = asked.get("host"), asked.get("path")
+    host = asked.get("host")
+    path = asked.get("path")
     return (
         "" if host is None else str(host.value),
         "" if path is None else str(path.value),

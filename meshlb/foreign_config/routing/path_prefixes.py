@@ -112,7 +112,8 @@ def strip_for(path: str, become: str) -> str | None:
     """
     if path.endswith("/") and become and not become.endswith("/"):
         return None  # `/a/b` would become `/ab`.
-    path, become = path.rstrip("/"), become.rstrip("/")
+    path = path.rstrip("/")
+    become = become.rstrip("/")
     return path.removesuffix(become) if path.endswith(become) else None
 
 

@@ -25,7 +25,9 @@ class AccessRows:
     """Collects the `access` of one listener in `rows`."""
 
     def __init__(self, source: SquidFile, acls: Acls, users: SquidUsers) -> None:
-        self._source, self._acls, self._users = source, acls, users
+        self._source = source
+        self._acls = acls
+        self._users = users
         self._needs_login = False
         """Whether an earlier line has asked all clients to log in."""
         self.rows: list[Row] = []

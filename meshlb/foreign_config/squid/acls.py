@@ -56,7 +56,10 @@ class Acls:
     """All ACLs of a file, for the clients of one port. Their names ignore case."""
 
     def __init__(self, source: SquidFile, users: SquidUsers, bind: Address, port_name: str) -> None:
-        self._source, self._users, self._bind, self._port_name = source, users, bind, port_name
+        self._source = source
+        self._users = users
+        self._bind = bind
+        self._port_name = port_name
         self._lines: dict[str, list[SquidLine]] = {}
         self._sets: dict[str, RequestSet] = {}
         self._with_login: set[str] = set()

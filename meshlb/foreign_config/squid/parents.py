@@ -43,7 +43,8 @@ _BY_DESTINATION: Final = "meshlb chooses a parent only by lists of names and por
 
 def read_parents(source: SquidFile, acls: Acls, access: AccessRows, draft: Draft) -> Options:
     """Return the options for parents, and deny the requests that Squid had no way to forward."""
-    rows, served = [], NOTHING
+    rows = []
+    served = NOTHING
     for line in source.named("cache_peer"):
         given = dict(word.partition("=")[::2] for word in line.words[4:])
         if (parent := _parent_of(line, given, draft)) is None:
@@ -60,8 +61,10 @@ def read_parents(source: SquidFile, acls: Acls, access: AccessRows, draft: Draft
             instead = f"{_BY_DESTINATION}: this one now gets all requests; see `to` and `direct`"
             draft.notes.add(line.place, f"the rules for cache_peer {name}", instead)
         rows.append(Row(line.place, parent))
-    always, never = source.named("always_direct"), source.named("never_direct")
-    is_direct, needs_parent = acls.allowed_by(always), acls.allowed_by(never)
+    always = source.named("always_direct")
+    never = source.named("never_direct")
+    is_direct = acls.allowed_by(always)
+    needs_parent = acls.allowed_by(never)
     if never:
         stranded = needs_parent & ~is_direct & ~served
         access.deny(never[0], stranded)
@@ -127,7 +130,8 @@ def _taken_by(name: str, source: SquidFile, acls: Acls) -> RequestSet:
 
 def _destinations(requests: Alternatives, *, networks: bool) -> tuple[list[str], bool]:
     """Return the destinations that `requests` lists, and whether they describe it completely."""
-    found, is_complete = list[str](), True
+    found = list[str]()
+    is_complete = True
     for tests in requests:
         match tests:
             case []:

@@ -39,7 +39,9 @@ class SquidFile:
     """The directives of a file and of those that it includes."""
 
     def __init__(self, text: str, start: SourceLine, draft: Draft) -> None:
-        self._draft, self.notes, self.used = draft, draft.notes, Usage()
+        self._draft = draft
+        self.notes = draft.notes
+        self.used = Usage()
         self._folder = Path(start.file).absolute().parent
         self._included = self._depth = 0
         self.lines = list(self._read(text, start.file))

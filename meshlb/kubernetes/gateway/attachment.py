@@ -188,7 +188,8 @@ def _allows(listener: GatewayListener, gateway: Name, route: ObjectId, lookup: L
 
 def admits(listener: GatewayListener, gateway: Name, namespace: str, lookup: Lookup) -> bool:
     """Return whether the `allowedRoutes` of a listener include a namespace."""
-    source, selector = listener.namespaces.get("from", "Same"), listener.namespaces.get("selector")
+    source = listener.namespaces.get("from", "Same")
+    selector = listener.namespaces.get("selector")
     if source == "Selector" and selector is not None:
         found = lookup.get("Namespace", Name("", namespace))
         return found is not None and _selects(selector, found["labels"])
@@ -198,7 +199,8 @@ def admits(listener: GatewayListener, gateway: Name, namespace: str, lookup: Loo
 def _selects(selector: Object, labels: Mapping[str, str]) -> bool:
     """Return whether a label selector matches; an invalid one matches nothing."""
     for each in selector.get("matchExpressions") or ():
-        value, values = labels.get(each.get("key")), each.get("values")
+        value = labels.get(each.get("key"))
+        values = each.get("values")
         if values:
             results = {"In": value in values, "NotIn": value not in values}
         else:

@@ -120,7 +120,8 @@ def _authorities(
     policy: Name, references: list[Object], lookup: Lookup, files: SecretFiles
 ) -> tuple[Path | None, Fault | None]:
     """Return a file with the CAs of the valid references, and the first invalid one's fault."""
-    texts, faults = [], []
+    texts = []
+    faults = []
     for each in references:
         name = Name(policy.namespace, each.get("name", ""))
         if (each.get("group") or "", each.get("kind")) != ("", "ConfigMap"):

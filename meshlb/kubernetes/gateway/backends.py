@@ -64,7 +64,8 @@ def backends_of(
     route: ObjectId, manifest: Object, rule_index: int, lookup: Lookup, hosts: HostTranslator
 ) -> RuleBackends:
     """Return where a rule sends its requests; raise `OSError` if a file cannot be written."""
-    rules, where = manifest["spec"].get("rules"), f"rules[{rule_index}]"
+    rules = manifest["spec"].get("rules")
+    where = f"rules[{rule_index}]"
     rule = rules[rule_index] if isinstance(rules, list) and rule_index < len(rules) else {}
     annotations = manifest["annotations"]
     try:
@@ -79,13 +80,16 @@ def backends_of(
     except UnsupportedError as error:
         return RuleBackends({"refuse": 500}, refused=error.fault)
     pools: dict[PoolName, PoolSettings] = {}
-    weights, invalid_weight, unresolved = Counter[PoolName](), 0, None
+    weights = Counter[PoolName]()
+    invalid_weight = 0
+    unresolved = None
     headers: dict[PoolName, Options] = {}
     for (reference, own), port in zip(references, ports, strict=True):
         found = port if isinstance(port, Fault) else _pool_of(route, port, sticky, hosts)
         weight = reference.get("weight", 1)
         if isinstance(found, Fault):
-            invalid_weight, unresolved = invalid_weight + weight, unresolved or found
+            invalid_weight = invalid_weight + weight
+            unresolved = unresolved or found
         elif weight or sticky:  # With the weight 0, a Service still keeps its sessions.
             name, pools[name] = found
             weights[name] += weight
@@ -128,7 +132,8 @@ def _resolve(
     route: ObjectId, reference: Object, lookup: Lookup, hosts: HostTranslator
 ) -> _Port | Fault:
     """Return the port that a reference names. Without a grant, tell nothing about the Service."""
-    group, kind = reference.get("group", ""), reference.get("kind") or "Service"
+    group = reference.get("group", "")
+    kind = reference.get("kind") or "Service"
     if (group, kind) != ("", "Service"):
         found = f"{kind}.{group}" if group else kind
         return Fault("InvalidKind", f"expected a Service as the backend, but found {found}")

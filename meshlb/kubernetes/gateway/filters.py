@@ -83,10 +83,12 @@ class Filters:
 
 def filters_of(entries: list[Any], where: str, *, only_headers: bool) -> Filters:
     """Return the translation of all `entries`, or raise `UnsupportedError`."""
-    filters, kinds = Filters(), set[str]()
+    filters = Filters()
+    kinds = set[str]()
     known = [kind for kind in _READERS if not only_headers or kind.endswith("HeaderModifier")]
     for number, entry in enumerate(entries):
-        here, kind = f"{where}[{number}]", entry.get("type") if isinstance(entry, dict) else None
+        here = f"{where}[{number}]"
+        kind = entry.get("type") if isinstance(entry, dict) else None
         if kind is None or kind not in known:
             raise unexpected(here, f"a filter that meshlb has ({', '.join(known)})", kind)
         if kind in kinds or {*kinds, kind} >= {"RequestRedirect", "URLRewrite"}:
@@ -127,7 +129,9 @@ def _merged_side(side: str, earlier: Options, level: Options, validated: HeaderS
 
     If `level` sets or removes a field, earlier edits that set or add this field are dropped.
     """
-    setting, adding, removing = f"set_{side}", f"add_{side}", f"remove_{side}"
+    setting = f"set_{side}"
+    adding = f"add_{side}"
+    removing = f"remove_{side}"
     overridden = {name.lower() for key in (setting, removing) for name in level.get(key, ())}
     edits: Options = {removing: (*earlier.get(removing, ()), *getattr(validated, removing))}
     for key in (setting, adding):
@@ -142,7 +146,8 @@ def _add_headers(side: str, filters: Filters, raw: object, where: str) -> None:
     asked = fields_of(raw, where, set=list, add=list, remove=list)
     headers = filters.options.setdefault("headers", {})
     for action in ("set", "add"):
-        here, option = f"{where}.{action}", f"{action}_{side}"
+        here = f"{where}.{action}"
+        option = f"{action}_{side}"
         for each in named_values(asked.get(action, []), here):
             name, value = each["name"], each["value"]
             if found := _placeholder(value):
@@ -195,7 +200,8 @@ def _add_url(filters: Filters, asked: Object, where: str) -> None:
         raise unexpected(f"{where}.hostname", "a host name in lower case", asked["hostname"])
     if "path" not in asked:
         return
-    where, kind = f"{where}.path", asked["path"].get("type")
+    where = f"{where}.path"
+    kind = asked["path"].get("type")
     if kind not in ("ReplaceFullPath", "ReplacePrefixMatch"):
         raise unexpected(where, "ReplaceFullPath or ReplacePrefixMatch", kind)
     key = f"r{kind[1:]}"
@@ -216,7 +222,8 @@ def _add_cors(filters: Filters, raw: object, where: str) -> None:
         "exposeHeaders": "expose",
     }
     asked = fields_of(raw, where, allowCredentials=bool, maxAge=int, **dict.fromkeys(lists, list))
-    credentials, age_s = asked.get("allowCredentials", False), asked.get("maxAge", 5)
+    credentials = asked.get("allowCredentials", False)
+    age_s = asked.get("maxAge", 5)
     cors: Options = {option: asked.get(key, []) for key, option in lists.items()}
     # The Gateway API's `*` spans any number of labels, like meshlb's `**`: `https://*.example.com`
     # becomes `https://**.example.com`. A lone `*` stays, unless credentials are allowed: then

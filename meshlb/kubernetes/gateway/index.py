@@ -65,7 +65,8 @@ class GatewayIndex:
 
     def __init__(self, settings: KubernetesSettings | None) -> None:
         """Begin without objects; without `settings`, no Gateway is served."""
-        self._settings, self._home = settings, ""
+        self._settings = settings
+        self._home = ""
         if settings is not None:
             own = settings.gateway_service or settings.status_service or settings.gateway or ""
             self._home = own.partition("/")[0]
@@ -80,7 +81,8 @@ class GatewayIndex:
         self._read_by_parents = Relation[ObjectId, ObjectId]()
         self._read_by_rules = Relation[ObjectId, ObjectId]()
         self._stale_namespaces = set[str]()
-        self._stale_parents, self._stale_rules = set[ObjectId](), set[ObjectId]()
+        self._stale_parents = set[ObjectId]()
+        self._stale_rules = set[ObjectId]()
         self._stale_findings = set[ObjectId]()
         self._oldest: dict[str, tuple[str, Name]] = {}
         self._refusals: dict[str, Mapping[ObjectId, Fault]] = {}
@@ -142,7 +144,8 @@ class GatewayIndex:
         self, namespace: str, files: SecretFiles, checks: CertificateChecks
     ) -> set[str]:
         """Read the Gateways of a namespace, and return the keys of the sites that this changes."""
-        lookup, new = Lookup(self._objects), {}
+        lookup = Lookup(self._objects)
+        new = {}
         if self._settings is not None and ("Gateway", namespace) in self._objects:
             new = gateways_of(namespace, lookup, files, self._settings)
         self._read_by_gateways.relate(namespace, lookup.asked)
@@ -154,7 +157,8 @@ class GatewayIndex:
             if name not in old or name not in new or old[name].listeners != new[name].listeners:
                 asked = [ObjectId("Gateway", name)]
                 self._stale_parents.update(self._read_by_parents.keys_of(asked))
-        was, now = scopes_of(old), scopes_of({name: gateways[name] for name in new})
+        was = scopes_of(old)
+        now = scopes_of({name: gateways[name] for name in new})
         others = (each for each in self.scopes.items() if each[1].gateway.namespace != namespace)
         changed = [
             (n, each) for n, each in (*was.items(), *now.items()) if was.get(n) != now.get(n)
@@ -168,7 +172,8 @@ class GatewayIndex:
     def attach(self, name: ObjectId) -> bool:
         """Attach a route to its parents, and return whether it has to be translated."""
         manifest = Lookup(self._objects).get(*name)
-        lookup, old = Lookup(self._objects), self.attachments.get(name)
+        lookup = Lookup(self._objects)
+        old = self.attachments.get(name)
         if manifest is None:
             self.attachments.pop(name, None)
         else:
@@ -178,7 +183,8 @@ class GatewayIndex:
 
     def translate(self, name: ObjectId, hosts: HostTranslator, fault: Fault | None) -> set[str]:
         """Translate a route, or refuse it with `fault`; return the keys of its changed sites."""
-        lookup, new = Lookup(self._objects, home=self._home), None
+        lookup = Lookup(self._objects, home=self._home)
+        new = None
         if (attachment := self.attachments.get(name)) is not None:
             if attachment.parents and fault is None:
                 new = translate_route(name, attachment, lookup, hosts)
@@ -190,7 +196,8 @@ class GatewayIndex:
 
     def substitute(self, name: ObjectId) -> set[str]:
         """Close a route that `translate` has failed on, unless its last translation is safe."""
-        old, attachment = self.routes.get(name), self.attachments[name]
+        old = self.routes.get(name)
+        attachment = self.attachments[name]
         manifest = attachment.manifest
         if (
             old
@@ -203,7 +210,8 @@ class GatewayIndex:
 
     def sites_asked_by(self, name: ObjectId, manifest: Object | None = None) -> set[str]:
         """Return the sites that a route has or may get, without relying on `attach`."""
-        keys, lookup = set(self.sites_of.values.get(name, ())), Lookup(self._objects)
+        keys = set(self.sites_of.values.get(name, ()))
+        lookup = Lookup(self._objects)
         spec = (manifest or lookup.get(*name) or {}).get("spec", {})
         with suppress(AttributeError, TypeError):  # Its form is unknown, so it names no site.
             parents = {
@@ -296,7 +304,8 @@ class GatewayIndex:
 
     def findings(self, notes: Mapping[ObjectId, list[str]]) -> GatewayFindings:
         """Return what became of all objects; `notes` are those about shared hosts and pools."""
-        old, stale = self._findings, self._stale_findings
+        old = self._findings
+        stale = self._stale_findings
         stale.update(n for n in (*notes, *self._notes) if notes.get(n) != self._notes.get(n))
         self._notes = notes
         routes = updated(old.routes, {name: self._findings_of(name) for name in stale})

@@ -61,7 +61,8 @@ def gateways_of(
         if its_class and its_class["spec"].get("controllerName", "") == settings.gateway_controller:
             reader = _GatewayReader(Name(namespace, name), manifest, lookup, files, settings)
             readers.append((reader, class_fault(its_class) or _gateway_fault(manifest["spec"])))
-    found, room = {}, settings.gateways_per_namespace
+    found = {}
+    room = settings.gateways_per_namespace
     for reader, fault in sorted(readers, key=lambda each: each[0].rank):
         room -= not reader.is_shared
         lack = None if reader.is_shared else _lack_of_address(settings, has_room=room >= 0)
@@ -85,8 +86,11 @@ class _GatewayReader:
         files: SecretFiles,
         settings: KubernetesSettings,
     ) -> None:
-        self.name, self._manifest, self._lookup = name, manifest, lookup
-        self._files, self._settings = files, settings
+        self.name = name
+        self._manifest = manifest
+        self._lookup = lookup
+        self._files = files
+        self._settings = settings
         self.is_shared = str(name) == settings.gateway
         front = (self.is_shared and settings.status_service) or settings.gateway_service
         self._front = Name(*(front or "/").split("/"))
@@ -108,10 +112,8 @@ class _GatewayReader:
             unserved = tuple(_with_faults(each, Programmed=idle) for each in listeners)
             return Gateway(self._manifest, unserved, {"Accepted": refusal, "Programmed": idle})
         ports = {} if self.is_shared else self._ports(accepted)
-        placed, addresses = (
-            tuple(self._placed(each, ports) for each in listeners),
-            self._addresses(),
-        )
+        placed = tuple(self._placed(each, ports) for each in listeners)
+        addresses = self._addresses()
         fault = self._why_unreachable(ports, addresses)
         if all(each.scope is None for each in placed):
             fault = Fault("Invalid", "no listener can be served; see their conditions")
@@ -120,7 +122,8 @@ class _GatewayReader:
         )
 
     def _listener(self, given: Object, *, reads_secrets: bool) -> GatewayListener:
-        allowed, protocol = given.get("allowedRoutes") or {}, given.get("protocol")
+        allowed = given.get("allowedRoutes") or {}
+        protocol = given.get("protocol")
         asked = [(e.get("group", GROUP), e.get("kind")) for e in allowed.get("kinds") or ()]
         known = ROUTE_KINDS if protocol in ("HTTP", "HTTPS") else ()
         made = GatewayListener(
@@ -145,7 +148,8 @@ class _GatewayReader:
         self, listener: GatewayListener, references: Sequence[Object]
     ) -> GatewayListener:
         """Add the usable certificates, so that a faulty Secret affects only its own domains."""
-        found, faults = {}, []
+        found = {}
+        faults = []
         if not 0 < len(references) <= CANDIDATES_MAX:
             expected = f"expected 1 to {CANDIDATES_MAX} Secrets in `tls.certificateRefs`"
             faults.append(
@@ -261,7 +265,9 @@ def _gateway_fault(spec: Object) -> Fault | None:
 
 
 def _listener_fault(given: Object, spec: Object) -> Fault | None:
-    protocol, tls, hostname = given.get("protocol"), given.get("tls") or {}, given.get("hostname")
+    protocol = given.get("protocol")
+    tls = given.get("tls") or {}
+    hostname = given.get("hostname")
     if protocol not in ("HTTP", "HTTPS"):
         return Fault("UnsupportedProtocol", f"expected HTTP or HTTPS, but found {protocol}")
     if given.get("port", 0) not in range(1, 65_536):

@@ -125,7 +125,8 @@ def _add_path(match: Match, path: Any, where: str) -> None:
         raise unexpected(where, "a path that begins with `/`", text)
     text = accepted("path", compared_path(text.encode(errors="replace")).decode(), where)
     if kind == "Exact":
-        match.place, match.rank = {"path": text, "exact": True}, (_EXACT, 0)
+        match.place = {"path": text, "exact": True}
+        match.rank = (_EXACT, 0)
         return
     prefix = match.prefix = text.rstrip("/")
     match.place = {"path_regex": f"^{_literal(prefix)}(?:/|$)"} if "*" in text else {"path": text}
@@ -134,11 +135,9 @@ def _add_path(match: Match, path: Any, where: str) -> None:
 
 def _add_call(match: Match, raw: object, where: str) -> None:
     call = fields_of(raw, where, type=str, service=str, method=str)
-    kind, service, method = (
-        call.get("type", "Exact"),
-        call.get("service", ""),
-        call.get("method", ""),
-    )
+    kind = call.get("type", "Exact")
+    service = call.get("service", "")
+    method = call.get("method", "")
     if kind == "Exact":
         service = service.removeprefix(".")  # A fully qualified name, in Protocol Buffers.
     if service and _is_grpc_name(service):

@@ -63,7 +63,8 @@ def rules_of_policies(
 
     The rules apply to all `services`; otherwise all clients would end up at the sticky one.
     """
-    found, applied = [], {}
+    found = []
+    applied = {}
     for service in services:
         winner = None
         for policy, manifest, _ in policies_for("XBackendTrafficPolicy", service, lookup):
@@ -118,7 +119,8 @@ def sticky_rules(raw: object, where: str) -> StickyRules:
     own: Options = {}
     for part, names in _PARTS.items():
         own |= fields_of(asked.get(part, {}), f"{where}.{part}", **dict.fromkeys(names, str))
-    name, times = own.get("name") or asked.get("sessionName", ""), _times(asked, where)
+    name = own.get("name") or asked.get("sessionName", "")
+    times = _times(asked, where)
     syntax = KINDS[StickyBy.COOKIE].names
     assert syntax is not None
     if name and (fault_of(PoolSettings, "sticky.*.name", name) or not syntax.allow(name)):
@@ -149,7 +151,8 @@ def _times(asked: Object, where: str) -> Options:
 
 
 def _cookie(name: str, asked: Object, times: Options, where: str) -> Options:
-    lifetime, path = asked.get("lifetimeType") or "Session", asked.get("path") or "/"
+    lifetime = asked.get("lifetimeType") or "Session"
+    path = asked.get("path") or "/"
     if lifetime not in ("Session", "Permanent"):
         raise unexpected(where, "the lifetimeType Session or Permanent", lifetime)
     if lifetime == "Permanent" and "max_age" not in times:

@@ -70,7 +70,9 @@ def translate_route(
     routes: dict[tuple[bool, int], list[RankedRoute]] = {
         side: [] for sides in attachment.sites.values() for side in sides.items()
     }
-    targets, pools, faults = [], list[tuple[PoolName, PoolSettings]](), {}
+    targets = []
+    pools = list[tuple[PoolName, PoolSettings]]()
+    faults = {}
     for index, rule in enumerate(rules):
         backends = backends_of(name, manifest, index, lookup, hosts)
         targets.append(backends)
@@ -158,8 +160,11 @@ def _routes_of(
     rule: Rule, backends: RuleBackends, sides: Iterable[tuple[bool, int]]
 ) -> list[tuple[tuple[bool, int], RankedRoute]]:
     """Return the routes for each (has TLS, port); these differ only if the rule redirects."""
-    made, before, routes = [], None, []
-    common, by_pool = rule.filters.options.get("headers", {}), backends.headers
+    made = []
+    before = None
+    routes = []
+    common = rule.filters.options.get("headers", {})
+    by_pool = backends.headers
     edits = {}
     if rule.fault is None and (common or any(by_pool.values())):
         edits["headers"] = headers_of(common, by_pool if rule.needs_backends else {})

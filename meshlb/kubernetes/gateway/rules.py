@@ -81,7 +81,8 @@ class Rule:
         """
         filters = self.filters
         if self.fault is not None:
-            filters, target = Filters(), {"refuse": 500}
+            filters = Filters()
+            target = {"refuse": 500}
         elif filters.redirect is not None:
             target = {}
         elif "refuse" in target:

@@ -71,7 +71,9 @@ class HostTables(NamedTuple):
 
 def conflicts(key: str, routes: Mapping[ObjectId, GatewayRoute]) -> dict[ObjectId, Fault]:
     """Return the routes that a site refuses because of older ones; `routes` is oldest first."""
-    host, found, counts = split_key(key)[1], {}, Counter[str]()
+    host = split_key(key)[1]
+    found = {}
+    counts = Counter[str]()
     shown = hostname_of(host) or "any host"
     oldest: dict[bool, ObjectId] = {}
     for name, route in routes.items():
@@ -112,13 +114,18 @@ def tables_of(
         paths: see `HostRoutes.entries`.
         may_follow: returns whether a wildcard may get requests that match no route here.
     """
-    host, notes = split_key(key)[1], Notes()
-    own, shared, challenges, following = [], [], [], []
+    host = split_key(key)[1]
+    notes = Notes()
+    own = []
+    shared = []
+    challenges = []
+    following = []
     for has_tls, of_ingresses, listed in zip(
         (False, True), paths, _in_order(key, routes), strict=True
     ):
         taken = {each.path.text for each in of_ingresses if each.path}
-        first, rest = list[RouteSettings](), list[RouteEntry]()
+        first = list[RouteSettings]()
+        rest = list[RouteEntry]()
         for each in listed:
             if "*" in host or not is_challenge(each.settings):
                 rest.append(each)
@@ -157,7 +164,8 @@ def https_notes(
     """Yield (route, warning) for each route whose HTTPS depends on `ingress`."""
     from meshlb.config.certificates.loading import names_in
 
-    host, depends = hostname_of(key), f"depends on the Ingress {ingress.name}; before you delete it"
+    host = hostname_of(key)
+    depends = f"depends on the Ingress {ingress.name}; before you delete it"
     names = (name.lower() for file in shared.certificates for name in names_in(file.read_bytes()))
     lacks_certificate = host and {host, f"*.{host.partition('.')[2]}"}.isdisjoint(names)
     redirects = any(e.redirect == TO_HTTPS and not e.redirect_always for e in shared.plain)

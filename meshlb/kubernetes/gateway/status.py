@@ -48,7 +48,8 @@ def of_class(fault: Fault | None) -> Object:
 
 def of_gateway(name: Name, gateway: Gateway, attached: Mapping[tuple[Name, str], int]) -> Object:
     """Return the status of a Gateway."""
-    refused, idle = gateway.faults.get("Accepted"), gateway.faults.get("Programmed")
+    refused = gateway.faults.get("Accepted")
+    idle = gateway.faults.get("Programmed")
     accepted = _condition("Accepted", refused)
     invalid = [each.name for each in gateway.listeners if "Accepted" in each.faults]
     if invalid and not refused:
@@ -134,7 +135,8 @@ class StatusMerge:
         """Return the fields of the status that have to be replaced; each is a list."""
         changed = {}
         for key, own in wanted.items():
-            old, new = self.manifest["status"].get(key) or [], own
+            old = self.manifest["status"].get(key) or []
+            new = own
             if key == "conditions":
                 new = self._conditions(old, own)
             elif key == "listeners":
@@ -167,7 +169,8 @@ class StatusMerge:
 
     def _conditions(self, old: Iterable[Object], wanted: Iterable[Object]) -> list[Object]:
         stamp = {"observedGeneration": self.manifest["generation"], "lastTransitionTime": self.now}
-        own, merged = {each["type"]: {**each, **stamp} for each in wanted}, list[Object]()
+        own = {each["type"]: {**each, **stamp} for each in wanted}
+        merged = list[Object]()
         for each in old:
             if (new := own.pop(each.get("type"), None)) is not None:
                 if new["status"] == each.get("status"):

@@ -42,7 +42,8 @@ class StatusUpdates:
 
     def __init__(self, mirror: Mirror, settings: KubernetesSettings) -> None:
         """Follow the changes in `mirror`, which must not have these objects yet."""
-        self._mirror, self._controller = mirror, settings.gateway_controller or ""
+        self._mirror = mirror
+        self._controller = settings.gateway_controller or ""
         self._findings = GatewayFindings()
         self._policies: PolicyUses = {}
         self._changed: set[ObjectId] = set()
@@ -65,7 +66,8 @@ class StatusUpdates:
     async def compare(self, findings: GatewayFindings) -> None:
         """Bring `outdated` up to date."""
         if findings is not self._findings:
-            old, policies = self._findings, policies_in(findings)
+            old = self._findings
+            policies = policies_in(findings)
             gateways = set(differing(old.gateways, findings.gateways))
             gateways.update(name for name, _ in differing(old.attached, findings.attached))
             self._changed.update(
@@ -73,7 +75,8 @@ class StatusUpdates:
                 differing(old.routes, findings.routes),
                 differing(self._policies, policies),
             )
-            self._findings, self._policies = findings, policies
+            self._findings = findings
+            self._policies = policies
         for about in list(self._changed):
             self._changed.discard(about)
             if (update := self._update_for(about)) is None:
@@ -90,7 +93,8 @@ class StatusUpdates:
         """
         if (update := self._update_for(about)) is None:
             return
-        kind, changes = GATEWAY_KINDS[about.kind], update.changes
+        kind = GATEWAY_KINDS[about.kind]
+        changes = update.changes
         path = f"{self._mirror.path_of(kind, about.name)}/status"
         patch = {"metadata": {"resourceVersion": update.version}}
         try:

@@ -47,11 +47,13 @@ def merged(
     refusals: list[tuple[int, str, str]] = []
     pattern = next((each for each in paths if "path_regex" in each.match), None)
     for route in routes:
-        start, namespace = route.beginning, route.owner.name.namespace
+        start = route.beginning
+        namespace = route.owner.name.namespace
         at = next((n for n, e in enumerate(paths) if _covers(e.match, route, start)), len(paths))
         own = notes.setdefault(route.owner, {})
         if at < len(paths):
-            ingress, why = ObjectId("Ingress", paths[at].owner), _why_kept(paths[at], route)
+            ingress = ObjectId("Ingress", paths[at].owner)
+            why = _why_kept(paths[at], route)
             if any(n > at and of == namespace and start.startswith(s) for n, of, s in refusals):
                 why = why or "a rule that is not served may match it too"
             if why:

@@ -265,7 +265,8 @@ class Annotations:
         self.confined: Finding | None = None
         """A snippet's unenforceable access rule, for which only its own paths are refused."""
         self.findings: list[Finding] = []
-        self._defaults, self._own = defaults, dict[str, str]()
+        self._defaults = defaults
+        self._own = dict[str, str]()
         self._used: set[str] = set()
         for key, value in given.items():
             domain, slash, name = key.partition("/")

@@ -89,16 +89,20 @@ def _share(asked: Annotations) -> Fraction:
 
 def _by_header(asked: Annotations) -> tuple[Choice, ...]:
     if value := asked.text("canary-by-header-value"):
-        subject, wanted = "canary-by-header-value", {f"^{re.escape(value)}$": True}
+        subject = "canary-by-header-value"
+        wanted = {f"^{re.escape(value)}$": True}
     elif pattern := asked.text("canary-by-header-pattern"):
-        subject, wanted = "canary-by-header-pattern", {pattern: True}
+        subject = "canary-by-header-pattern"
+        wanted = {pattern: True}
     else:
-        subject, wanted = "canary-by-header", {_ALWAYS: True, _NEVER: False}
+        subject = "canary-by-header"
+        wanted = {_ALWAYS: True, _NEVER: False}
     return _choices(asked, subject, "header_regex", asked.text("canary-by-header"), wanted)
 
 
 def _by_cookie(asked: Annotations) -> tuple[Choice, ...]:
-    name, wanted = asked.text("canary-by-cookie"), {_ALWAYS: True, _NEVER: False}
+    name = asked.text("canary-by-cookie")
+    wanted = {_ALWAYS: True, _NEVER: False}
     return _choices(asked, "canary-by-cookie", "cookie_regex", name, wanted)
 
 

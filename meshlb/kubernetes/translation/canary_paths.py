@@ -29,7 +29,9 @@ def add_canaries(host: Host) -> None:
         by_service.setdefault(each.service, []).append(each)
     taken: dict[object, Name] = {}
     for canary in host.canaries:
-        canary_settings, paths, unused = canary_of(canary.annotations), canary.paths, []
+        canary_settings = canary_of(canary.annotations)
+        paths = canary.paths
+        unused = []
         if not paths and (default := canary.ingress.spec.get("defaultBackend")):
             paths = [IngressPath("/", PREFIX, default)]
         for path in paths:
@@ -77,7 +79,8 @@ def _merge(
     primaries: Sequence[Location],
 ) -> str:
     """Let the Service at `path` be the canary of `primaries`; return the fault, if any."""
-    key, pools = service_of(path), dict[Name, str]()
+    key = service_of(path)
+    pools = dict[Name, str]()
     assert key is not None
     for each in primaries:
         if (owner := each.owner).name not in pools:

@@ -44,7 +44,8 @@ class ClientCertificates:
         self, ingress: HostIngress, asked: Annotations, surroundings: Surroundings
     ) -> None:
         """Read the annotations; raise `RejectedError` if they cannot be enforced."""
-        self.owner, mode = ingress.name, asked.text(_MODE)
+        self.owner = ingress.name
+        mode = asked.text(_MODE)
         if mode == "optional_no_ca":
             advice = "meshlb passes on only certificates that it has verified; use `optional`"
             raise RejectedError(_MODE, advice, mode)

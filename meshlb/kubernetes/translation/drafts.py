@@ -83,8 +83,10 @@ class HostObject:
         is_reviewed: bool = False,
     ) -> None:
         """Wrap `ingress`; `rejected` is the reason if it is already known to be faulty."""
-        self.ingress, self.name = ingress, ingress.name
-        self.annotations, self.rejected = asked, rejected
+        self.ingress = ingress
+        self.name = ingress.name
+        self.annotations = asked
+        self.rejected = rejected
         self.paths = list(locations.paths_in(ingress.spec))
         self.policy = Policy()
         self.service: LoginService | None = None
@@ -145,7 +147,8 @@ class Location:
     @property
     def service(self) -> object:
         """(namespace, (Service, port)); for a sticky pool, a named port becomes its number."""
-        owner, key = self.owner, service_of(self.path)
+        owner = self.owner
+        key = service_of(self.path)
         with suppress(RejectedError):  # An object that only redirects needs no valid pool.
             if key is not None and "sticky" in owner.pool_at(self.path):
                 key = key[0], spellings_of(owner.ingress.services.get(key[0], {}), key[1])[0]
@@ -207,7 +210,8 @@ def service_of(path: IngressPath) -> tuple[str, str] | None:
 
 def spellings_of(service: Mapping[str, Any], port: str) -> list[str]:
     """Return the number, name and `targetPort` of a port, such as ["80", "http", "8080"]."""
-    ports, targets = service.get("ports", ()), service.get("targets", {})
+    ports = service.get("ports", ())
+    targets = service.get("targets", {})
     numbers: dict[str, str] = {}
     for name, number in ports:
         numbers |= dict.fromkeys(filter(None, (str(number), name)), str(number))

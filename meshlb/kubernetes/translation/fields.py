@@ -25,7 +25,8 @@ def usual_fields(config: ControllerConfig, *, has_tls: bool, is_fronted: bool = 
     Args:
         is_fronted: a proxy in front may have used another scheme and port than the listener.
     """
-    added, removed = {"X-Real-IP": "{client}"}, ["Proxy"]
+    added = {"X-Real-IP": "{client}"}
+    removed = ["Proxy"]
     if is_fronted:  # Applications behind a cloud's load balancer look for their clients there.
         added |= _ORIGINAL
     else:

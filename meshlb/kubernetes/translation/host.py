@@ -109,7 +109,9 @@ def _read(host: Host, ingress: HostIngress, rejected: Finding | None) -> None:
 
 
 def _read_annotations(host: Host, each: HostObject) -> None:
-    ingress, asked, surroundings = each.ingress, each.annotations, host.surroundings
+    ingress = each.ingress
+    asked = each.annotations
+    surroundings = host.surroundings
     if ingress.fault:
         raise RejectedError("the object", ingress.fault)
     if host.config.fault:
@@ -150,7 +152,8 @@ def _read_tls(host: Host) -> None:
 
 def _read_client_certificates(host: Host) -> None:
     """Read `auth-tls-*` from the oldest object that has it, in the host's first namespace."""
-    oldest, owner = host.objects[0].name, None
+    oldest = host.objects[0].name
+    owner = None
     for each in (each for each in host.objects if each.annotations.has(SECRET)):
         if each.name.namespace != oldest.namespace and not host.surroundings.is_reviewed:
             advice = f"would apply to the whole host, but {oldest} is older; use another host"
@@ -171,7 +174,8 @@ def _read_client_certificates(host: Host) -> None:
     except RejectedError as error:
         owner.rejected = error.finding
         return
-    host.certificates, host.draft.client_check = demands, demands.check
+    host.certificates = demands
+    host.draft.client_check = demands.check
     if demands.for_tls and not (host.draft.has_tls or owner.policy.forces_https):
         advice = "the host is not in `tls`, so clients get in by plain HTTP without one"
         owner.annotations.note(SECRET, advice)
@@ -210,7 +214,9 @@ def _limit_sizes(host: Host) -> None:
                 f"expected at most {most:,} of one namespace at a host, and among them "
                 f"{EXPRESSIONS_MAX} regular expressions"
             )
-            each.rejected, each.paths, each.is_unplaced = Finding("paths", advice), [], True
+            each.rejected = Finding("paths", advice)
+            each.paths = []
+            each.is_unplaced = True
             continue
         counts[each.name.namespace] = paths, expressions
         if sum(map(len, lists)) * len(each.paths) > NETWORK_USES_MAX:

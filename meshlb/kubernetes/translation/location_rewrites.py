@@ -102,7 +102,8 @@ def _refusals(
     own_paths = {*map(_path_of, owner.snippets[snippets.LOCATION])}
     served: list[tuple[str, Options | None]] = []
     for draft in routes:
-        route, location = draft.options, draft.location
+        route = draft.options
+        location = draft.location
         path = route.get("path", "/*")
         is_pattern = "*" in path[:-1]
         stem = "/" if is_pattern else path.rstrip("*")

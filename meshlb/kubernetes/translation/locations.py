@@ -84,7 +84,9 @@ def regex_match(path: IngressPath, *, is_meant: bool) -> Options:
 
 def plain_beginning(text: str) -> str:
     """Return the literal prefix of a path expression, valid or not: `/api/` for `/api/(.*)`."""
-    depth, is_escaped, is_in_class = 0, False, False
+    depth = 0
+    is_escaped = False
+    is_in_class = False
     for letter in text[:PATH_CHARACTERS_MAX]:
         if is_escaped or letter == "\\":
             is_escaped = not is_escaped

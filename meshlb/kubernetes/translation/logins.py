@@ -61,7 +61,8 @@ def password_login(ingress: HostIngress, asked: Annotations, surroundings: Surro
         if kind:
             asked.note("auth-type", "expected basic", is_access_rule=True)
         return {}
-    form, secret = asked.text("auth-secret-type"), asked.text("auth-secret")
+    form = asked.text("auth-secret-type")
+    secret = asked.text("auth-secret")
     if form not in ("", "auth-file", "auth-map"):
         raise RejectedError("auth-secret-type", "expected auth-file or auth-map", form)
     try:

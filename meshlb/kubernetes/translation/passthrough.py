@@ -65,7 +65,8 @@ def _obstacle_to_passthrough(host: Host, namespace: str) -> str:
 
 def _encrypt_again(host: Host, owner: HostObject) -> None:
     """Let the paths of `owner` use TLS on both sides of the node."""
-    owner.pool, owner.policy.forces_https = {"tls": {"verify": False}, **owner.pool}, True
+    owner.pool = {"tls": {"verify": False}, **owner.pool}
+    owner.policy.forces_https = True
     pools: dict[tuple[str, str], str] = {}
     for each in host.locations:
         if each.owner is owner and "pool" in each.target:

@@ -135,7 +135,8 @@ def target_of(
 def _settle_wildcards(host: Host) -> None:
     """Note each path with a `*`, a literal in ingress-nginx; drop it if a wildcard is unsafe."""
     for location in list(host.locations):
-        owner, path = location.owner, location.path
+        owner = location.owner
+        path = location.path
         if "*" not in path.text or path.kind in (EXACT, locations.WILDCARDS):
             continue
         shorter = [
@@ -163,7 +164,8 @@ def _widen_guards(host: Host) -> None:
     that a location of nginx is. The requests still go to the pool that ingress-nginx chooses.
     """
     for index, location in reversed(list(enumerate(host.locations))):
-        owner, text = location.owner, location.match.get("path", "")
+        owner = location.owner
+        text = location.match.get("path", "")
         if location.path.kind != UNSPECIFIED or location.path.text != text or "*" in text:
             continue
         if not owner.restricts_access:

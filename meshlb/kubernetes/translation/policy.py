@@ -185,7 +185,8 @@ def redirect_to(subject: str, url: str) -> Options:
 
 
 def _limit(asked: Annotations) -> Options:
-    per_second, per_minute = asked.number("limit-rps"), asked.number("limit-rpm")
+    per_second = asked.number("limit-rps")
+    per_minute = asked.number("limit-rpm")
     if per_second and per_minute:
         asked.note("limit-rps", "a route has one limit, so only `limit-rpm` applies")
     if not (requests := per_minute or per_second):

@@ -51,7 +51,8 @@ def pool_of(asked: Annotations, *, is_reviewed: bool = False) -> Options:
 
 def _stream_timeout(asked: Annotations) -> Options:
     """Return the longest pause in a body, which nginx limits for each direction."""
-    read_s, send_s = asked.number("proxy-read-timeout"), asked.number("proxy-send-timeout")
+    read_s = asked.number("proxy-read-timeout")
+    send_s = asked.number("proxy-send-timeout")
     if send_s and send_s > max(read_s or 0, PAUSE_S):
         return {"stream_timeout": _duration(asked, "proxy-send-timeout", "stream_timeout", send_s)}
     if read_s:

@@ -72,7 +72,9 @@ def _steps(
     host: Host, served: Sequence[HostObject]
 ) -> Iterator[tuple[Location | None, list[RouteDraft]]]:
     """Yield each location with its routes, and between them the routes that belong to none."""
-    waiting, around, rewritten = [], None, []
+    waiting = []
+    around = None
+    rewritten = []
     earlier: list[RouteDraft] = []
     host.first_with(snippets.SERVER)
     if server := next((each for each in served if snippets.SERVER in each.snippets), None):
@@ -81,7 +83,8 @@ def _steps(
         rewritten = [*rewritten_locations(host, server)]
     by_patterns = server is not None and _opens_by_patterns(host, server)
     for index, location in enumerate((*rewritten, *host.locations)):
-        owner, text = location.owner, location.path.text
+        owner = location.owner
+        text = location.path.text
         if server is not None and index >= len(rewritten):
             positions = snippets.preceding([each.options for each in waiting], location)
             ahead = [waiting[at] for at in sorted(positions)]
@@ -169,7 +172,8 @@ def _host_routes(host: Host, served: Sequence[HostObject]) -> Iterator[RouteDraf
 
 def _routes_at(host: Host, location: Location, around: list[Options] | None) -> list[Options]:
     """Return the routes of a location; `around` are those of the host's `server-snippet`."""
-    owner, match = location.owner, location.match
+    owner = location.owner
+    match = location.match
     policy = owner.policy
     if owner.rejected is not None:
         return [{**match, **CLOSED}]

@@ -50,7 +50,8 @@ def _keep_replaced_pools(host: Host, each: HostObject) -> None:
 
 def _pods_of(each: HostObject) -> dict[tuple[str, str], tuple[str, ...]]:
     """Return the namespace, name and port number for each Service and port that an object names."""
-    namespace, known = each.name.namespace, each.ingress.services
+    namespace = each.name.namespace
+    known = each.ingress.services
     return {
         (name, port): (namespace, name, spellings_of(known.get(name, {}), port)[0])
         for name, port in dict.fromkeys(services_in(each.ingress.spec))

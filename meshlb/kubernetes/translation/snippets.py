@@ -125,7 +125,8 @@ def _routes_for(
             asked.add(each)
     document = tomllib.loads(toml_text.written(draft, source=name))
     listener, *others = document.get("listener", [{}])
-    routes, pools = listener.get("routes", []), document.get("pool", {})
+    routes = listener.get("routes", [])
+    pools = document.get("pool", {})
     if len(routes) > SNIPPET_ROUTES_MAX:
         raise RejectedError(name, f"needs more than {SNIPPET_ROUTES_MAX} routes")
     for options in (listener.get("tls", {}), *routes, *(p.get("tls", {}) for p in pools.values())):
@@ -162,7 +163,8 @@ def _findings(
     rule applied only to certain paths, as a `rewrite` does, the node refuses requests for these
     paths, rather than reject the object and with it the whole host.
     """
-    lost, draft.lost = draft.lost, []
+    lost = draft.lost
+    draft.lost = []
     for rule in lost:
         places = [each.conditions for each in rule.places() if isinstance(each, Requests)]
         note = f"{printable(rule.what)}: {rule.instead}"
@@ -232,7 +234,8 @@ def _read(name: str, text: str, scheme: str, variables: Mapping[str, str]) -> Dr
         raise UnreadableError("it may include files that only the old controller has")
     if "proxy_pass" not in text:  # Otherwise the reader would name the stand-in for the pods.
         text = re.sub(r"(\$\{?)proxy_host\b", r"\1proxy_upstream_name", text)
-    draft, start = Draft(is_part=True), SourceLine(name, 1)
+    draft = Draft(is_part=True)
+    start = SourceLine(name, 1)
     found = Files(draft.notes).read(text, start)  # Its braces must not close the blocks around it.
     if any(each.name == "ssl_verify_client" and each.value.lower() == "on" for each in found):
         raise UnreadableError("a snippet cannot ask for client certificates; use `auth-tls-secret`")
@@ -270,7 +273,9 @@ def preceding(routes: Sequence[Options], location: Location) -> set[int]:
 
 def _precedes(route: Options, location: Location) -> bool:
     """Return whether a route comes first. An exact or longer path beats a prefix, as in nginx."""
-    prefix, text, match = route.get("path", "").rstrip("*"), location.path.text, location.match
+    prefix = route.get("path", "").rstrip("*")
+    text = location.path.text
+    match = location.match
     if not prefix.startswith("/") or route.get("exact"):
         return True
     if match.get("exact"):
@@ -284,7 +289,8 @@ def _precedes(route: Options, location: Location) -> bool:
 
 def overlaps(route: Options, location: Location) -> bool:
     """Return whether the prefix of a route and a location may match the same path."""
-    text, prefix = location.path.text, unquote(route["path"]).lower()
+    text = location.path.text
+    prefix = unquote(route["path"]).lower()
     if "path_regex" in location.match:
         is_unclear = "|" in text and any(each in text for each in _RARE_QUOTING)
         path = "/" if is_unclear else plain_beginning(text).lower()
@@ -329,7 +335,8 @@ def within(match: Options, route: Options) -> Options | None:
         return {**match, **route}
     if "path_regex" in route and not ("path_regex" in match and "rewrite" in route):
         return with_condition(route, match)  # Its groups are those of the snippet.
-    text, own = route.get("path", ""), match.get("path", "*")
+    text = route.get("path", "")
+    own = match.get("path", "*")
     if "*" not in own and not match.get("exact") and text.startswith("/"):
         if f"{text}/".startswith(f"{own}/"):
             return route

@@ -31,7 +31,8 @@ def cloud_of(class_name: str, annotations: YamlNode) -> str:
 
 def is_exact(path: YamlNode, cloud: str) -> bool:
     """Return whether a cloud defaults to an exact match for this path, which has no `*`."""
-    text, is_typed = path["path"].text, path["pathType"].text in ("Exact", "Prefix")
+    text = path["path"].text
+    is_typed = path["pathType"].text in ("Exact", "Prefix")
     # For Azure `/` always is the whole site.
     return bool(cloud and text) and not is_typed and (text, cloud) != ("/", "Azure")
 
@@ -55,7 +56,8 @@ def action_of(annotations: YamlNode, name: str, notes: Notes) -> Options | None:
 def _options_of(action: Any) -> Options | None:
     if action["type"] == "fixed-response":
         fixed_response = action["fixedresponseconfig"]
-        status, text = str(fixed_response["statuscode"]), fixed_response.get("messagebody", "")
+        status = str(fixed_response["statuscode"])
+        text = fixed_response.get("messagebody", "")
         answer = fixed_answer(status, text, fixed_response.get("contenttype", ""))
         if int(status) >= 400 and not (text and answer):
             return refusal(int(status))

@@ -110,7 +110,8 @@ def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> No
 
 def _note_other(kind: str, other: YamlNode, draft: Draft) -> None:
     """Add notes on an object that is not an Ingress, if a controller has read it."""
-    name, notes = _name(other).name, draft.notes
+    name = _name(other).name
+    notes = draft.notes
     if kind == "configmap" and "nginx" in name:
         for key, value in other["data"].items():
             why = other_controllers.why_open(key, value.text)
@@ -169,7 +170,8 @@ def _annotation(ingress: YamlNode, name: str) -> YamlNode:
 
 def _service_of(backend: YamlNode) -> tuple[str, str]:
     """Return the name and the port of a Service, in the current notation or the earlier one."""
-    name, port = backend.at("service", "name"), backend.at("service", "port")
+    name = backend.at("service", "name")
+    port = backend.at("service", "port")
     number = port["number"] or port["name"] or backend["servicePort"]
     return (name or backend["serviceName"]).text, number.text
 
@@ -181,8 +183,10 @@ class _Reader:
     is_reviewed = allows_snippets = True
 
     def __init__(self, draft: Draft, services: dict[Name, YamlNode], secrets: PurePath) -> None:
-        self.draft, self.notes = draft, draft.notes
-        self.services, self.secrets = services, secrets
+        self.draft = draft
+        self.notes = draft.notes
+        self.services = services
+        self.secrets = secrets
         self.objects: dict[Name, YamlNode] = {}
         self.places: dict[tuple[Name, str], YamlNode] = {}
         """Maps (Ingress, `Finding.subject`) to the YAML node whose line a note should name."""
@@ -199,7 +203,8 @@ class _Reader:
     def read(self, ingresses: Sequence[YamlNode]) -> None:
         for ingress in ingresses:
             self._read_object(ingress)
-        config, place = ControllerConfig({"proxy-request-buffering": "on"}), ingresses[0].place
+        config = ControllerConfig({"proxy-request-buffering": "on"})
+        place = ingresses[0].place
         drafts = {
             host: translate_host(host, self.hosts[host], self, config, {})
             # Exact hosts come first, then wildcards, then the default host "".
@@ -225,7 +230,8 @@ class _Reader:
     # Objects ---------------------------------------------------------------------------------
 
     def _read_object(self, ingress: YamlNode) -> None:
-        name, spec = _name(ingress), ingress["spec"]
+        name = _name(ingress)
+        spec = ingress["spec"]
         while name in self.objects:
             name = Name(name.namespace, f"{name.name}+")
         self.objects[name] = ingress
@@ -273,7 +279,8 @@ class _Reader:
                 f"{path.place}: expected at most {ROUTES_MAX:,} paths in all Ingress objects; "
                 "import them in parts"
             )
-        ingress, text = self.objects[name], path["path"].text or "/"
+        ingress = self.objects[name]
+        text = path["path"].text or "/"
         self.places[name, f"path {text}"] = path["path"]
         cloud = clouds.cloud_of(_class_of(ingress).text, ingress.at("metadata", "annotations"))
         kind = path["pathType"].text or UNSPECIFIED
@@ -341,7 +348,8 @@ class _Reader:
         return {"client_ca": str(folder / "ca.crt"), **revoked}
 
     def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
-        name, place = Name(ingress.name.namespace, service), self._place(ingress.name, service)
+        name = Name(ingress.name.namespace, service)
+        place = self._place(ingress.name, service)
         known = self.services.get(name, YamlNode(place))
         is_headless = known.at("spec", "clusterIP").text == "None"
         is_external = known.at("spec", "type").text == "ExternalName"
@@ -391,7 +399,8 @@ class _Reader:
         addresses = [each["address"] for each in pool["backend"]]
         if any(map(_is_near, addresses)):
             raise RejectedError(addresses[0], "is on the machine of the old controller")
-        address, place = backend_address(addresses[0]), self.objects[ingress.name].place
+        address = backend_address(addresses[0])
+        place = self.objects[ingress.name].place
         assert address is not None
         return self._pool(place, f"{address.host}-{address.port}", addresses[0], pool)
 
@@ -423,7 +432,9 @@ class _Reader:
 
     def _add_note(self, name: Name, finding: Finding, *, is_rejected: bool = False) -> None:
         node = self.places.get((name, finding.subject), self.objects[name])
-        place, what, instead = node.place, finding.quoted, finding.advice
+        place = node.place
+        what = finding.quoted
+        instead = finding.advice
         if finding.line:
             places = [each for each, _ in node.lines()]
             place = places[min(finding.line, len(places)) - 1]
@@ -498,7 +509,8 @@ class _Reader:
     def _add_https(
         self, place: SourceLine, hosts: dict[str, list[RouteDraft]], headers: Options
     ) -> None:
-        bind, title = Address("0.0.0.0", HTTPS), "port 443 of the Ingress"
+        bind = Address("0.0.0.0", HTTPS)
+        title = "port 443 of the Ingress"
         listener = self.draft.add_listener(place, "https", bind, title, headers=headers)
         listener.options |= {"first_route_wins": True, "http2": True}
         listener.routes = self._rows(hosts)
@@ -536,7 +548,8 @@ class _Reader:
         if port != HTTPS:
             instead = f"get their own listener at port {port}, which needs a Service of its own"
             self.notes.add(place, "hosts with ssl-passthrough", instead)
-        bind, title = Address("0.0.0.0", port), "ssl-passthrough of the Ingress"
+        bind = Address("0.0.0.0", port)
+        title = "ssl-passthrough of the Ingress"
         listener = self.draft.add_listener(place, "tls", bind, title, protocol="tcp")
         listener.options["sni"] = [
             {"names": [host], "pool": pool} for host, pool in self.passed.items() if host

@@ -77,7 +77,8 @@ def _of_own_ports(own: OwnPorts, added: PortOutcomes) -> dict[str, ListenerCount
 
 
 def _of_redis_port(own: OwnPorts) -> ListenerCounters:
-    found, redis = ListenerCounters(), own.redis
+    found = ListenerCounters()
+    redis = own.redis
     found.count(Reason.SERVED, times=redis.counters.published)
     found.count(Reason.CLIENT_SLOW, times=redis.counters.cut_off)
     found.count(Reason.CONNECTION_LIMIT, times=redis.refused)

@@ -50,7 +50,8 @@ class ClusterTraffic:
 
     def __init__(self, mesh: Mesh, periods: Callable[[float], tuple[Period, ...]]) -> None:
         """Prepare to answer with `periods`, which is `Traffic.periods`."""
-        self._mesh, self._periods = mesh, periods
+        self._mesh = mesh
+        self._periods = periods
         self._inquiry = Inquiry(
             mesh,
             "traffic",
@@ -127,9 +128,13 @@ class MemberDetails:
     def __init__(
         self, mesh: Mesh, here: Callable[[], MemberReport], findings: Callable[[], list[Finding]]
     ) -> None:
-        self._mesh, self._here, self._findings = mesh, here, findings
-        self._survey, self._asking = Survey[MemberReport](), trio.Lock()
-        self._latest, self._asked_at = dict[NodeName, MemberReport](), -math.inf
+        self._mesh = mesh
+        self._here = here
+        self._findings = findings
+        self._survey = Survey[MemberReport]()
+        self._asking = trio.Lock()
+        self._latest = dict[NodeName, MemberReport]()
+        self._asked_at = -math.inf
         mesh.broadcasts.handle(QUERY, self._answer)
         mesh.broadcasts.handle(REPORT, self._receive)
 
@@ -139,7 +144,8 @@ class MemberDetails:
             if trio.current_time() >= self._asked_at + DETAILS_KEPT_S:
                 self._latest = await self._survey.ask(self._mesh, QUERY, lambda number: number)
                 self._asked_at = trio.current_time()
-        reports, findings = {**self._latest, self._mesh.name: self._here()}, self._findings()
+        reports = {**self._latest, self._mesh.name: self._here()}
+        findings = self._findings()
         return [_detailed(each, reports.get(NodeName(each.name)), findings) for each in members]
 
     def _answer(self, sender: NodeName, number: int) -> None:
@@ -179,12 +185,15 @@ def _detailed(
 
 def own_report(own: StatusSources, traffic: Traffic) -> MemberReport:
     """Return the report of this node."""
-    settings, machine = own.config.reloader.settings, []
+    settings = own.config.reloader.settings
+    machine = []
     with suppress(OSError), closing(Interfaces()) as interfaces:  # A sandbox may hide them.
         ips = (each.address.ip for each in interfaces.addresses())
         machine = [str(ip) for ip in ips if not (ip.is_loopback or ip.is_link_local)]
     hosts = [it for it in settings.client_hosts(machine) if it not in own.addresses.addresses]
-    host, admin, url = own.mesh.members()[0].address.host, settings.admin.bind, ""
+    host = own.mesh.members()[0].address.host
+    admin = settings.admin.bind
+    url = ""
     if isinstance(admin, Address) and admin.host in (host, "0.0.0.0", "::", *machine):
         place = admin if admin.host in machine else Address(host, admin.port)
         url = f"{'https' if settings.admin.tls else 'http'}://{place}/"

@@ -32,15 +32,20 @@ class Outlook:
         addresses: FloatingAddresses,
         limits: ReachedLimits,
     ) -> None:
-        self._mesh, self._voting, self._addresses, self._limits = mesh, voting, addresses, limits
+        self._mesh = mesh
+        self._voting = voting
+        self._addresses = addresses
+        self._limits = limits
         self._once_able: dict[str, set[str]] = {}
 
     def findings(self, evidence: Evidence) -> Iterator[Finding]:
         """Yield the current findings; call it every few seconds."""
-        members, status = self._mesh.members(), evidence.status
+        members = self._mesh.members()
+        status = evidence.status
         live: set[str] = {each.name for each in members if each.is_live}
         dead: set[str] = {each.name for each in members if each.state is MemberState.DEAD}
-        voters, proven = frozenset(status.voters), self._mesh.membership.proven_voters
+        voters = frozenset(status.voters)
+        proven = self._mesh.membership.proven_voters
         after_s = RESTART_S if voters - live - dead else outlook.LOST_S
         abstainers = voting.shared.machine.abstainers if (voting := self._voting) else ()
         connected = voting.shared.machine.related_peers() if voting else live
@@ -55,7 +60,8 @@ class Outlook:
         self, status: StatusView, live: set[str], dead: set[str]
     ) -> Iterator[Finding]:
         """Yield addresses without a spare node. A live peer may be drained, so it is not blamed."""
-        floating, me = self._addresses, status.node
+        floating = self._addresses
+        me = status.node
         for address, view in status.addresses.items():
             if view.permanent_at:
                 continue  # It has its own finding.

@@ -46,7 +46,8 @@ class MemberParts:
 
     def has_certificate_warning(self) -> bool:
         """Return whether a certificate, a CA or a revocation list needs attention."""
-        dates, now = self.reloader.dates, utc_now()
+        dates = self.reloader.dates
+        now = utc_now()
         expires = any(each.warning(now) for each in dates.lifetimes)
         return bool(expires or dates.of_trust(now) or self.certificate_watch.warnings)
 

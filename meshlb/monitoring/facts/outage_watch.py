@@ -73,8 +73,13 @@ class OutageWatch:
         may_jump: Callable[[], bool],
     ) -> None:
         """`may_jump` is true while an upgrade may still add the old process's counts to ours."""
-        self._mesh, self._serving, self._reloader, self._ports = mesh, serving, reloader, ports
-        self._detector, self._folder, self._may_jump = detector, folder, may_jump
+        self._mesh = mesh
+        self._serving = serving
+        self._reloader = reloader
+        self._ports = ports
+        self._detector = detector
+        self._folder = folder
+        self._may_jump = may_jump
         self.clients = RecentClients(mesh, detector)
         self._past = ServedBefore()
         self._sampled: set[tuple[str, str]] = set()
@@ -118,7 +123,8 @@ class OutageWatch:
     def _step(self) -> bool:
         """Check new outcomes for outages; return whether the past is due to be saved."""
         now = time.monotonic()
-        before, self._settings = self._settings, self._serving.plane.settings
+        before = self._settings
+        self._settings = self._serving.plane.settings
         if before is not None and before is not self._settings:
             self._detector.note_reload(now)
         proxy = self._serving.counters().proxy
@@ -147,7 +153,8 @@ class OutageWatch:
         )
 
     def _are_certificates_valid(self) -> bool:
-        now, known = utc_now(), self._reloader.dates.lifetimes
+        now = utc_now()
+        known = self._reloader.dates.lifetimes
         return bool(known) and all(
             not each.fault(now) and now <= (each.chain_ends or now) for each in known
         )

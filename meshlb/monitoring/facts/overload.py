@@ -81,7 +81,8 @@ class Overload:
             return {}
         found = {}
         for name, counters in listeners.items():
-            totals, before = _Totals.of(counters), self._samples[0][1].get(name, _Totals())
+            totals = _Totals.of(counters)
+            before = self._samples[0][1].get(name, _Totals())
             lately = _Totals(max(0, totals.late - before.late), max(0, totals.shed - before.shed))
             if max(lately) >= AFFECTED_MIN:
                 found[name] = lately

@@ -145,7 +145,8 @@ class ReachedLimits:
 
     def look_ahead(self, found: Iterable[Fill]) -> None:
         """Note which limits are near."""
-        before, self._near = self._near, {}
+        before = self._near
+        self._near = {}
         for fill in found:
             name = fill.limit, fill.where
             if fill.is_near(RELIEF if name in before else 1.0):
@@ -161,7 +162,8 @@ class ReachedLimits:
     def check(self, now: float, found: Iterator[LimitUsage]) -> None:
         """Note which limits are reached, and log changes."""
         self._checked_at = now
-        before, self._times = self._times, {}
+        before = self._times
+        self._times = {}
         for use in found:
             name = use.limit, use.where
             grows = use.times > before.get(name, 0)
@@ -210,7 +212,8 @@ def _written_paths(parts: LimitedParts, has_buffered: bool) -> list[Path]:
 
 def fills(parts: LimitedParts) -> Iterator[Fill]:
     """Yield the use of the node's own limits that are approached gradually."""
-    settings, proxy = parts.reloader.settings, parts.serving.counters().proxy
+    settings = parts.reloader.settings
+    proxy = parts.serving.counters().proxy
     flow_limits = {each.name: each.flow_limit for each in parts.serving.plane.listeners.for_udp}
     for each in settings.listeners:
         if (counted := proxy.listeners.get(each.name)) is None:
@@ -224,20 +227,25 @@ def fills(parts: LimitedParts) -> Iterator[Fill]:
             yield Fill("max_connections", where, counted.connections, each.max_connections, remedy)
     if any(each.connections for each in proxy.listeners.values()):
         yield from port_fills(parts.serving.plane.pools.values(), local_ports())
-    used, most = proxy.buffers.disk_bytes, settings.node.buffers.disk_bytes
+    used = proxy.buffers.disk_bytes
+    most = settings.node.buffers.disk_bytes
     yield Fill("bytes of buffered bodies on the disk", "", used, most, "raise `node.buffers.disk`")
     if parts.ports.values is not None:
-        shared, remedy = parts.ports.values.shared, "delete keys, or writes will be refused"
-        used, most = shared.size_bytes, shared.room.total_bytes
+        shared = parts.ports.values.shared
+        remedy = "delete keys, or writes will be refused"
+        used = shared.size_bytes
+        most = shared.room.total_bytes
         yield Fill("bytes of values of Redis clients", "", used, most, remedy)
 
 
 def _measure_files(parts: LimitedParts, has_buffered: bool, pids: Iterable[int]) -> list[Fill]:
     """Return the use of the machine's limits and of the stores' files; call it in a thread."""
-    used, remedy = parts.store.environment.used_bytes, "shorten `ttl` of the sticky rules"
+    used = parts.store.environment.used_bytes
+    remedy = "shorten `ttl` of the sticky rules"
     found = [Fill("bytes of the stick table", "", used, MAP_BYTES_MAX, remedy)]
     if parts.ports.values is not None:
-        used, remedy = parts.ports.values.file_bytes, "delete keys, or writes will be refused"
+        used = parts.ports.values.file_bytes
+        remedy = "delete keys, or writes will be refused"
         found.append(Fill("bytes of the file of values", "", used, MAP_BYTES_MAX, remedy))
     return [*measure(_written_paths(parts, has_buffered), pids), *found]
 

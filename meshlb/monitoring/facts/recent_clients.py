@@ -54,7 +54,8 @@ class RecentClients:
     """Feeds the counts of all nodes to the detector, and keeps their sums for the admin API."""
 
     def __init__(self, mesh: Mesh, detector: OutageDetector) -> None:
-        self._mesh, self._detector = mesh, detector
+        self._mesh = mesh
+        self._detector = detector
         self._before: Mapping[RowKey, int] | None = None
         self._unreported = Counter[RowKey]()
         self._arrived: list[tuple[str, OutcomeRow]] = []
@@ -73,7 +74,8 @@ class RecentClients:
         `totals` is None during an upgrade, while the old process's counts may make them jump.
         `remark` may annotate the new outcomes, for example as slower than before.
         """
-        before, self._before = self._before, totals
+        before = self._before
+        self._before = totals
         grown = {}
         if before is not None and totals is not None and totals != before:
             for key, total in totals.items():
@@ -102,7 +104,8 @@ class RecentClients:
         by_service: dict[TrafficScope, list[RowKey]] = {}
         for key in self._unreported:
             by_service.setdefault(TrafficScope("", *key[:4]).service, []).append(key)
-        suspects, taken = self._detector.suspects(), Counter[bool]()
+        suspects = self._detector.suspects()
+        taken = Counter[bool]()
         # A service's rows stay together: failures without the successes would look like an outage.
         for service, keys in by_service.items():
             is_urgent = service in suspects or any(is_failure(key[4]) for key in keys)

@@ -77,7 +77,8 @@ class ClusterResponseStatistics:
 
     def __init__(self, mesh: Mesh, counters: Callable[[], WorkerCounters]) -> None:
         """`counters` returns the cumulative counters of all processes of this node."""
-        self._mesh, self._counters = mesh, counters
+        self._mesh = mesh
+        self._counters = counters
         self._snapshots: deque[tuple[float, ByBackend]] = deque([(-math.inf, {})], maxlen=2)
         self._last_report_had_rows = False
         self._reports = BackendReports[ResponseStatistics](mesh, ANSWERS, self._receive, Until.GONE)

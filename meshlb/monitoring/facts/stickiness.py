@@ -51,7 +51,8 @@ class SessionFigures:
 
     def __init__(self, mesh: Mesh, totals: Callable[[], Counter[str]]) -> None:
         """`totals` returns `ProxyCounters.sessions` for all processes of this node."""
-        self._mesh, self._totals = mesh, totals
+        self._mesh = mesh
+        self._totals = totals
         self._snapshots = deque([(-math.inf, Counter[str]())], maxlen=2)
         self._last_sent: Counter[str] | None = Counter()
         self._reports = BackendReports[int](

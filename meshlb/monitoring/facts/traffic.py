@@ -38,7 +38,8 @@ class _Totals(NamedTuple):
     @classmethod
     def of(cls, counters: WorkerCounters) -> "_Totals":
         listeners = counters.proxy.listeners.values()
-        first_byte, waits = Histogram().counts, Histogram().counts
+        first_byte = Histogram().counts
+        waits = Histogram().counts
         for listener in listeners:
             waits[:] = map(add, waits, listener.waits.counts)
             for counted in listener.requests.values():
@@ -121,7 +122,8 @@ class Traffic:
         """Store the dependencies; `counters` returns the totals of the processes `pids`."""
         self.answers = answers
         self.overload = Overload()
-        self._counters, self._pids = counters, pids
+        self._counters = counters
+        self._pids = pids
         self._cpu_s: dict[int, float] = {}
         self._periods: deque[tuple[float, float, Period]] = deque(maxlen=POINTS_MAX)
         """Each period's end by the clock of `sample`, its end in Unix time, and its counts."""
@@ -167,9 +169,11 @@ class Traffic:
         counters = self._counters()
         self._routed.append((time.time(), _routed(counters)))
         self.overload.sample(counters.proxy.listeners, now)
-        before, totals = self._before, _Totals.of(counters)
+        before = self._before
+        totals = _Totals.of(counters)
         self._before = now, totals
-        earlier_s, self._cpu_s = self._cpu_s, _cpu_times(self._pids())
+        earlier_s = self._cpu_s
+        self._cpu_s = _cpu_times(self._pids())
         used_s = sum(
             max(0, cpu_s - earlier_s.get(pid, cpu_s)) for pid, cpu_s in self._cpu_s.items()
         )

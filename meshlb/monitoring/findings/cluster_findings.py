@@ -65,7 +65,8 @@ class ClusterFindings:
 
     def report_failure(self) -> None:
         """Keep this node's findings, and add that a bug keeps them from being updated."""
-        known, now = {each.id for each in self._own}, iso_time(time.time())
+        known = {each.id for each in self._own}
+        now = iso_time(time.time())
         added = (each for each in (OUTDATED(), *of_bugs(bugs.all())) if each.id not in known)
         self.report([*self._own, *(each.with_incident(since=now) for each in added)])
 
@@ -82,7 +83,8 @@ class ClusterFindings:
 
     def _elsewhere(self) -> dict[str, list[Finding]]:
         """Return other members' findings; an absent member keeps those in `OF_THE_MACHINE`."""
-        before, self._reported = self._reported, self._without_ended(self._reports.elsewhere())
+        before = self._reported
+        self._reported = self._without_ended(self._reports.elsewhere())
         for name in before.keys() - self._reported.keys():
             # A certificate that other nodes report too may be shared; rely on their reports.
             others = (each for found in (self._own, *self._reported.values()) for each in found)

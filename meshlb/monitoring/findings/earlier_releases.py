@@ -45,7 +45,8 @@ def as_muted(found: Sequence[Finding], targets: Collection[str]) -> list[Finding
     """
     if not targets:
         return list(found)
-    texts, shaped = _former_texts(found), dict[str, Finding]()
+    texts = _former_texts(found)
+    shaped = dict[str, Finding]()
     for each in found:
         former = id_of(each.kind, text := texts[each.id])
         if former != each.id and former in targets:
@@ -81,7 +82,8 @@ def still_open(found: Sequence[Finding], starts: Mapping[str, Notice]) -> set[st
 
 
 def _former_texts(found: Sequence[Finding]) -> dict[str, str]:
-    unmet, down = list[str](), dict[str, list[str]]()
+    unmet = list[str]()
+    down = dict[str, list[str]]()
     for each in found:
         if is_of_one_backend(each):
             down.setdefault(each.about["pool"], []).append(each.about["backend"])

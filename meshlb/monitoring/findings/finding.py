@@ -60,8 +60,12 @@ class FindingType:
         detail: str = "",
         grade: int = 0,
     ) -> None:
-        self.kind, self.severity, self.subject = kind, severity, subject
-        self.text, self.detail, self.grade = text or subject, detail, grade
+        self.kind = kind
+        self.severity = severity
+        self.subject = subject
+        self.text = text or subject
+        self.detail = detail
+        self.grade = grade
         KINDS.add(kind)
 
     def __call__(
@@ -81,7 +85,8 @@ class FindingType:
 
     def stage(self, severity: str, text: str, *, detail: str = "", grade: int = 0) -> "FindingType":
         """Return a variant with another severity or text; its findings keep the same id."""
-        detail, grade = detail or self.detail, grade or self.grade
+        detail = detail or self.detail
+        grade = grade or self.grade
         return FindingType(self.kind, severity, self.subject, text=text, detail=detail, grade=grade)
 
 

@@ -91,11 +91,13 @@ class FindingReports:
 
     def send(self, found: Sequence[Finding]) -> None:
         """Report this node's dated findings, unless the members know them."""
-        now, sent = trio.current_time(), self._sent
+        now = trio.current_time()
+        sent = self._sent
         # A large cluster waits longer, so that a node reads about two such reports a second.
         is_due = now - self._sent_at >= max(DETAILS_EVERY_S, len(self._reports.latest()) / 2)
         if sent is None or _outline(found) != _outline(sent) or (is_due and found != sent):
-            self._sent, self._sent_at = found, now
+            self._sent = found
+            self._sent_at = now
             self._send_to(None)
 
     def _send_to(self, member: NodeName | None) -> None:

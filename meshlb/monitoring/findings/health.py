@@ -22,8 +22,11 @@ class Health:
     """Finds out what is wrong with one node."""
 
     def __init__(self, sources: LiveSources, watch: OutageWatch, since: dict[str, str]) -> None:
-        self._sources, self._member, self._serving = sources, sources.member, sources.serving
-        self._watch, self._incidents = watch, Incidents(since, open_in_events())
+        self._sources = sources
+        self._member = sources.member
+        self._serving = sources.serving
+        self._watch = watch
+        self._incidents = Incidents(since, open_in_events())
         self._results = RuleResults()
 
     def findings(
@@ -56,8 +59,11 @@ class Health:
         unserved: Sequence[Finding],
         degraded_pools: Iterable[str],
     ) -> Evidence:
-        member, plane = self._member, self._serving.plane
-        mesh, reloader, prober = member.mesh, member.reloader, plane.backend_watch.prober
+        member = self._member
+        plane = self._serving.plane
+        mesh = member.mesh
+        reloader = member.reloader
+        prober = plane.backend_watch.prober
         consensus = member.voting.shared if member.voting else None
         outages = self._watch.outages()
         return Evidence(
@@ -97,7 +103,8 @@ class Health:
         return diagnosis
 
     def _backends_of(self, name: str) -> list[BackendFacts]:
-        pool, now = self._serving.plane.pools[PoolName(name)], time.monotonic()
+        pool = self._serving.plane.pools[PoolName(name)]
+        now = time.monotonic()
         check = pool.settings.health
         role_known_s = check.interval_s * check.fall + 2 * check.timeout_s
         return [

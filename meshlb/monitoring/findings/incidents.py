@@ -18,7 +18,8 @@ class Incidents:
 
         `earlier` has the ids of the incidents that were open when the node last ran.
         """
-        self._since, self._earlier = since, earlier
+        self._since = since
+        self._earlier = earlier
         self._seen_at: dict[str, float] = {}
         self._open: list[Finding] = []
 
@@ -44,7 +45,8 @@ class Incidents:
         for each in (*findings, *(it for it in self._open if it.about.get("member") in silent)):
             current.setdefault(each.id, each)
         self._seen_at = {name: self._seen_at.get(name, uptime_s) for name in current}
-        since, self._open = {}, []
+        since = {}
+        self._open = []
         for name, each in current.items():
             # In an upgrade from a release up to 0.4.1, most times are keyed by subject.
             began = self._since.get(name) or self._since.get(each.subject)

@@ -40,7 +40,8 @@ def _as_one(by_node: Mapping[str, Finding], me: str) -> Finding:
         for cause in each.causes:
             causes.setdefault(cause, []).append(node)
     since = min((each.since for each in by_node.values() if each.since), default=None)
-    text, detail = _naming(worst.text, nodes, me), _naming(worst.detail, [reporter], me)
+    text = _naming(worst.text, nodes, me)
+    detail = _naming(worst.detail, [reporter], me)
     return worst.reworded(text, detail)._replace(
         incident=Incident(worst.id, since, tuple(nodes)),
         backends=tuple({backend for each in by_node.values() for backend in each.backends}),

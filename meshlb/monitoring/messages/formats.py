@@ -51,7 +51,8 @@ def firing_alerts(messages: Sequence[Message]) -> list[dict[str, Any]]:
 
 def _changed_alerts(message: Message, replaced: Message | None) -> list[dict[str, Any]]:
     """Return the alerts that start and end; Alertmanager tells them apart by all their labels."""
-    new, old = _alert(message), _alert(replaced or message) | {"endsAt": iso_time(time.time())}
+    new = _alert(message)
+    old = _alert(replaced or message) | {"endsAt": iso_time(time.time())}
     if message.event == "end":
         return [old]
     return [new] if new["labels"] == old["labels"] else [new, old]

@@ -114,27 +114,31 @@ class Webhook:
         saved: list[Any],
     ) -> None:
         """Continue with the `saved` rows of `file`."""
-        self._mesh, self._reloader, self._cluster_findings, self._file = (
-            mesh,
-            reloader,
-            cluster_findings,
-            file,
-        )
+        self._mesh = mesh
+        self._reloader = reloader
+        self._cluster_findings = cluster_findings
+        self._file = file
         cluster = reloader.settings.cluster.name if reloader.settings.cluster else None
         self._source = Source(cluster, self._mesh.name)
         self._outbox = Outbox(mesh.name, trio.current_time())
         self._restore(saved)
-        self._wake, self._threads = trio.Event(), trio.CapacityLimiter(THREADS_MAX)
+        self._wake = trio.Event()
+        self._threads = trio.CapacityLimiter(THREADS_MAX)
         self._ping_threads = trio.CapacityLimiter(THREADS_MAX)
         self._test_threads = trio.CapacityLimiter(THREADS_MAX)
-        self._is_mail, self._posting, self._posting_since = False, trio.CancelScope(), math.inf
-        self._heartbeat, self._renewal = Schedule(), Schedule()
+        self._is_mail = False
+        self._posting = trio.CancelScope()
+        self._posting_since = math.inf
+        self._heartbeat = Schedule()
+        self._renewal = Schedule()
         self._muted: set[str] = set()
         self._announced = SenderState()
         self._observed: set[str] = set()
         self._checked: WebhookSettings | None = None
         """The settings that were last validated; `_unusable` says what is wrong with them."""
-        self._unusable, self._failure, self._failing_since = "", "", math.inf
+        self._unusable = ""
+        self._failure = ""
+        self._failing_since = math.inf
         self._mesh.broadcasts.handle(WEBHOOK, self._receive, gone=self._lose)
         self._mesh.best_effort.watch(opened=self._send_all, closed=self._lose)
         cluster_findings.subscribe(self._observe)
@@ -153,7 +157,8 @@ class Webhook:
         return [UNDELIVERED(reason=reason)]
 
     def _delivery_failure(self) -> str:
-        now, is_stuck = trio.current_time(), self._outbox.state.failures and self._outbox.queue
+        now = trio.current_time()
+        is_stuck = self._outbox.state.failures and self._outbox.queue
         is_failing = is_stuck and now - self._failing_since >= FAILING_S
         return self._unusable or (self._failure if is_failing else self._renewal.failure(now))
 
@@ -198,7 +203,8 @@ class Webhook:
             repeat_at = min(self._heartbeat_at(), self._renewal_at(), self._deferred_at())
             with trio.move_on_at(min(poll_at, repeat_at)):
                 await self._wake.wait()
-            is_woken, self._wake = self._wake.is_set(), trio.Event()
+            is_woken = self._wake.is_set()
+            self._wake = trio.Event()
             settings = self._settings
             if settings and is_woken and (settings is not self._checked or self._unusable):
                 if self._checked is None:
@@ -208,7 +214,8 @@ class Webhook:
                     self._outbox.deferred.clear()
                     self._outbox.end_pause()
                 failure = await self._post(settings, None)
-                self._checked, self._unusable = settings, failure.reason if failure else ""
+                self._checked = settings
+                self._unusable = failure.reason if failure else ""
             if settings and (notice := self._outbox.due(trio.current_time())):
                 await self._deliver(settings, notice)
                 self._wake.set()
@@ -345,7 +352,8 @@ class Webhook:
         messages = [message_of(each, self._source) for each in notices]
         if not self._is_mail:
             notices = notices[: fitting(settings.format, messages)]
-        message, last = joined(messages[: len(notices)]), self._outbox.posted.get(notice.id)
+        message = joined(messages[: len(notices)])
+        last = self._outbox.posted.get(notice.id)
         replaced = message_of(last, self._source) if last and last.is_start else None
         body = body_of(settings.format, message, replaced)
         failure = await self._post(settings, body, message.text)
@@ -408,7 +416,8 @@ class Webhook:
     def _send_all(self, member: NodeName | None, *, wants_all: bool = False) -> None:
         """Send all posted notices to `member`, or to all peers if it is None."""
         if self._settings is not None:
-            state, posted = self._outbox.state, self._outbox.posted.values()
+            state = self._outbox.state
+            posted = self._outbox.posted.values()
             brief = (each if each.is_start else each._replace(finding="") for each in posted)
             news = [WebhookNews(state, False, (each,)) for each in brief]
             self._mesh.best_effort.post(

@@ -60,7 +60,8 @@ def start_of(finding: Finding) -> Notice:
 
 def message_of(notice: Notice, source: Source) -> Message:
     """Return the message for a notice."""
-    finding, course = json.loads(notice.finding) | {"nodes": notice.nodes}, notice.course
+    finding = json.loads(notice.finding) | {"nodes": notice.nodes}
+    course = notice.course
     finding.pop("course", None)
     lines = [f"[{source.name}] Ended: {finding['text']}"]
     if notice.is_start:
@@ -73,7 +74,8 @@ def message_of(notice: Notice, source: Source) -> Message:
         ]
         if minutes := round(course.hold_s / 60):
             lines.append(f"It has come back, so it ends only after {minutes} quiet minutes")
-    event, text = "start" if notice.is_start else "end", "\n".join(filter(None, lines))
+    event = "start" if notice.is_start else "end"
+    text = "\n".join(filter(None, lines))
     return Message(event, notice.id, f"{notice.id}-{notice.serial}", text, source, finding)
 
 

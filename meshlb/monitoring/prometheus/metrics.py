@@ -332,7 +332,8 @@ def _numbers(own: StatusSources, cluster_findings: ClusterFindings) -> dict[str,
 
 
 def _of_program(own: StatusSources, rebalancer: rebalancing.Rebalancer) -> dict[str, Numbers]:
-    rebalance, config = rebalancer.progress, own.config
+    rebalance = rebalancer.progress
+    config = own.config
     return {
         "meshlb_build_info": {__version__: 1},
         "meshlb_reloads": {"done": config.reloader.succeeded, "failed": config.reloader.failed},
@@ -548,7 +549,8 @@ def _of_values(values: "ReplicatedValues | None") -> dict[str, Numbers]:
 
 def _of_addresses(own: StatusSources, lost_clients: LostClients) -> dict[str, Numbers]:
     doubled = own.address_watch.others
-    holders, redis = own.addresses.holders(), own.ports.redis
+    holders = own.addresses.holders()
+    redis = own.ports.redis
     return {
         "meshlb_floating_address": {a: who == own.mesh.name for a, who in holders.items()},
         "meshlb_floating_address_for_seconds": own.addresses.held_for_s(),
@@ -570,8 +572,10 @@ def _of_addresses(own: StatusSources, lost_clients: LostClients) -> dict[str, Nu
 
 
 def _of_pins(own: StatusSources, proxy: ProxyCounters) -> dict[str, Numbers]:
-    store, made = own.store, own.mesh.counters.claims
-    claims, healed = own.mesh.pins.claims.counters, own.mesh.pins.healed_partitions
+    store = own.store
+    made = own.mesh.counters.claims
+    claims = own.mesh.pins.claims.counters
+    healed = own.mesh.pins.healed_partitions
     apart: dict[str, int] = {}
     for pool, _, count in own.serving.rooms.apart():
         apart[pool] = apart.get(pool, 0) + count

@@ -35,7 +35,8 @@ def of_certificates(evidence: Evidence) -> Iterator[Finding]:
     today = datetime.fromtimestamp(evidence.now, UTC)
     for lifetime in evidence.certificates:
         if condition := lifetime.condition(today):
-            begins, ends = lifetime.begins, lifetime.ends
+            begins = lifetime.begins
+            ends = lifetime.ends
             finding_type = INVALID if today > ends else EARLY if today < begins else EXPIRING
             yield finding_type(file=lifetime.path, condition=condition, begins=begins, ends=ends)
     for it in evidence.trust:

@@ -169,7 +169,8 @@ def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Fin
     """Add each diagnosis to `others`: as the cause of a related finding, or as a new finding."""
     found = [*others, _of_tie(evidence)] if evidence.tie.losers else list(others)
     for alike in _by_part(_paired(evidence.diagnoses)):
-        worst, finding = alike[0], _finding(alike)
+        worst = alike[0]
+        finding = _finding(alike)
         is_own = worst.members == (evidence.status.node,)
         if is_own and worst.check is Check.CPU and (limit := _flow_limit(evidence)):
             # The other members do not know the limit; the grade makes them show this wording.
@@ -177,7 +178,8 @@ def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Fin
         is_news = not worst.is_over and _stands_out(worst, evidence)
         after_s = 0.0 if worst.given_up else CONFIRMED_S
         if kind := CAUSE_OF.get(worst.check):
-            is_news, after_s = is_news and is_own, CONFIRMED_S
+            is_news = is_news and is_own
+            after_s = CONFIRMED_S
             explained = [
                 index
                 for index, each in enumerate(found if is_news else ())
@@ -211,7 +213,8 @@ def _evicting(limit: LimitView) -> Symptom:
 
 def _of_tie(evidence: Evidence) -> Finding:
     """Return the finding that names the failed link, by the zones at its ends if they differ."""
-    tie, symptom = evidence.tie, SYMPTOMS[Check.LINE_CUT]
+    tie = evidence.tie
+    symptom = SYMPTOMS[Check.LINE_CUT]
     ends = [some(sorted(side)) for side in tie]
     zones = [{each.zone for each in evidence.members if each.name in side} for side in tie]
     if zones[0] != zones[1] and all(len(each) == 1 and all(each) for each in zones):
@@ -231,7 +234,8 @@ def _of_tie(evidence: Evidence) -> Finding:
 
 
 def _is_about(finding: Finding, diagnosis: Diagnosis) -> bool:
-    pool, backend = finding.about.get("pool"), finding.about.get("backend")
+    pool = finding.about.get("pool")
+    backend = finding.about.get("backend")
     if diagnosis.check is Check.BACKEND:
         return diagnosis.subject.startswith(f"{pool}/{backend} ")
     return diagnosis.subject == pool or finding.kind == "disk"
@@ -278,7 +282,8 @@ def _stands_out(diagnosis: Diagnosis, evidence: Evidence) -> bool:
 def _finding(alike: Sequence[Diagnosis], symptom: Symptom | None = None) -> Finding:
     worst = alike[0]
     symptom = symptom or SYMPTOMS[worst.check]
-    member, is_path = " or ".join(worst.members), len(worst.members) > 1
+    member = " or ".join(worst.members)
+    is_path = len(worst.members) > 1
     given_up = reduce(or_, (each.given_up for each in alike), NO_DUTY)
     ends = " and ".join(worst.members) if is_path else f"{member} and the other members"
     same = (it for it in alike if (it.check, it.is_over) == (worst.check, worst.is_over))

@@ -50,17 +50,21 @@ class LeftBehind:
     """Compares the records of commands with the overrides in force."""
 
     def __init__(self, overrides: Overrides, pools: Callable[[], Mapping[PoolName, Pool]]) -> None:
-        self._overrides, self._pools = overrides, pools
+        self._overrides = overrides
+        self._pools = pools
         self._seen_at: dict[tuple[str, int], float] = {}
 
     def findings(self, evidence: Evidence) -> Iterator[Finding]:
         """Yield the overrides left by rollouts and drills that have ended or stopped renewing."""
         now: float = evidence.status.uptime_s
-        seen_at, self._seen_at = self._seen_at, {}
+        seen_at = self._seen_at
+        self._seen_at = {}
         held: set[tuple[str, str]] = set()
         for override in self._overrides.settings(ROLLOUT):
-            pool, record = PoolName(override.scope), ROLLOUT.value_of(override) or RolloutRecord()
-            revision, progress = (pool, override.stamp_ms), progress_in(record._asdict())
+            pool = PoolName(override.scope)
+            record = ROLLOUT.value_of(override) or RolloutRecord()
+            revision = (pool, override.stamp_ms)
+            progress = progress_in(record._asdict())
             self._seen_at[revision] = seen_at.get(revision, now)
             is_running = progress.process and now - self._seen_at[revision] < LEASE_S
             if is_running:

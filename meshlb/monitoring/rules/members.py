@@ -68,7 +68,8 @@ def of_members(evidence: Evidence) -> Iterator[Finding]:
     for name in sorted({*status.voters} - {each.name for each in evidence.members}):
         yield DEAD(member=name, after_s=ONLY_IF_OPEN)  # It is no longer in the view.
     for member in evidence.members:
-        name, since = member.name, iso_time(evidence.now - member.for_s)
+        name = member.name
+        since = iso_time(evidence.now - member.for_s)
         if member.state == "dead":
             yield DEAD(member=name, since=since)
         elif member.state == "suspect" and member.for_s >= REFUTED_WITHIN_S:

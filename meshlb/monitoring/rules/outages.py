@@ -51,7 +51,8 @@ def of_outages(evidence: Evidence, others: Sequence[Finding]) -> Iterator[Findin
     """Yield a finding for each outage, with those of the `others` that may explain it."""
     for outage in evidence.outages[:OUTAGES_MAX]:
         reasons = "; ".join(map(describe, outage.reasons[:NAMES_SHOWN]))
-        common, scope = _common_labels(outage), outage.scopes[0]
+        common = _common_labels(outage)
+        scope = outage.scopes[0]
         causes = [each.sentence for each in others if _explains(each, outage, evidence)]
         where = f"; listener {common.listener}" if common.listener and not scope.listener else ""
         where += f"; backend {common.backend}" if common.backend and not scope.backend else ""
@@ -124,13 +125,15 @@ def _touches(difference: str, outage: Outage) -> bool:
 
 
 def _latest_change(evidence: Evidence, outage: Outage) -> Iterator[str]:
-    earliest, latest = iso_time(outage.since - CHANGE_BEFORE_S), iso_time(outage.since)
+    earliest = iso_time(outage.since - CHANGE_BEFORE_S)
+    latest = iso_time(outage.since)
     pools = {label_set.pool for label_set in outage.label_sets}
     for change in reversed(evidence.changes):
         text = change.text
         if isinstance(change.differences, list | tuple):
             own = [each for each in change.differences if _touches(each, outage)]
-            is_related, text = bool(own), f"A reload changed {', '.join(own)}"
+            is_related = bool(own)
+            text = f"A reload changed {', '.join(own)}"
         elif change.pool is not None:
             is_related = change.pool in pools
         elif change.split is not None:

@@ -98,10 +98,12 @@ class Fill(NamedTuple):
 
 def of_disk(path: Path, about: os.statvfs_result) -> Iterator[Fill]:
     """Yield the use of space and inodes; what is reserved for root counts as used."""
-    most, free = about.f_blocks * about.f_frsize, about.f_bavail * about.f_frsize
+    most = about.f_blocks * about.f_frsize
+    free = about.f_bavail * about.f_frsize
     margin = min(DISK_BYTES, DISK_SHARE * most)
     yield Fill(SPACE, f"the disk with {path}", most - free, most, "free some space", margin)
-    most, free = about.f_files, about.f_favail
+    most = about.f_files
+    free = about.f_favail
     margin = min(DISK_INODES, DISK_SHARE * most)
     yield Fill("inodes", f"the disk with {path}", most - free, most, "delete some files", margin)
 
@@ -136,7 +138,8 @@ def of_voters(
     voting = voters.intersection(live, proven)
     for name in sorted(voters & live - voting):
         yield (NOT_CONNECTED if name in unconnected else NOT_VOTING)(member=name, after_s=after_s)
-    missing, spare = sorted(voters - voting), len(voting) - majority_of(len(voters))
+    missing = sorted(voters - voting)
+    spare = len(voting) - majority_of(len(voters))
     if missing and spare <= 0:
         finding_type, after_s = (
             (TOO_FEW_VOTERS, ONLY_IF_OPEN) if spare else (NO_SPARE_VOTER, after_s)

@@ -53,7 +53,8 @@ ROTATION_FAILED: Final = FindingType(
 
 def of_changes(evidence: Evidence) -> Iterator[Finding]:
     """Yield failed reloads, rotations and upgrades, and differing configurations."""
-    config, upgrade = evidence.status.config, evidence.status.upgrade
+    config = evidence.status.config
+    upgrade = evidence.status.upgrade
     if config.faults:
         yield RELOAD_FAILED(why="; ".join(config.faults), since=config.failed_at)
     for member, why in config.differing.items():

@@ -36,7 +36,8 @@ SET_ASIDE: Final = FindingType(
 
 def of_storage(evidence: Evidence) -> Iterator[Finding]:
     """Yield what cannot be saved, was missed, or was damaged."""
-    store, values = evidence.status.store, evidence.status.values
+    store = evidence.status.store
+    values = evidence.status.values
     if not store.written:
         yield PINS(reason=store.reason, waiting=store.waiting)
     after_s = 0.0

@@ -27,7 +27,8 @@ def of_clients(evidence: Evidence) -> Iterator[Finding]:
     status = evidence.status
     failing = {outage.service.listener for outage in evidence.outages}
     for finding in evidence.unserved:
-        finding_type, pool = finding.wording.finding_type, finding.about.get("pool")
+        finding_type = finding.wording.finding_type
+        pool = finding.about.get("pool")
         if evidence.is_joining and finding_type in (STRICT, NO_HOLDER):
             yield finding._replace(severity=WARNING)
         elif finding_type is not UNROUTED or finding.about.get("listener") in failing:

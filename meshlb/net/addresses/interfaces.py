@@ -281,7 +281,8 @@ class Interfaces:
 
     def addresses(self) -> list[InterfaceAddress]:
         """Return all addresses of all interfaces."""
-        connected, routed = self._connected(), self._with_default_route()
+        connected = self._connected()
+        routed = self._with_default_route()
         body = _ADDRESS.pack(socket.AF_UNSPEC, 0, 0, 0, 0)
         found = [_read(answer) for answer in self._ask(_RTM_GETADDR, _DUMP, body)]
         return [
@@ -356,7 +357,8 @@ class Interfaces:
         link = self._link(index)
         while link.kind in _ON_TOP and link.below:
             vlans = [link.vlan, *vlans] if link.vlan else vlans
-            index, link = link.below, self._link(link.below)
+            index = link.below
+            link = self._link(link.below)
         if link.kind != "bridge":
             return None
         body = _NEIGHBOUR.pack(socket.AF_BRIDGE, 0, 0, 0, 0)

@@ -26,7 +26,8 @@ def isolate() -> None:
     Raises:
         OSError: this user, this container or this kernel cannot make namespaces.
     """
-    user, group = os.geteuid(), os.getegid()
+    user = os.geteuid()
+    group = os.getegid()
     try:
         _unshare(_CLONE_NEWNET)
     except PermissionError:

@@ -211,7 +211,8 @@ class Neighbours:
         if hardware_address is None or _speaks_no_arp(name):
             return {}
         asked = [ip_address(host) for host in hosts]
-        ends_at, found = trio.current_time() + answer_s, dict[str, str]()
+        ends_at = trio.current_time() + answer_s
+        found = dict[str, str]()
         waiting: list[tuple[_Listener, dict[bytes, str]]] = []
         try:
             # These sockets serve many addresses, so they are kept under the all-zero address.
@@ -358,7 +359,8 @@ async def _first(
     sock: socket.socket, own: bytes, answer_s: float, address: Ip, read: _Read
 ) -> NeighbourMachine | None:
     """Return the first machine that has `address`; if there is none, the last one that wants it."""
-    ends_at, asking = trio.current_time() + answer_s, None
+    ends_at = trio.current_time() + answer_s
+    asking = None
     while True:
         try:
             said, _ = _receive(sock)
@@ -391,7 +393,9 @@ def _arp(own: bytes, sender: bytes, target: bytes, operation: int) -> bytes:
 def _read_arp(frame: bytes, address: bytes) -> tuple[bytes, bool] | None:
     """Parse an ARP frame; the machine that sends from the address has it, even in a request."""
     # Offsets: 14 ARP header, 20 operation, 22 sender's MAC, 28 sender's IP, 38 target IP.
-    is_arp, sender, sought = frame[14:20] == _ARP_HEAD, frame[28:32], frame[38:42]
+    is_arp = frame[14:20] == _ARP_HEAD
+    sender = frame[28:32]
+    sought = frame[38:42]
     if not is_arp or (sender != address and (sender, sought) != (bytes(4), address)):
         return None
     return frame[22:28], sender == address

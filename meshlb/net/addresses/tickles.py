@@ -68,7 +68,9 @@ class Tickler:
 
     def packet(self, connection: bytes, sequence: int) -> bytes:
         """Return one segment with its IP header, whose checksum the kernel fills in."""
-        own, client, port = connection[:2], connection[2:-2], connection[-2:]
+        own = connection[:2]
+        client = connection[2:-2]
+        port = connection[-2:]
         ends = self._address + client
         offset = _TCP.size // 4 << 4
         checked = ends + struct.pack("!HH", socket.IPPROTO_TCP, _TCP.size)

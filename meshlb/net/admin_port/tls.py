@@ -50,7 +50,8 @@ class AdminTls:
     """The table `admin.tls`, with its files as they were when it was read."""
 
     def __init__(self, table: PortTlsSettings, server: ServerTls) -> None:
-        self._allows_plain, self._server = table.allow_plain, server
+        self._allows_plain = table.allow_plain
+        self._server = server
         self._throttle = LogThrottle(LOG_EVERY_S)
 
     @classmethod

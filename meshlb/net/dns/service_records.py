@@ -157,7 +157,8 @@ async def find_name_servers(host: str, servers: Sequence[Address]) -> list[Addre
     Raises:
         NameServerError: there are none, or `servers` do not answer.
     """
-    resolver, name = _resolver(servers), dns.name.from_text(host)
+    resolver = _resolver(servers)
+    name = dns.name.from_text(host)
     while name != dns.name.root:
         try:
             records = (await _ask(resolver, name, dns.rdatatype.NS)).rrset
@@ -230,7 +231,8 @@ def _read_resolv_conf(resolver: dns.asyncresolver.Resolver) -> list[str]:
         lines = []
     for variable, keyword in (("LOCALDOMAIN", "search"), ("RES_OPTIONS", "options")):
         lines.append(f"{keyword} {os.environ.get(variable, '')}")
-    found, others = [], []
+    found = []
+    others = []
     for words in (line.split() for line in lines):
         if words[:1] == ["nameserver"] and words[1:]:
             try:

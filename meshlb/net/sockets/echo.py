@@ -44,7 +44,8 @@ class EchoSocket:
         """Open a socket; raise `OSError` without the privilege, or without a free descriptor."""
         host, _, interface = ip.partition("%")
         self._to = (host, 0, 0, int(interface)) if interface.isdecimal() else (ip, 0)
-        self._is_six, self._count = ":" in ip, 0
+        self._is_six = ":" in ip
+        self._count = 0
         family = family_of(ip)
         protocol = socket.IPPROTO_ICMPV6 if self._is_six else socket.IPPROTO_ICMP
         try:
@@ -77,7 +78,10 @@ class EchoSocket:
 
     def collect(self) -> EchoRound:
         """End the round that `send` has begun; late answers of earlier rounds count for it."""
-        sent, count, small_s, large_s = self._sent, self._count, list[float](), list[float]()
+        sent = self._sent
+        count = self._count
+        small_s = list[float]()
+        large_s = list[float]()
         for _ in range(UNREAD_MAX):
             try:
                 packet, extras, _, _ = self._socket.recvmsg(128, socket.CMSG_SPACE(_TIME.size))

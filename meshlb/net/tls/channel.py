@@ -285,7 +285,8 @@ class TlsChannel(socket.socket):
         """Send close_notify once; return False if the send buffer is full."""
         if self._has_sent_close_notify:
             return True
-        tls, known = self.tls, openssl_of_python()
+        tls = self.tls
+        known = openssl_of_python()
         if self.records is not None:
             if not self.records.send_close_notify():
                 return False

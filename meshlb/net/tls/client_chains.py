@@ -66,7 +66,8 @@ def certificate_of(tls: Any) -> bytes:
 def chain_of(tls: Any) -> bytes:
     """Return the chain of a peer; `tls` is the `_ssl` object of a connection, or wraps one."""
     tls = inner_object(tls)
-    library, own = _library(), certificate_of(tls)
+    library = _library()
+    own = certificate_of(tls)
     if library is None or not own:
         return b""
     return own + library.intermediates(OpenSsl.connection_of(tls))
@@ -113,7 +114,8 @@ class _ChainLibrary:
     """
 
     def __init__(self, openssl: OpenSsl) -> None:
-        function, pointer = openssl.function, c_void_p
+        function = openssl.function
+        pointer = c_void_p
         self.verifier = Verifier(openssl)
         self.refused: dict[int, bytes] = {}
         """The latest certificate that was refused, by its connection; OpenSSL drops it."""
@@ -169,7 +171,8 @@ class _ChainLibrary:
         return found
 
     def _kept_in(self, session: int) -> bytes:
-        start, size_bytes = c_void_p(), c_size_t()
+        start = c_void_p()
+        size_bytes = c_size_t()
         if session:
             self._get_ticket_bytes(session, byref(start), byref(size_bytes))
         return ctypes.string_at(start.value, size_bytes.value) if start.value else b""
@@ -177,7 +180,8 @@ class _ChainLibrary:
     def _verify(self, check: int, _: int) -> int:
         """See SSL_CTX_set_cert_verify_callback(3)."""
         connection = self._attached_to(check, self._connection_index)
-        sent, found = self.verifier.items(self._sent_to(check)), self.verifier.verify(check)
+        sent = self.verifier.items(self._sent_to(check))
+        found = self.verifier.verify(check)
         if found.error:
             self.refused = {connection: self.verifier.der_of(sent[0])}
             return 0

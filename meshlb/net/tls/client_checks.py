@@ -181,7 +181,8 @@ class _CheckLibrary:
     """The functions of OpenSSL that set the demands which Python cannot set."""
 
     def __init__(self, openssl: OpenSsl) -> None:
-        function, pointer = openssl.function, c_void_p
+        function = openssl.function
+        pointer = c_void_p
         self.set_session_scope = function(
             "SSL_set_session_id_context", c_int, pointer, c_char_p, c_uint
         )
@@ -206,7 +207,8 @@ class _CheckLibrary:
 
     def copy_demands(self, connection: int, context: ssl.SSLContext) -> None:
         """Make `connection` verify its client as `context` would."""
-        source, parameters = OpenSsl.context_of(context), self._parameters_of(connection)
+        source = OpenSsl.context_of(context)
+        parameters = self._parameters_of(connection)
         self._set_mode(connection, _VERIFY_MODES[context.verify_mode], None)
         self._set_depth(connection, self._depth_of(source))
         self._control(connection, _SET_VERIFY_STORE, 1, self._store_of(source))

@@ -187,7 +187,8 @@ class OpenSsl:
     def function(self, name: str, result: Any, *arguments: Any) -> Any:
         """Return a function of the library, given the `ctypes` of its result and arguments."""
         found = getattr(self._library, name)
-        found.restype, found.argtypes = result, arguments
+        found.restype = result
+        found.argtypes = arguments
         return found
 
     def share_tickets(
@@ -198,7 +199,8 @@ class OpenSsl:
         compiled: Callbacks | None = None,
     ) -> object:
         """Make `context` encrypt and decrypt session tickets with `keys`."""
-        pointer, tickets = _word(context, 0), _Tickets(self, keys, now)
+        pointer = _word(context, 0)
+        tickets = _Tickets(self, keys, now)
         # After a bug, the client makes a full handshake instead.
         find_key = refusing(tickets.find, None, _TICKET_BUG)
         answer = refusing(tickets.answer, _NO_ANSWER, _TICKET_BUG)
@@ -236,7 +238,8 @@ class OpenSsl:
             places: dict[bytes, int] = {}
             at = 0
             while at < len(offered):
-                begin, at = at + 1, at + 1 + offered[at]
+                begin = at + 1
+                at = at + 1 + offered[at]
                 places.setdefault(offered[begin:at], begin)
             for protocol in protocols:
                 if protocol in places:
@@ -260,7 +263,8 @@ class OpenSsl:
 
     def watch_offers(self, context: ssl.SSLContext, note: Callable[[Hello], None]) -> object:
         """Call `note` with each ClientHello, before its server name and ticket are handled."""
-        start, size = c_void_p(), c_size_t()
+        start = c_void_p()
+        size = c_size_t()
 
         def extension(connection: int, number: int) -> bytes:
             found = self._extension_of(connection, number, start, size)

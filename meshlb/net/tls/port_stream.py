@@ -31,7 +31,8 @@ class PortStream:
 
     async def shake_hands(self, scheduler: Scheduler | None = None) -> None:
         """Complete the handshake, or raise `OSError`; `scheduler` gives each step its turn."""
-        step, stage = self.channel.shake_hands, Stage.NEW
+        step = self.channel.shake_hands
+        stage = Stage.NEW
         while awaited := step() if scheduler is None else await scheduler.run(step, stage):
             stage = Stage.BEGUN
             if awaited == select.EPOLLIN:

@@ -34,7 +34,8 @@ def connect(
     Raises:
         ssl.SSLError: the handshake has failed.
     """
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    there = ssl.MemoryBIO()
+    back = ssl.MemoryBIO()
     near = client.wrap_bio(back, there)
     offer_session(near, session)
     far = server.wrap_bio(there, back, server_side=True)

@@ -23,15 +23,18 @@ class SiteContexts(Generic[T]):
 
     def __init__(self, sites: Sites, load: Callable[[Path], Candidate[T]]) -> None:
         """Read no file yet; `load` does, or raises `ValueError`."""
-        self._sites, self._load = sites, load
+        self._sites = sites
+        self._load = load
         self._loaded: dict[Path, Candidate[T] | None] = {}
         """Certificates by path; None if unusable. A file's name changes with its content."""
 
     def use(self, sites: Sites, changed: Iterable[str]) -> None:
         """Use other sites from now on, which differ only in the `changed` hosts."""
-        before, self._sites = self._sites, sites
+        before = self._sites
+        self._sites = sites
         for host in changed:
-            old, new = before.hosts.get(host), sites.hosts.get(host)
+            old = before.hosts.get(host)
+            new = sites.hosts.get(host)
             for path in {*(old.certificates if old else ())} - {*(new.certificates if new else ())}:
                 self._loaded.pop(path, None)
         if before.default_certificate not in (None, sites.default_certificate):

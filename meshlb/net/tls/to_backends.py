@@ -101,7 +101,8 @@ class ClientTls:
     def for_http1(self) -> "ClientTls":
         """Return the same settings for HTTP/1, with sessions of their own; read no file."""
         other = copy.copy(self)
-        other.context, other._needs_http2 = self._http1_context, False
+        other.context = self._http1_context
+        other._needs_http2 = False
         other.ageing, other._sessions, other._latest = {}, {}, weakref.WeakValueDictionary()
         return other
 
@@ -238,7 +239,8 @@ def _check_alt_names(channel: TlsChannel, wanted: Collection[str]) -> None:
     names: Any = (channel.tls.getpeercert() or {}).get("subjectAltName", ())
     if not any((n.lower() if kind == "DNS" else n) in accepted.get(kind, ()) for kind, n in names):
         error = ssl.SSLCertVerificationError()
-        error.reason, error.verify_code = "CERTIFICATE_VERIFY_FAILED", _HOSTNAME_MISMATCH
+        error.reason = "CERTIFICATE_VERIFY_FAILED"
+        error.verify_code = _HOSTNAME_MISMATCH
         error.verify_message = f"it has none of the names {', '.join(wanted)}"
         raise error
 

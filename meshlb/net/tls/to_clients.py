@@ -228,8 +228,11 @@ class ServerTls:
         Raises:
             ConfigError: one of the files cannot be used.
         """
-        self._settings, self._protocols = settings, protocols
-        self._now, self._wall_clock, self._compiled = now, wall_clock, compiled
+        self._settings = settings
+        self._protocols = protocols
+        self._now = now
+        self._wall_clock = wall_clock
+        self._compiled = compiled
         try:
             self._read_checks(sites)
             # A session that began without a certificate must not be resumed where one is required.

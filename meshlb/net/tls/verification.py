@@ -60,7 +60,8 @@ class Verifier:
     """The functions of OpenSSL that verify chains."""
 
     def __init__(self, openssl: OpenSsl) -> None:
-        function, pointer = openssl.function, c_void_p
+        function = openssl.function
+        pointer = c_void_p
         self._store_of = function("SSL_CTX_get_cert_store", pointer, pointer)
         self._depth_of = function("SSL_CTX_get_verify_depth", c_int, pointer)
         self._encode = function("i2d_X509", c_int, pointer, POINTER(pointer))
@@ -158,7 +159,8 @@ class Verifier:
         )
 
     def _judge(self, check: int, is_connected: bool) -> Verification:
-        now, flags = time.time(), self._flags_of(self._parameters_of(check))
+        now = time.time()
+        flags = self._flags_of(self._parameters_of(check))
         if flags & _CHECK_LISTS:
             self._set_flags(check, _CHECK_ALL_LISTS)
             self._on_errors(check, self._on_error)
@@ -199,7 +201,8 @@ class Verifier:
 
         The last item is only there as an issuer: a root once more, or 0 if it is not known.
         """
-        path, issuer = list(chain), c_void_p()
+        path = list(chain)
+        issuer = c_void_p()
         while self._find_issuer(byref(issuer), check, path[-1]) == 1:
             self._free_certificate(issuer)  # The store keeps it.
             if not issuer.value or issuer.value in path:

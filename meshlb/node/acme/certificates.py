@@ -45,8 +45,11 @@ class NodeCertificates:
             keyring: returns the keys that encrypt the local copies of this node.
             show: makes all listeners use certificates and answer challenges.
         """
-        self._directory, self._mesh, self._values = directory, mesh, values
-        self._keyring, self._show = keyring, show
+        self._directory = directory
+        self._mesh = mesh
+        self._values = values
+        self._keyring = keyring
+        self._show = show
         self._is_wanted = trio.Event()
         self.issuing: CertificateIssuer | None = None
 
@@ -62,7 +65,8 @@ class NodeCertificates:
         from meshlb.node.acme.orders import CERTIFICATES, FILE, TELL_S, CertificateIssuer
         from meshlb.store.values.encrypted_values import KeptValues
 
-        mesh, kept = self._mesh, KeptValues(self._directory / FILE, self._keyring())
+        mesh = self._mesh
+        kept = KeptValues(self._directory / FILE, self._keyring())
         issuing = CertificateIssuer(
             settings,
             values=kept if self._values is None else self._values,

@@ -45,7 +45,8 @@ class DnsRecords:
     """The TXT records of one `acme` table; `digests` maps host names to challenge responses."""
 
     def __init__(self, settings: AcmeDnsSettings, program: Path | None) -> None:
-        self._settings, self._program = settings, program
+        self._settings = settings
+        self._program = program
 
     async def publish(self, digests: Mapping[str, bytes]) -> None:
         """Add the records, and wait a limited time until the name servers have them.
@@ -86,7 +87,8 @@ class DnsRecords:
         return faults
 
     async def _change(self, name: str, text: str, *, adds: bool) -> None:
-        server, key_file = self._settings.server, self._settings.key_file
+        server = self._settings.server
+        key_file = self._settings.key_file
         if server is not None and key_file is not None:
             key = await in_own_thread(read_tsig_key, key_file, abandon_on_cancel=True)
             await update(server, key, name, text, adds=adds)
@@ -100,7 +102,8 @@ class DnsRecords:
         name = waiting_for = ""
         with trio.move_on_after(self._settings.propagation_timeout_s):
             for host, digest in digests.items():
-                name, waiting_for = record_name(host, self._settings.alias), "NS records"
+                name = record_name(host, self._settings.alias)
+                waiting_for = "NS records"
                 for server in await self._servers_of(name):
                     waiting_for = str(server)
                     while record_text(digest) not in await texts_at(server, name):  # noqa: ASYNC110 - DNS can only be polled

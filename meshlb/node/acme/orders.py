@@ -227,8 +227,11 @@ class CertificateIssuer:
                 acknowledgements.
             open_client: connects to an authority, with the private key of the account.
         """
-        self._name, self._values, self._kept = settings.node.name, values, kept
-        self._give_to_listeners, self._broadcast = show, tell
+        self._name = settings.node.name
+        self._values = values
+        self._kept = kept
+        self._give_to_listeners = show
+        self._broadcast = tell
         self._open_client = open_client or _open_client
         self._random = random.Random(secrets.randbits(64))
         self._known: dict[bytes, Issuance] = {}
@@ -268,7 +271,8 @@ class CertificateIssuer:
 
         Failed orders are retried soon: the cause may have been fixed.
         """
-        before, self.tables = self.wanted, wanted_by(settings)
+        before = self.wanted
+        self.tables = wanted_by(settings)
         self._node = settings.node
         self._update_wanted()
         self._contact_unchecked = {*self.wanted}
@@ -691,7 +695,8 @@ class CertificateIssuer:
             await self._remove_records(wanted)
         from meshlb.net.tls.made_certificates import new_key
 
-        key, names = new_key(), acme_schedule.shares(wanted.hosts, known)[0]
+        key = new_key()
+        names = acme_schedule.shares(wanted.hosts, known)[0]
         order = await _in_thread(partial(client.order, names, predecessor=known.chain))
         event = "certificate order placed; awaiting issuance by this authority"
         _log.info(event, names=names, by=wanted.acme.directory)
@@ -707,7 +712,8 @@ class CertificateIssuer:
         self, client: "AuthorityClient", order: "Order", end_at: float
     ) -> "Order":
         """Poll an order until its status changes."""
-        pause_s, judged_at = POLL_S_MIN, trio.current_time() + PROOF_S_MAX
+        pause_s = POLL_S_MIN
+        judged_at = trio.current_time() + PROOF_S_MAX
         while True:
             await trio.sleep(max(pause_s, min(client.retry_after_s or 0.0, RETRY_AFTER_S_MAX)))
             polled = await _in_thread(partial(client.look, order.url))
@@ -727,7 +733,8 @@ class CertificateIssuer:
 
     async def _refusal(self, client: "AuthorityClient", order: "Order") -> AuthorityError:
         """Return why an order has failed, once the authority has judged all of its names."""
-        pause_s, end_at = POLL_S_MIN, trio.current_time() + VERDICT_S_MAX
+        pause_s = POLL_S_MIN
+        end_at = trio.current_time() + VERDICT_S_MAX
         while True:
             refusal, undecided = await _in_thread(partial(client.refusal, order))
             if not undecided or trio.current_time() > end_at:
@@ -789,7 +796,8 @@ class CertificateIssuer:
     ) -> None:
         begins_ms, ends_ms = _lifetime(pair.chain)
         times = {"begins_ms": begins_ms, "ends_ms": ends_ms}
-        draw, names = self._random.random(), order.names
+        draw = self._random.random()
+        names = order.names
         known = await self._update_as_holder(
             wanted,
             lambda state, at: acme_schedule.issued(state, pair, names, at, draw=draw, **times),

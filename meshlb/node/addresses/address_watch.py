@@ -64,8 +64,11 @@ class AddressWatch:
             why_away: returns why this node may not hold addresses now; empty if it may.
             neighbours: asks the machines on these interfaces; `run` closes it too.
         """
-        self._floating, self._name, self._interfaces = floating, name, interfaces
-        self._why_away, self._neighbours = why_away, neighbours
+        self._floating = floating
+        self._name = name
+        self._interfaces = interfaces
+        self._why_away = why_away
+        self._neighbours = neighbours
         self._obstacles: dict[str, str] = {}
         """The reason that keeps each address off this machine until an operator fixes it."""
         self._unheld_since: dict[str, float] = {}
@@ -77,7 +80,8 @@ class AddressWatch:
 
     def view(self) -> dict[str, FloatingAddressView]:
         """Return the state of each address, for operators."""
-        now, held_for_s = datetime.now(UTC), self._floating.held_for_s()
+        now = datetime.now(UTC)
+        held_for_s = self._floating.held_for_s()
         owners = self._floating.permanent_at()
 
         def view_of(address: str, held: Holding | None) -> FloatingAddressView:

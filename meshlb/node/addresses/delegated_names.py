@@ -72,10 +72,17 @@ class DelegatedNames:
         from meshlb.nameserver.messages import Zones, answer
         from meshlb.nameserver.server import NameServer
 
-        self._settings, self._mesh, self._sockets = settings, mesh, sockets
-        self._floating, self._why_closed, self._lacks = floating, why_closed, lacks
-        self._absent, self._is_leaving = absent, False
-        self._new_zones, self._texts, self._known_texts = Zones, texts, texts()
+        self._settings = settings
+        self._mesh = mesh
+        self._sockets = sockets
+        self._floating = floating
+        self._why_closed = why_closed
+        self._lacks = lacks
+        self._absent = absent
+        self._is_leaving = False
+        self._new_zones = Zones
+        self._texts = texts
+        self._known_texts = texts()
         self._made_of: DnsSettings | None = None
         self._server = NameServer(
             lambda wire, by_tcp, is_too_much: answer(
@@ -94,11 +101,13 @@ class DelegatedNames:
 
     def _zones(self) -> "Zones":
         if self._made_of is not self._dns or self._known_texts != self._texts():
-            dns, texts = self._dns, self._texts()
+            dns = self._dns
+            texts = self._texts()
             self._known_zones = self._new_zones(
                 dns.names, dns.nameservers, ttl_s=int(dns.ttl_s), texts=texts
             )
-            self._made_of, self._known_texts = dns, texts
+            self._made_of = dns
+            self._known_texts = texts
         return self._known_zones
 
     # Answers to queries ------------------------------------------------------------------
@@ -109,7 +118,8 @@ class DelegatedNames:
             return MemberAddresses(NodeStanding.CLOSED, ())
         is_ready = self._mesh.is_quorate and not self._floating.is_away and not self._lacks()
         standing = NodeStanding.READY if is_ready else NodeStanding.SERVES
-        own, absent = self._settings().client_addresses, self._absent()
+        own = self._settings().client_addresses
+        absent = self._absent()
         return MemberAddresses(standing, tuple(each for each in own if each not in absent))
 
     def _best(self, version: int) -> Sequence[str]:

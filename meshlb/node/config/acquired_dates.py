@@ -23,12 +23,15 @@ class AcquiredDates:
     def __init__(
         self, plane: DataPlane, acme: NodeCertificates, of_sites: Callable[[], Iterable[Fact]]
     ) -> None:
-        self._plane, self._acme, self._of_sites = plane, acme, of_sites
+        self._plane = plane
+        self._acme = acme
+        self._of_sites = of_sites
         self._of_secrets: dict[ExpiringFile, list[Fact]] = {}
 
     def facts(self) -> list[Fact]:
         """Return the expiry dates of the certificates, CAs and revocation lists now in use."""
-        plane, known = self._plane, self._of_secrets
+        plane = self._plane
+        known = self._of_secrets
         found = [*self._of_sites(), *self._of_acme()]
         self._of_secrets = {}
         for pool in plane.pools.values():
@@ -59,5 +62,6 @@ def _of_backends(pool: Pool) -> Iterator[Expiry]:
 
 
 def _expiry(source: str, what: str, begins_s: float, ends_s: float, remedy: str) -> Expiry:
-    begins, ends = utc_time(begins_s), utc_time(ends_s)
+    begins = utc_time(begins_s)
+    ends = utc_time(ends_s)
     return Expiry(Path(source), what, ends, notice(ends - begins, is_renewed=True), remedy)

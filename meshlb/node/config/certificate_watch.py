@@ -70,7 +70,8 @@ class CertificateWatch:
 
     def follow_reload(self) -> None:
         """Compare all files again: one may have been replaced since the reload has read it."""
-        self._refused, self._reported = {}, {}
+        self._refused = {}
+        self._reported = {}
         self._reloaded.set()
 
     async def run(self) -> None:
@@ -102,7 +103,8 @@ class CertificateWatch:
         """Return the files that have changed since the last check, and note in which way."""
         changing = {path for path, now in versions.items() if now != self._versions.get(path)}
         for path in changing:
-            before, now = self._versions.get(path, _FileVersion()), versions[path]
+            before = self._versions.get(path, _FileVersion())
+            now = versions[path]
             if before.inode and before.inode != now.inode:
                 self._renamed.add(path)
             elif before.written != now.written:
@@ -193,5 +195,6 @@ def _version_of(path: Path) -> _FileVersion:
         return _FileVersion(fault=error.strerror or str(error))
     if not stat.S_ISREG(found.st_mode):
         return _FileVersion(fault="not a regular file")
-    inode, written = (found.st_dev, found.st_ino), (found.st_size, found.st_mtime_ns)
+    inode = (found.st_dev, found.st_ino)
+    written = (found.st_size, found.st_mtime_ns)
     return _FileVersion(inode, written, found.st_ctime_ns)

@@ -674,7 +674,8 @@ class CommonFile:
         if is_majority or (is_edited and own_digest in their_digests and have_all_reported):
             # Record the push as handled: the members that know it is outdated may all be gone
             # later.
-            self._taken, self._faults = (agreed.number, file.digest), ()
+            self._taken = (agreed.number, file.digest)
+            self._faults = ()
         if self.running != before:
             _log.info("pushed configuration skipped: too few members run it", number=agreed.number)
             self._broadcast_running()

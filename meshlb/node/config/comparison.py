@@ -55,7 +55,8 @@ class TableComparison:
 
     def __init__(self, mesh: Mesh, own: Digests) -> None:
         """Send `own` to each member that connects."""
-        self._mesh, self._own = mesh, _bounded(own)
+        self._mesh = mesh
+        self._own = _bounded(own)
         self._settles_at: dict[str, float] = {}
         self._reported: set[str] = set()
         self._reports = Reports[_MemberTables](
@@ -71,7 +72,8 @@ class TableComparison:
 
     def between(self, one: NodeName, other: NodeName) -> list[str]:
         """Return the tables in which two members differ now, as far as that is known."""
-        ours, theirs = self._of(one), self._of(other)
+        ours = self._of(one)
+        theirs = self._of(other)
         return sorted(_unequal(ours, theirs)) if ours and theirs else []
 
     def lasting(self, members: Iterable[NodeName]) -> dict[NodeName, tuple[NodeName, list[str]]]:
@@ -80,7 +82,8 @@ class TableComparison:
         Among equally large groups the first name decides, so that all nodes name the same members.
         """
         known = {name: digests for name in sorted(members) if (digests := self._of(name))}
-        first, now = next(iter(known.values()), {}), trio.current_time()
+        first = next(iter(known.values()), {})
+        now = trio.current_time()
         self._settles_at = {table: at for table, at in self._settles_at.items() if at > now}
         unequal = set[str]().union(*(_unequal(first, each) for each in known.values()))
         self._reported = unequal - (self._settles_at.keys() - self._reported)

@@ -50,11 +50,13 @@ def effects_of(
     files: Mapping[Path, FileChange],
 ) -> PushEffects:
     """Compare a push, which also writes `files`, with the settings in force. Reads the disk."""
-    old, found = reloader.settings, reloader.changes_to(new)
+    old = reloader.settings
+    found = reloader.changes_to(new)
     changes = [*map(str, found), *_of_files(files, own.path.absolute().parent)]
     if not own.has(pushed.content):
         changes.append(f"file {own.path.name}: replaced")
-    needs, faults = "reload" if changes else "nothing", []
+    needs = "reload" if changes else "nothing"
+    faults = []
     if late := [each for each in found if each.needs_restart]:
         needs = "restart" if any(each.restart_steps for each in late) else "upgrade"
         # The node's vote already names the changes that it cannot even save.

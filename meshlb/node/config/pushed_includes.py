@@ -34,8 +34,10 @@ def changes_for(
     Raises:
         ConfigError: a file cannot be read, or must not be replaced or removed.
     """
-    folder, patterns = config.absolute().parent, includes.shared_patterns(file.content)
-    pushed, before = included_in(file), included_in(former)
+    folder = config.absolute().parent
+    patterns = includes.shared_patterns(file.content)
+    pushed = included_in(file)
+    before = included_in(former)
     if unsent := [each for each in patterns if "*" not in each and each not in pushed]:
         raise ConfigError([f"include: {name} was not sent with the push" for name in unsent])
     changes: dict[Path, FileChange] = {}
@@ -88,7 +90,8 @@ def _can_be_included(path: Path) -> bool:
 def _written(path: Path, content: bytes, before: bytes | None, number: int) -> dict[Path, NewFile]:
     if not os.path.exists(path):
         return {path: NewFile(content, MODE)}
-    here, mode = includes.read_file(path, read_content), path.stat().st_mode & 0o777
+    here = includes.read_file(path, read_content)
+    mode = path.stat().st_mode & 0o777
     if here == content:
         return {}
     copy = {} if here == before else {copy_of(path, number): NewFile(here, mode)}

@@ -97,7 +97,9 @@ class ConfigPusher:
         self, common: CommonFile, mesh: Mesh, programs: Tag, new_addresses: NewAddressCheck
     ) -> None:
         """Push to the other members in `mesh`; `programs` holds the release that each one runs."""
-        self.common, self._mesh, self._programs = common, mesh, programs
+        self.common = common
+        self._mesh = mesh
+        self._programs = programs
         self.new_addresses = new_addresses
         self._answers: dict[tuple[NodeName, BootId], ProposalReply] = {}
         self._effects: dict[NodeName, PushEffects] = {}
@@ -105,7 +107,8 @@ class ConfigPusher:
         self._options = {"is_forced": False, "is_for_upgrade": False}
         self._waiter = Waiter()
         self.waiting_for: tuple[NodeName, ...] | None = None
-        common.on_answer, common.on_running = self._take_answer, self._waiter.wake
+        common.on_answer = self._take_answer
+        common.on_running = self._waiter.wake
         common.on_effects = self._take_effects
 
     def _live(self) -> Mapping[NodeName, BootId]:
@@ -184,7 +187,8 @@ class ConfigPusher:
 
     def _described(self, conflict: AddressConflict) -> str:
         """Return who uses an address, and what the operator can do."""
-        host, member = conflict.host, conflict.member
+        host = conflict.host
+        member = conflict.member
         if conflict.is_permanent:
             return (
                 f"{host} is the only or primary address of {member} in its network. Remove it from"
@@ -271,11 +275,13 @@ class ConfigPusher:
         """Refuse other pushes at this node meanwhile; `options` go into the proposal."""
         if self.waiting_for is not None:
             raise _busy(self.common.name)
-        self.waiting_for, self._options = (), options
+        self.waiting_for = ()
+        self._options = options
         try:
             yield
         finally:
-            self.waiting_for, self._ident = None, b""
+            self.waiting_for = None
+            self._ident = b""
 
     def _away(self) -> tuple[NodeName, ...]:
         return tuple(sorted(m.name for m in self._mesh.proxies() if m.state is MemberState.DEAD))
@@ -484,7 +490,8 @@ class ConfigPusher:
             AdminError: a member refuses the file, or does not answer.
         """
         # This wait is in real time, because the proposal is a lease.
-        begun_at, refused_at = trio.current_time(), math.inf
+        begun_at = trio.current_time()
+        refused_at = math.inf
 
         def check_or_ask() -> bool:
             nonlocal refused_at
@@ -551,12 +558,14 @@ class ConfigPusher:
         """Wait until every member has applied the file, for a limited time."""
 
         def have_applied() -> bool:
-            outdated, to_upgrade = self._with_other_file(agreed), self._to_upgrade(agreed)
+            outdated = self._with_other_file(agreed)
+            to_upgrade = self._to_upgrade(agreed)
             self.waiting_for = tuple(name for name in outdated if name not in to_upgrade)
             return not self.waiting_for
 
         await self._waiter.until(have_applied, timeout_s=FOLLOW_S_MAX)
-        outdated, to_upgrade = self._with_other_file(agreed), self._to_upgrade(agreed)
+        outdated = self._with_other_file(agreed)
+        to_upgrade = self._to_upgrade(agreed)
         return PushView(
             number=agreed.number,
             taken_by=tuple(sorted(self._live().keys() - {*outdated})),
@@ -571,7 +580,8 @@ class ConfigPusher:
     @property
     def is_in_force(self) -> bool:
         """Whether this node uses the last push, if any, or a file that all have reloaded since."""
-        file, own = self.common.agreed.file, self.common.file.digest
+        file = self.common.agreed.file
+        own = self.common.file.digest
         if file is None or file.digest == own:
             return True
         return self._is_replaced(file) and all(
@@ -592,7 +602,9 @@ class ConfigPusher:
 
         If no push is in force, return those whose tables differ from those of most members.
         """
-        agreed, tables, release_of = self.common.agreed, self.common.tables, self._programs.of
+        agreed = self.common.agreed
+        tables = self.common.tables
+        release_of = self._programs.of
         comparable = {n for n in self._live() if release_of(n) == release_of(self.common.name)}
         differences = tables.lasting(comparable)
         if agreed.file is None or self._is_replaced(agreed.file):
@@ -600,7 +612,8 @@ class ConfigPusher:
                 name: f"it differs from {usual} in {some(unequal)}"
                 for name, (usual, unequal) in differences.items()
             }
-        reasons, outdated = {}, self._with_other_file(agreed)
+        reasons = {}
+        outdated = self._with_other_file(agreed)
         unedited = min(comparable.difference(outdated), default=None)
         for name in outdated:
             running = self.common.running if name == self.common.name else None
@@ -625,7 +638,8 @@ class ConfigPusher:
 
     def _with_other_token(self) -> tuple[NodeName, ...]:
         """Return the members that report an admin token other than this node's."""
-        matching, others = (b"", self.common.token), self.common.tokens
+        matching = (b"", self.common.token)
+        others = self.common.tokens
         return tuple(sorted(name for name in others if others[name] not in matching))
 
     def _to_upgrade(self, agreed: AgreedFile) -> tuple[NodeName, ...]:

@@ -145,8 +145,10 @@ class Reloader:
         for file in self.credentials.refused:
             log.error("revoked credential refused", credential=file.label, reason=why_refused(file))
         self._load = load
-        self._mesh, self._serving = mesh, serving
-        self._overrides, self._complete = overrides, complete
+        self._mesh = mesh
+        self._serving = serving
+        self._overrides = overrides
+        self._complete = complete
         self._turn = trio.Lock()
         self._waiting = 0
         self._is_partly_applied = False
@@ -305,7 +307,8 @@ class Reloader:
         """Apply a change; return a line for each override that takes precedence over it."""
         backends = self._serving.backends(change.among)
         weights = {backend: backend.configured_weight for _, backend in backends}
-        splits, overrides = self._serving.plane.settings.splits, self._overrides
+        splits = self._serving.plane.settings.splits
+        overrides = self._overrides
         self._serving.commit(change)
         met = (
             *overrides.apply_after_reload(weights, change.among),
@@ -373,7 +376,8 @@ class Reloader:
         overridden = await self._commit_or_undo(change)
         self.warnings = (*overridden, *dropped_cookie_prefixes(self.settings, settings))
         self._adopt(settings, cluster, credentials, self.on_change)
-        self.loaded_at, self.last_failure = time.time(), None
+        self.loaded_at = time.time()
+        self.last_failure = None
         self.succeeded += 1
         with Contained(PART):  # The settings are in force, whatever happens now.
             await self._finish(settings, found)
@@ -405,7 +409,8 @@ class Reloader:
         if cluster is not None:
             with step:
                 self._mesh.reconfigure(cluster)
-        self.settings, self.credentials = settings, credentials
+        self.settings = settings
+        self.credentials = credentials
         with step:
             self._save_revoked()
         for follow in self.on_credentials, *followers:
@@ -427,7 +432,8 @@ class Reloader:
 
     def _save_revoked(self) -> None:
         """Keep new revocations for the next start; after a failure, the next reload tries again."""
-        folder, revoked = self.settings.node.data_dir, self.credentials.revoked
+        folder = self.settings.node.data_dir
+        revoked = self.credentials.revoked
         if folder is None or revoked == self._saved_revoked:
             return
 
@@ -474,7 +480,9 @@ class Reloader:
 
     def changes_to(self, settings: Settings) -> tuple[Difference, ...]:
         """Compare `settings` with those in force."""
-        before, keys, cluster = self.settings, self._mesh.keys, settings.cluster
+        before = self.settings
+        keys = self._mesh.keys
+        cluster = settings.cluster
         if cluster and before.cluster and keys and cluster.secrets == keys.keyring.secrets:
             # The file lists the secrets that the keyring already has, so they are no change.
             followed = before.cluster.model_copy(update={"secrets": cluster.secrets})

@@ -101,7 +101,8 @@ class Rotation(NamedTuple):
     @classmethod
     def of(cls, file: CredentialFile, now_ms: int) -> Self:
         """Make a successor for the credential in `file`."""
-        content, nonce = new_credential(file.label, os.urandom(SEED_BYTES)), os.urandom(NONCE_BYTES)
+        content = new_credential(file.label, os.urandom(SEED_BYTES))
+        nonce = os.urandom(NONCE_BYTES)
         sealed = nonce + _cipher(file).encrypt(nonce, content, None)
         return cls(file.label, file.digest, digest_of(content), False, sealed, now_ms)
 
@@ -159,7 +160,8 @@ def rotated(file: CredentialFile, rotations: Rotations) -> tuple[CredentialFile,
                 coming = each.content_after(file)
             else:
                 file = replace(file, content=each.content_after(file))
-    history, digest = list[Replacement](), file.digest
+    history = list[Replacement]()
+    digest = file.digest
     for each in reversed(rotations):
         if each.new == digest:
             history.insert(0, Replacement(each.old, each.new, each.is_finished))
@@ -202,7 +204,10 @@ class CredentialRotator:
         self, mesh: Mesh, common: CommonFile, *, values: ReplicatedValues, reloader: Reloader
     ) -> None:
         """Follow the rotations whenever `common` has followed the pushes."""
-        self._mesh, self._common, self._values, self._reloader = mesh, common, values, reloader
+        self._mesh = mesh
+        self._common = common
+        self._values = values
+        self._reloader = reloader
         self._rotations: Rotations = ()
         self._followed: object = None
         """The inputs of the last `_follow`, so that the same work is not done again."""
@@ -350,7 +355,8 @@ class CredentialRotator:
             return RotationReport(False, str(error))
 
     async def _report_on(self, rotation: Rotation, is_trial: bool) -> RotationReport:
-        file, fault = self._files.get(rotation.label), self.faults.get(rotation.label, "")
+        file = self._files.get(rotation.label)
+        fault = self.faults.get(rotation.label, "")
         if file is None or file.digest not in (rotation.old, rotation.new):
             return RotationReport(False, fault)
         if is_trial and (not fault or file.digest == rotation.new):  # Finishing may end the fault.
@@ -386,7 +392,8 @@ class CredentialRotator:
 
     async def _apply(self, label: str, rotations: Rotations, *, is_trial: bool = False) -> str:
         """Apply the rotations of one credential; return why that has failed, if it has."""
-        settings, file = self._reloader.settings, self._files.get(label)
+        settings = self._reloader.settings
+        file = self._files.get(label)
         if file is None or self._is_locked_down or not (rotations or label == CA):
             return ""
         if file in self._reloader.credentials.refused and not can_restore(file, rotations):

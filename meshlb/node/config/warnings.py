@@ -50,7 +50,8 @@ class CertificateDates:
         """
         cluster = settings.cluster
         self._members = None if cluster is None or cluster.tls is None else cluster.tls.cert
-        files, self._acquired = files_of(settings), acquired
+        files = files_of(settings)
+        self._acquired = acquired
         self._tokens = [each for each in files if each.content is Content.TOKEN]
         facts = read_facts(settings, (each for each in files if each not in self._tokens))
         earlier = {each.path: each for each in before.of_files} if before else {}

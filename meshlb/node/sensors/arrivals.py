@@ -84,8 +84,12 @@ class ClientArrivals:
     ) -> None:
         """`sample` returns connections to some ports at this node's floating addresses."""
         self._sample = sample
-        self._serving, self._redis, self._gateways, self._lan = serving, redis, gateways, lan
-        self._accepted, self._rounds = Counter[str](), deque[Counter[str]](maxlen=HISTORY_ROUNDS)
+        self._serving = serving
+        self._redis = redis
+        self._gateways = gateways
+        self._lan = lan
+        self._accepted = Counter[str]()
+        self._rounds = deque[Counter[str]](maxlen=HISTORY_ROUNDS)
         self._faults: dict[str, _Fault] = {}
         self._round = 0
         self._visits: dict[str, list[int]] = {}
@@ -94,7 +98,8 @@ class ClientArrivals:
 
     def update(self, failing_checks: Sequence[Diagnosis]) -> None:
         """Count another round, in which this node has these `failing_checks`."""
-        before, self._accepted = self._accepted, Counter({REDIS_PORT: self._redis.remote_clients})
+        before = self._accepted
+        self._accepted = Counter({REDIS_PORT: self._redis.remote_clients})
         for listener in self._serving.plane.listeners:
             listener.clients.sum_up()
         for name in self._serving.plane.addresses:
@@ -131,7 +136,8 @@ class ClientArrivals:
 
     def percent_missing(self, failing_check: Diagnosis) -> int:
         """Estimate the percentage of new clients that `failing_check` keeps away; 0 if few."""
-        subject, silent = failing_check.subject, self._lan.without_pings
+        subject = failing_check.subject
+        silent = self._lan.without_pings
         listeners = self._serving.counters().proxy.listeners  # These outlast upgrades.
         used = {name for name in self._accepted if name in listeners and listeners[name].accepted}
         redis = {REDIS_PORT} if self._redis.remote_clients else set()
@@ -259,7 +265,8 @@ class ClientArrivals:
         rounds = [*self._rounds]
         age = max(1, self._fault(subject).rounds)
         before, since = rounds[:-age], rounds[-min(age, ROUNDS_MAX) :]
-        arrived, missing = sum(since, Counter[str]()), 0
+        arrived = sum(since, Counter[str]())
+        missing = 0
         for name in names:
             steady = sorted(each[name] for each in before)[:-BURST_ROUNDS]
             usual = sum(steady) * len(since) // max(1, len(steady))

@@ -39,7 +39,9 @@ class BackendNetwork:
     """Pings a few backends, and reports bad network paths to them."""
 
     def __init__(self, mesh: Mesh, serving: Serving, pings: Pings) -> None:
-        self._mesh, self._serving, self._pings = mesh, serving, pings
+        self._mesh = mesh
+        self._serving = serving
+        self._pings = pings
         self._hosts: list[str] = []
         self._choose_at = trio.current_time()
 

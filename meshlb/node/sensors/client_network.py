@@ -77,7 +77,9 @@ class ClientNetwork:
         self._is_open: dict[Address, bool] = {}
         self._cleared: set[tuple[str, int]] = set()
         """The networks and ports at which no member answers this node, but the gateway does."""
-        self._mesh, self._floating, self._pings = mesh, floating, pings
+        self._mesh = mesh
+        self._floating = floating
+        self._pings = pings
         self._told: dict[str, NetworkEnd] = {}
         self._neighbours: dict[str, Sequence[str]] = {}
         """The further machines that are pinged, on networks whose paths are all bad."""
@@ -113,7 +115,8 @@ class ClientNetwork:
         """Probe the listeners of the other members, until cancelled."""
         while self._floating.addresses:
             await trio.sleep(PORTS_EVERY_S)
-            found, cleared = dict[Address, bool](), set[tuple[str, int]]()
+            found = dict[Address, bool]()
+            cleared = set[tuple[str, int]]()
             async with trio.open_nursery() as nursery:
                 for network, own in self._own().items():
                     for end in self._partners(network, own).values():
@@ -121,7 +124,8 @@ class ClientNetwork:
                             nursery.start_soon(self._probe, Address(end.ip, port), found)
                     for port in self._told[network].ports if network in self._told else ():
                         nursery.start_soon(self._ask_gateway, network, own, port, cleared)
-            self._is_open, self._cleared = found, cleared
+            self._is_open = found
+            self._cleared = cleared
 
     async def _ask_gateway(
         self, network: str, own: InterfaceAddress, port: int, cleared: set[tuple[str, int]]
@@ -196,8 +200,13 @@ class ClientNetwork:
 
     def update(self) -> list[str]:
         """Report this node's paths if they have changed; return the machines to ping."""
-        told, wanted, before, self._neighbours = {}, [], self._neighbours, {}
-        me, pings, self.without_pings = self._mesh.name, self._pings, {}
+        told = {}
+        wanted = []
+        before = self._neighbours
+        self._neighbours = {}
+        me = self._mesh.name
+        pings = self._pings
+        self.without_pings = {}
         for network, own in self._own().items():
             if not own.is_connected:
                 continue
@@ -239,7 +248,8 @@ class ClientNetwork:
 
     def readings(self) -> Iterator[Reading]:
         """Yield whether this node has a link on each network, and reaches anybody well there."""
-        me, state_of = self._mesh.name, self._pings.state
+        me = self._mesh.name
+        state_of = self._pings.state
         for network, own in self._own().items():
             if not own.is_connected:
                 with suppress(OSError):  # The interface has been removed since.

@@ -68,8 +68,11 @@ class Demand:
     def __init__(
         self, fitness: Fitness, serving: Serving, gateways: GatewaySensor, arrivals: ClientArrivals
     ) -> None:
-        self._fitness, self._serving, self._gateways = fitness, serving, gateways
-        self._arrivals, self._connected = arrivals, Counter[str]()
+        self._fitness = fitness
+        self._serving = serving
+        self._gateways = gateways
+        self._arrivals = arrivals
+        self._connected = Counter[str]()
         self._rounds = deque[_Counts](maxlen=ROUNDS_MAX + 1)
         self._percent: dict[_FailingCheck, int] = {}
         self._kept: dict[_FailingCheck, int] = {}
@@ -104,7 +107,8 @@ class Demand:
         self._percent |= self._kept
 
     def _count(self) -> _Counts:
-        counts, plane = _Counts(Counter(), Counter(), Counter(), Counter()), self._serving.plane
+        counts = _Counts(Counter(), Counter(), Counter(), Counter())
+        plane = self._serving.plane
         self._connected = Counter()
         for (pool, _), connections in self._serving.backend_counts.connections().items():
             self._connected[pool] += connections
@@ -173,7 +177,9 @@ class Demand:
 
     def _most_needed(self, behind: dict[_FailingCheck, set[str]]) -> tuple[_FailingCheck, int]:
         """Return the failing check with most victims, and the percentage that all of them have."""
-        first, last, plane = self._rounds[0], self._rounds[-1], self._serving.plane
+        first = self._rounds[0]
+        last = self._rounds[-1]
+        plane = self._serving.plane
         victims = {it: _victims({it: behind[it]}, first, last) for it in behind}
         worst = max(behind, key=lambda it: (victims[it], it[0] is not Check.BACKEND))
         fronts = {each.name for each in plane.settings.listeners if each.pool in behind[worst]}
@@ -232,11 +238,14 @@ def _victims(behind: Mapping[_FailingCheck, set[str]], since: _Counts, until: _C
     found = Counter[str]()
     for (check, _), services in behind.items():
         if check is Check.BACKEND:
-            old, new = since.refused, until.refused
+            old = since.refused
+            new = until.refused
         elif check is Check.BACKEND_NETWORK:  # Small answers do not show that large ones pass.
-            old, new = since.asked, until.asked
+            old = since.asked
+            new = until.asked
         else:
-            old, new = since.failed, until.failed
+            old = since.failed
+            new = until.failed
         found |= Counter({each: new[each] - old[each] for each in services})
     return found.total()
 

@@ -22,7 +22,9 @@ class GatewaySensor:
     """The sensor of the default routes; its subjects are `IPv4` and `IPv6`."""
 
     def __init__(self, me: NodeName, interfaces: Interfaces, pings: Pings) -> None:
-        self._me, self._interfaces, self._pings = me, interfaces, pings
+        self._me = me
+        self._interfaces = interfaces
+        self._pings = pings
         self._faults: dict[str, str] = {}
         self.silent: set[str] = set()
         """The subjects whose router has stopped answering pings, but is still a neighbour."""

@@ -28,7 +28,8 @@ class ParentSensor:
     """The sensor of parent proxies."""
 
     def __init__(self, mesh: Mesh, serving: Serving) -> None:
-        self._mesh, self._serving = mesh, serving
+        self._mesh = mesh
+        self._serving = serving
         self._faults: dict[Address, str] = {}
         """The result of the latest probe of each parent that is in doubt; empty if it passed."""
         self._due: set[Address] = set()
@@ -53,10 +54,8 @@ class ParentSensor:
                     for row in counters.outcome_rows()
                     if row.reason in SUSPICIOUS
                 )
-        failing_elsewhere, has_failed = (
-            self._mesh.fitness.failing_elsewhere(Check.PARENT),
-            self._failures > before,
-        )
+        failing_elsewhere = self._mesh.fitness.failing_elsewhere(Check.PARENT)
+        has_failed = self._failures > before
         # A node without clients has no failures, and an upgrade forgets the earlier ones.
         has_failed |= Duty.DNS in self._mesh.fitness.given_up(self._mesh.name)
         self._due = {

@@ -37,13 +37,15 @@ PORTION_MAX: Final = 500
 
 def portions(pools: Iterable[Pool]) -> Iterator[list[Pool]]:
     """Yield all of `pools`, which may change between two portions."""
-    portion, size = list[Pool](), 0
+    portion = list[Pool]()
+    size = 0
     for pool in list(pools):
         portion.append(pool)
         size += 1 + len(pool.backends)
         if size >= PORTION_MAX:
             yield portion
-            portion, size = [], 0
+            portion = []
+            size = 0
     yield portion
 
 
@@ -53,7 +55,9 @@ class PoolSensor:
     def __init__(
         self, mesh: Mesh, pools: Callable[[], Mapping[PoolName, Pool]], watch: BackendWatch
     ) -> None:
-        self._mesh, self._pools, self._watch = mesh, pools, watch
+        self._mesh = mesh
+        self._pools = pools
+        self._watch = watch
         self._portions: Iterator[list[Pool]] = iter(())
         self._ailing: dict[PoolName, None] = {}
         """The pools in which the scan has found a fault, the latest one last."""
@@ -87,9 +91,11 @@ class PoolSensor:
 
     def readings(self) -> Iterator[Reading]:
         """Yield what fails here, and what passes here although it fails at another member."""
-        pools, now = self._pools(), trio.current_time()
+        pools = self._pools()
+        now = trio.current_time()
         faults = [each for n in self._reported if n in pools for each in self._faults(pools[n])]
-        before, self._failing_elsewhere_at = self._failing_elsewhere_at, {}
+        before = self._failing_elsewhere_at
+        self._failing_elsewhere_at = {}
         for check in (Check.POOL, Check.BACKEND, Check.RESOLVER):
             yield from islice((each for each in faults if each.check is check), SUBJECTS_MAX)
             for subject in self._mesh.fitness.failing_elsewhere(check):
@@ -101,7 +107,8 @@ class PoolSensor:
                     yield Reading(self._mesh.name, check, subject, is_failing=False)
 
     def _faults(self, pool: Pool) -> Iterator[Reading]:
-        me, wanted = self._mesh.name, _wanted(pool)
+        me = self._mesh.name
+        wanted = _wanted(pool)
         failing = [each for each in wanted if self._watch.prober.fails(each)]
         if unresolved := self._why_unresolved(pool):
             yield Reading(me, Check.RESOLVER, pool.name, detail=unresolved)
@@ -125,7 +132,8 @@ class PoolSensor:
         else:
             named = pool.backends.get(BackendName(subject.partition("/")[2].partition(" ")[0]))
             backends = [named] if named and _subject(pool, named) == subject else []
-        passes, steady = self._watch.prober.passes, STEADY_PROBES[check]
+        passes = self._watch.prober.passes
+        steady = STEADY_PROBES[check]
         return any(passes(each, since=since, steady=steady) for each in backends[:SUBJECTS_MAX])
 
 

@@ -56,7 +56,10 @@ class ServingSensors:
         pinged: Iterable[str],
     ) -> None:
         """Continue with the machines that the previous process has `pinged` with success."""
-        self._mesh, self._serving, self._redis, self._floating = mesh, serving, redis, floating
+        self._mesh = mesh
+        self._serving = serving
+        self._redis = redis
+        self._floating = floating
         self.pings = Pings(pinged)
         self._pools = PoolSensor(mesh, lambda: serving.plane.pools, serving.plane.backend_watch)
         self._parents = ParentSensor(mesh, serving)

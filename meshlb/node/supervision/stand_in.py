@@ -58,7 +58,8 @@ class StandIn:
     def __init__(self, channel: socket.socket, node: int) -> None:
         """`channel` leads to the process `node`, unless that is of a release up to 0.2.0.dev0."""
         channel.setblocking(True)
-        self._channel, self._node = channel, node
+        self._channel = channel
+        self._node = node
         self._is_to_stop = False
         for number in FORWARDED:
             signal.signal(number, self._forward)
@@ -167,7 +168,8 @@ def _parent(pid: int) -> int:
 
 def _wait_status(pid: int) -> int | None:
     """Wait for the end of a process, and return its wait status; None if that is unknown."""
-    status, running_at = None, time.monotonic()
+    status = None
+    running_at = time.monotonic()
     while True:
         with contextlib.suppress(ChildProcessError):
             return os.waitpid(pid, 0)[1]

@@ -70,7 +70,8 @@ class _Feeder:
     def __init__(
         self, sock: socket.socket, timeout_s: float, is_handing_over: Callable[[], bool]
     ) -> None:
-        self._sock, self._timeout_s = sock, timeout_s
+        self._sock = sock
+        self._timeout_s = timeout_s
         self._is_handing_over = is_handing_over
         self._fed_at = self._fed_at_cpu_s = self._busy_s = 0.0
         self._schedstat: int | None = None
@@ -130,5 +131,6 @@ class _Feeder:
         except OSError:
             return False
         cpu_s, queued_s = (int(each) / 1e9 for each in times_ns)
-        before_s, self._busy_s = self._busy_s, cpu_s + queued_s
+        before_s = self._busy_s
+        self._busy_s = cpu_s + queued_s
         return self._busy_s - before_s >= BUSY_FRACTION_MIN * pause_s and not self._is_endless()

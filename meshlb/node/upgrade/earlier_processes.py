@@ -98,7 +98,9 @@ class EarlierProcessRecord:
 
     def __init__(self, channel: ControlChannel) -> None:
         self.channel = channel
-        self.pid, self.version, self.since = 0, "", time.monotonic()
+        self.pid = 0
+        self.version = ""
+        self.since = time.monotonic()
         self.listeners: dict[str, tuple[int, int]] = {}
         self.websockets = 0
         self.tunnels_of = Counter[str]()
@@ -391,7 +393,8 @@ class EarlierProcesses:
 
     async def ask(self, what: str, *, timeout_s: float, **payload: Any) -> bool:
         """Send the query `what` to all earlier processes; return whether any reports busy."""
-        number, asked = next(self._numbers), list(self.all)
+        number = next(self._numbers)
+        asked = list(self.all)
         for process in asked:
             process.channel.put(what, number=number, **payload)
         await _until(

@@ -48,9 +48,15 @@ class RequestedUpgrades:
         losses: Callable[[str], Iterable[str]],
     ) -> None:
         """`upgrade` begins the upgrade of this node, whose configuration is at `path`."""
-        self._mesh, self._upgrader, self._reloader, self._path = mesh, upgrader, reloader, path
-        self._upgrade, self._why_not_ready, self._losses = upgrade, why_not_ready, losses
-        self._ordered, self._one_check = trio.Event(), trio.Lock()
+        self._mesh = mesh
+        self._upgrader = upgrader
+        self._reloader = reloader
+        self._path = path
+        self._upgrade = upgrade
+        self._why_not_ready = why_not_ready
+        self._losses = losses
+        self._ordered = trio.Event()
+        self._one_check = trio.Lock()
         self._refusals: Sequence[str] = ()
         self._inquiry = Inquiry(
             mesh,

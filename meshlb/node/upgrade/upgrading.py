@@ -474,7 +474,8 @@ class NodeHandoff:
         """Give `serving`, which accepts no clients yet, the earlier processes and the UDP flows."""
         for sock in self.control_sockets:
             serving.earlier.adopt(sock)
-        flows, self._flows = self._flows, []
+        flows = self._flows
+        self._flows = []
         adopt_flows(serving.plane, flows)
         if not self._could_merge_names:
             serving.begin_unmerged()

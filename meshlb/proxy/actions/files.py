@@ -44,8 +44,10 @@ class FilesFirst(Action):
     __slots__ = ("_otherwise", "folder", "pool", "split")
 
     def __init__(self, folder: Pool, otherwise: Action) -> None:
-        self.folder, self._otherwise = folder, otherwise
-        self.pool, self.split = otherwise.pool, otherwise.split
+        self.folder = folder
+        self._otherwise = otherwise
+        self.pool = otherwise.pool
+        self.split = otherwise.split
 
     @property
     def _server(self) -> "FileServer":

@@ -50,7 +50,9 @@ class Redirect(Action):
 
     def __init__(self, url: bytes, status: int, place: RoutePlace = ANYWHERE) -> None:
         """In `url`, `{1}`, `{2}`, … stand for what the path pattern `place` has captured."""
-        self.url, self.status, self._place = url, status, place
+        self.url = url
+        self.status = status
+        self._place = place
         self._parts = redirect_parts(url.decode()) if b"{" in url else ()
 
     @classmethod

@@ -185,7 +185,9 @@ class AccessPolicy:
         `passes_through` returns where TLS is passed through to for a server name, if it is.
         """
         settings = context.settings
-        self._context, self._tls, self._passes_through = context, tls, passes_through
+        self._context = context
+        self._tls = tls
+        self._passes_through = passes_through
         self._conditions = (
             RouteConditions(among=settings.from_, not_among=settings.not_from)
             if settings.from_ or settings.not_from
@@ -270,10 +272,8 @@ class AccessPolicy:
         assert credentials.tls is not None
         context = self._context
         if found.error:
-            client, certificate = (
-                credentials.client.decode(),
-                first_certificate(credentials.tls.chain),
-            )
+            client = credentials.client.decode()
+            certificate = first_certificate(credentials.tls.chain)
             context.failure_log.about_certificate(
                 found.reason, client, certificate, now=context.reactor.now
             )

@@ -114,10 +114,15 @@ class ListenerClients:
     def __init__(
         self, name: str, reactor: Reactor, counters: ListenerCounters, tunnels: Tunnels
     ) -> None:
-        self.name, self._reactor, self._counters = name, reactor, counters
-        self.tunnels, self.tunnels_open = tunnels, 0
+        self.name = name
+        self._reactor = reactor
+        self._counters = counters
+        self.tunnels = tunnels
+        self.tunnels_open = 0
         self.draining = self.allows_first_request = self.parking = self.keeps_logins = False
-        self.owned, self.opening_plan, self._shows_owned = reactor.owned_clients(), None, False
+        self.owned = reactor.owned_clients()
+        self.opening_plan = None
+        self._shows_owned = False
         self.accept_credit = self.last_fd = self.accepted = 0
         self.are_flows = False
         self._dismisses_at = math.inf
@@ -312,7 +317,9 @@ class ClientRegister:
         self, reactor: Reactor, tunnels: Tunnels, listeners: Callable[[], Iterable[ListenerClients]]
     ) -> None:
         """`listeners` returns the clients of each listener, including removed listeners."""
-        self._reactor, self.tunnels, self._listeners = reactor, tunnels, listeners
+        self._reactor = reactor
+        self.tunnels = tunnels
+        self._listeners = listeners
 
     @property
     def connections(self) -> list[ReactorStream]:

@@ -37,16 +37,21 @@ class NewClientGate:
         log_refusal: Callable[[str, Reason], None],
     ) -> None:
         """Call `apply` next. `part_of` returns this process's share of a number of clients."""
-        self._reactor, self._clients, self._counters = reactor, clients, counters
-        self._part_of, self._log_refusal = part_of, log_refusal
-        self.judged_at, self._unchecked = -math.inf, 0
+        self._reactor = reactor
+        self._clients = clients
+        self._counters = counters
+        self._part_of = part_of
+        self._log_refusal = log_refusal
+        self.judged_at = -math.inf
+        self._unchecked = 0
         self.connections_earlier = 0
 
     def apply(
         self, access_policy: AccessPolicy, rate: Limit | None, *, max_connections: int
     ) -> None:
         """Use other rules from now on; `max_connections` is for the whole node."""
-        self.access_policy, self._rate = access_policy, rate
+        self.access_policy = access_policy
+        self._rate = rate
         self._clients_max = self._part_of(max_connections)
         self.checks_address = access_policy.has_address_rules or rate is not None
 
@@ -88,7 +93,8 @@ class NewClientGate:
         """Like `admit`, but return the reason for a refusal, or None. The caller counts it."""
         if not self.checks_address:
             return None
-        address, rate = client.encode(), self._rate
+        address = client.encode()
+        rate = self._rate
         if not self.access_policy.has_place_for(address):
             return Reason.ADDRESS_DENIED
         if rate is not None and not rate.admit(key_of_address(address), self._reactor.now):

@@ -32,5 +32,6 @@ def is_stream(response: ResponseHead) -> bool:
 
     The backend of such a response has to notice that the client reads slowly.
     """
-    kind, buffering = response.field(b"content-type") or b"", response.field(BUFFERING_FIELD) or b""
+    kind = response.field(b"content-type") or b""
+    buffering = response.field(BUFFERING_FIELD) or b""
     return kind.lower().startswith(STREAM_TYPES) or buffering.lower() == b"no"

@@ -68,7 +68,10 @@ class Spool:
     ) -> None:
         self.size_bytes = 0
         self.overflow: Overflow | None = None
-        self._space, self._reactor, self._nursery, self._owner = space, reactor, nursery, owner
+        self._space = space
+        self._reactor = reactor
+        self._nursery = nursery
+        self._owner = owner
         self._file_bytes_max = file_bytes_max
         self._file: IO[bytes] | None = None
         self._filed_bytes = self._read_to = self._memory_bytes = self._disk_bytes = 0
@@ -198,7 +201,8 @@ class Spool:
 
     async def _read_ahead(self) -> None:
         assert self._file is not None
-        space, start = self._space, self._read_to
+        space = self._space
+        start = self._read_to
         async with space.threads:
             wanted_bytes = min(space.settings.body_memory_bytes // 4, space.free_memory_bytes)
             size_bytes = min(max(wanted_bytes, READ_BYTES), self._filed_bytes - start)

@@ -111,7 +111,8 @@ class FileReply:
 
     def close(self) -> None:
         """Close the file."""
-        fd, self.fd = self.fd, -1
+        fd = self.fd
+        self.fd = -1
         if fd >= 0:
             os.close(fd)
 
@@ -141,7 +142,8 @@ class FileFolder:
         if method not in (b"GET", b"HEAD"):
             return self._refuse(405, method, block, b"Allow: GET, HEAD\r\n")
         path = plain_path(path)
-        segments, is_folder = segments_of(path), path.endswith(b"/")
+        segments = segments_of(path)
+        is_folder = path.endswith(b"/")
         if segments is None:
             return self._show_fallback(method, block)
         if is_folder:
@@ -266,7 +268,8 @@ class FileFolder:
         Raises:
             OSError: neither exists, or it cannot be opened.
         """
-        fd, fault = -1, None
+        fd = -1
+        fault = None
         try:
             fd = self._open(segments)
         except OSError as error:
@@ -321,10 +324,12 @@ class FileFolder:
         """Return a reply without a file: a page from the configuration, or a short line."""
         reason = HTTPStatus(status).phrase.encode()
         page = find_page(self._pages, status, field_value(block, b"accept"), in_maintenance=False)
-        kind, body = b"text/plain", b"%d %b\n" % (status, reason)
+        kind = b"text/plain"
+        body = b"%d %b\n" % (status, reason)
         if page is not None:
             asked = field_value(block, b"x-request-id") or os.urandom(16).hex().encode()
-            kind, body = page.kind, page.render(status, asked)
+            kind = page.kind
+            body = page.render(status, asked)
         lines += b"Content-Type: %b; charset=utf-8\r\n" % kind
         if status >= HTTPStatus.BAD_REQUEST:
             lines += b"Cache-Control: no-store\r\n"  # The file may exist a moment later.
@@ -429,7 +434,8 @@ class FileUpstream(Upstream):
 
     def open(self, interest: int = READ) -> None:
         """Begin without joining the reactor, as there is no socket."""
-        self._interest, self._is_reading = interest, False
+        self._interest = interest
+        self._is_reading = False
         self._reply: FileReply | None = None
 
     def send_request(self, client: ResponseReceiver, head: bytes) -> bool:
@@ -445,7 +451,9 @@ class FileUpstream(Upstream):
     def _take_result(self, result: FileReply | Exception) -> None:
         self._is_reading = False
         if isinstance(result, FileReply):
-            self._reply, piece, result.ready = result, result.ready, b""
+            self._reply = result
+            piece = result.ready
+            result.ready = b""
             self.received(piece)
             if result.fd < 0 and not self.closed:
                 self.received(b"")  # The file has become shorter.

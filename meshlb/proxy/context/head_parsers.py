@@ -56,7 +56,8 @@ class HeadParsers:
         address: Address,
     ) -> None:
         """Rebuild the request parsers for new settings; `address` is the default `Host`."""
-        self.bytes_max, self._dropped_cookies = settings.max_head_bytes, pools.cookie_names
+        self.bytes_max = settings.max_head_bytes
+        self._dropped_cookies = pools.cookie_names
         make_parser = partial(
             ForwardRequestParser if settings.protocol == "forward" else RequestParser,
             head_bytes_max=self.bytes_max,

@@ -126,7 +126,8 @@ class ListenerContext:
         self.nursery = nursery
         self.counters = counters
         self.buffers = buffers
-        self.table, self.table_ahead_s = table, table_ahead_s
+        self.table = table
+        self.table_ahead_s = table_ahead_s
         self.listener_counters = own = counters.listeners.setdefault(name, ListenerCounters())
         self.failure_log = FailureLog(name)
         self.clients = ListenerClients(name, reactor, own, tunnels)
@@ -161,7 +162,9 @@ class ListenerContext:
             self._leave_fast_path()
         if not is_kept:
             self.forwarding = Forwarding(settings.trusted_proxies)
-        self.settings, self.routes, self.has_tls = settings, pools.routes, has_tls
+        self.settings = settings
+        self.routes = pools.routes
+        self.has_tls = has_tls
         self.recheck_s = min(RECHECK_S_MAX, settings.timeouts.head_s, settings.timeouts.idle_s)
         self.has_hurried_pools = any(recheck_s_of(each) < self.recheck_s for each in needs)
         self.heads.apply(settings, pools, needs, address)
@@ -297,7 +300,8 @@ class ListenerContext:
         """
         self.clients.tunnel_began()
         self.clients.accept_credit = 0
-        log, tally = self.recorder.connections, None
+        log = self.recorder.connections
+        tally = None
         if packed_tally is not None:
             tally = TunnelTally.unpack(packed_tally, log.write)
         elif log.is_on and credentials is not None:
@@ -322,7 +326,8 @@ class ListenerContext:
         self, params: TunnelParams, key: SessionKey | None, credentials: ClientCredentials
     ) -> TunnelTally:
         """Return a log record for an open tunnel, which counts its traffic only from now on."""
-        client, backend = credentials.client.decode(), params.backend.name
+        client = credentials.client.decode()
+        backend = params.backend.name
         line = ConnectionLine("TCP", client, backend=backend, key=key, is_partial=True)
         if credentials.head:
             method, target, _ = credentials.head.split(b" ", 2)

@@ -202,7 +202,8 @@ class PinsDuringUpgrade:
 
         With `is_unheard`, nobody answers: claims are refused, and look-ups find nothing.
         """
-        self._is_unheard, self._unsent = is_unheard, []
+        self._is_unheard = is_unheard
+        self._unsent = []
         for number, (query, _) in list(self._waiting.items()):
             self._pass_on(number, query)
 
@@ -210,10 +211,14 @@ class PinsDuringUpgrade:
 
     def pause(self) -> None:
         """Stop using the table, which is about to close; its open claims become queries."""
-        self._was_strict, self._table, self.is_paused = self.is_strict, None, True
+        self._was_strict = self.is_strict
+        self._table = None
+        self.is_paused = True
         self.ask_again()
 
     def use(self, table: StickTable, now: Callable[[], float]) -> None:
         """Pass everything on to `table` from now on, beginning with the open queries."""
-        self._table, self._now, self.is_paused = table, now, False
+        self._table = table
+        self._now = now
+        self.is_paused = False
         self.ask_again()

@@ -93,9 +93,12 @@ class RequestRecorder:
         tracers: Tracers,
     ) -> None:
         """Call `apply` next, which chooses among `access_logs` and `tracers`."""
-        self._reactor, self._failure_log = reactor, failure_log
-        self._counters, self._listener_counters = counters, listener_counters
-        self._access_logs, self._tracers = access_logs, tracers
+        self._reactor = reactor
+        self._failure_log = failure_log
+        self._counters = counters
+        self._listener_counters = listener_counters
+        self._access_logs = access_logs
+        self._tracers = tracers
         self.requests = RequestCounts(listener_counters)
         self.connections = ConnectionLog()
         self.served = self.switched = self.resumed = 0
@@ -103,7 +106,8 @@ class RequestRecorder:
 
     def apply(self, settings: ListenerSettings, pools: Mapping[PoolName, Pool]) -> None:
         """Apply new log and tracing settings. `sum_up` drops the counts of all but `pools`."""
-        self._pools, self._protocol = pools, settings.protocol
+        self._pools = pools
+        self._protocol = settings.protocol
         self.access_log = self._access_logs.at(settings.access_log)
         self.access_line = FORMS[settings.access_log_format]
         only = settings.access_log_only
@@ -136,7 +140,8 @@ class RequestRecorder:
         self._log_refusals(refusal, client, 1)
 
     def _log_refusals(self, refusal: OwnAnswer, client: bytes, times: int) -> None:
-        status, now = refusal.status, self._reactor.now
+        status = refusal.status
+        now = self._reactor.now
         self._failure_log.about_client(
             client.decode(), refusal.reason, status=status, now=now, times=times
         )
@@ -152,7 +157,8 @@ class RequestRecorder:
         """Return the counter that C increments for this response; log a `refusal` at once."""
         tally = self._tallies.setdefault((id(route), status, body_bytes), Tally(route, refusal))
         if refusal is not None:
-            tally.client, tally.logged = client, tally.logged + 1
+            tally.client = client
+            tally.logged = tally.logged + 1
             self._log_refusals(refusal, client, 1)
         return tally.times
 

@@ -219,7 +219,8 @@ class DataPlaneFactory(PoolContext):
         for name in settings.pools if among is None else among:
             if (wanted := settings.pools.get(name)) is None:
                 continue
-            pool, group = before.get(name), groups.get(name, ())
+            pool = before.get(name)
+            group = groups.get(name, ())
             uses = {"meets_tls": meets_tls, "takes_connections": name in takes_connections}
             if pool is None or pool.group != group or not pool.is_like(wanted, **uses):
                 pool = Pool(
@@ -237,7 +238,8 @@ class DataPlaneFactory(PoolContext):
                 if pool.has_rooms:
                     pool.name_rooms([settings.pools[each] for each in group], before.get(name))
                     pool.merge_names(merges=self.merges_names)
-            pool.side, pool.zone = self.side, settings.node.zone
+            pool.side = self.side
+            pool.zone = settings.node.zone
             yield pool
 
     def forward(

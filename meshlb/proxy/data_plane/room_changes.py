@@ -26,7 +26,8 @@ def close_gates(
             _compare_pools(former, pool, now)
     is_rerouted = False
     for old_ways, new_ways in _changed_ways(old, change):
-        were, are = _to_rooms(old_ways, before), _to_rooms(new_ways, change.pools)
+        were = _to_rooms(old_ways, before)
+        are = _to_rooms(new_ways, change.pools)
         if were and were != are:
             is_rerouted = True
             sources = {name for _, names in were for name in names}
@@ -49,12 +50,14 @@ def _compare_pools(former: Pool, pool: Pool, now: float) -> None:
 
 
 def _changed_ways(old: Settings, change: PreparedChange) -> Iterator[tuple[_Ways, _Ways]]:
-    new, listeners = change.settings, {each.name: each for each in old.listeners}
+    new = change.settings
+    listeners = {each.name: each for each in old.listeners}
     for each in new.listeners:
         if (was := listeners.get(each.name, each)) is not each:
             yield (*was.sni, *was.routes, was), (*each.sni, *each.routes, each)
     for host in new.sites.hosts if change.only is None else change.only.hosts:
-        former, site = old.sites.hosts.get(host), new.sites.hosts.get(host)
+        former = old.sites.hosts.get(host)
+        site = new.sites.hosts.get(host)
         if former is not None and site is not None and former is not site:
             yield (*former.plain, *former.secure), (*site.plain, *site.secure)
 

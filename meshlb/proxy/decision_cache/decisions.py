@@ -121,7 +121,8 @@ class Remembered(dict[bytes, T]):
     def __init__(self, until: Callable[[T], float], entry_bytes: int) -> None:
         """`until(value)` is a value's expiry time, and `entry_bytes` its size without the key."""
         super().__init__()
-        self._until, self._entry_bytes = until, entry_bytes
+        self._until = until
+        self._entry_bytes = entry_bytes
         self._keys: list[bytes] = []
         """The keys, for random picks. A key that left the dict stays here until it is picked."""
         self._most = self.size_bytes = 0
@@ -150,13 +151,15 @@ class Remembered(dict[bytes, T]):
         if all(self._drop_ended(now) > SAMPLED // 8 for _ in range(SAMPLES_MAX)):
             return now
         if len(self) <= self._most // 8:  # A dict does not shrink when keys are deleted.
-            kept, self._most = dict(self), len(self)
+            kept = dict(self)
+            self._most = len(self)
             self.clear()
             self.update(kept)
         return now + 1 if self._keys else math.inf
 
     def _drop_ended(self, now: float) -> int:
-        keys, before = self._keys, len(self._keys)
+        keys = self._keys
+        before = len(self._keys)
         for _ in range(min(SAMPLED, before)):
             place = int(random() * len(keys))
             if (thing := self.get(keys[place])) is None or self._until(thing) <= now:
@@ -205,7 +208,8 @@ class SessionFacts:
         if self._is_by_cookie:  # This is the most common pool, and takes half the time so.
             cookies = b";".join(request.lb_cookies)
             return cookies and b"%b%b\r\n" % (self._name, cookies)
-        key, has_value = self._name, False
+        key = self._name
+        has_value = False
         for read, argument in self._readers:
             value = read(argument, request, address)
             key += b"\n" if value is None else value + b"\r\n"
@@ -288,7 +292,8 @@ class Decisions:
     ) -> None:
         """Start without any decision."""
         self.use_routes(pools)
-        self.has_proxies, self.head_bytes_max = has_proxies, head_bytes_max
+        self.has_proxies = has_proxies
+        self.head_bytes_max = head_bytes_max
         self.change_counters = change_counters
         self._ordered_counters = ordered(change_counters)
         self.sessions = Remembered(attrgetter("until"), KNOWN_SESSION_BYTES)
@@ -299,7 +304,9 @@ class Decisions:
     def use_routes(self, pools: ListenerPools) -> None:
         """Use other routes; the decisions of routes and pools that stay are still found."""
         routes = pools.routes
-        self.only, self.hosts, self.closes = routes.only, routes.hosts, routes.closes
+        self.only = routes.only
+        self.hosts = routes.hosts
+        self.closes = routes.closes
         self.nowhere = routes.nowhere
         self.cookie_names = (
             _CookieNamesByHost(pools) if pools.has_sites else packed_names(pools.cookie_names)
@@ -310,7 +317,8 @@ class Decisions:
 
         `other_place` is ignored: only keys with backend-issued ids have one, and only C uses those.
         """
-        session, counters = self.sessions.get(key), self._ordered_counters
+        session = self.sessions.get(key)
+        counters = self._ordered_counters
         if (
             session is None
             or now >= session.until
@@ -350,7 +358,8 @@ class Decisions:
         until, check_logins_from, change_count = validity
         if has_many_endpoints := backend.configured_backend.has_many_endpoints:
             until = min(until, pool.connector.endpoints.stays_until(decision, backend))
-        rule, other_place = decision.rule, 0
+        rule = decision.rule
+        other_place = 0
         for other_rule, other_key in decision.other_keys:
             other_place = counter_index_of(self.change_counters, other_key)
             rule = other_rule if other_rule.kind.is_echoed else rule

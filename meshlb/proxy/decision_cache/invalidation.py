@@ -53,7 +53,9 @@ class DecisionCache:
         on_dropped: Callable[[Decisions], None],
     ) -> None:
         """Call `apply` next. `on_dropped` gets each flushed cache, to collect its counts."""
-        self._table, self._table_ahead_s, self._on_dropped = table, table_ahead_s, on_dropped
+        self._table = table
+        self._table_ahead_s = table_ahead_s
+        self._on_dropped = on_dropped
         self._pools: ListenerPools | None = None
         self._picks: dict[Pool | Split[Pool], PreparedPicks] = {}
         self._outdated = 0
@@ -69,13 +71,15 @@ class DecisionCache:
     def apply(self, settings: ListenerSettings, pools: ListenerPools) -> None:
         """Decide by other settings and routes from now on."""
         is_kept = self.holds_with(pools)
-        self._settings, self._pools = settings, pools
+        self._settings = settings
+        self._pools = pools
         self.takes_plans = settings.protocol == "http"
         if is_kept:
             self._outdated += pools.outdated
             self.decisions.use_routes(pools)
         else:
-            self._outdated, self._picks = 0, {}
+            self._outdated = 0
+            self._picks = {}
             self.clear()
 
     def clear(self) -> None:

@@ -56,7 +56,8 @@ class PreparedPicks:
         self.prepared = []
         self.until = -math.inf
         self.secure = False
-        self._target, pools = target, pools_of(target)
+        self._target = target
+        pools = pools_of(target)
         self._balancers = {pool.connector: pool.chooser.balancer for pool in pools}
         self._table_ahead_s = table_ahead_s
         self._count = 1
@@ -71,14 +72,16 @@ class PreparedPicks:
         """
         were_used = not self.prepared and now < self.until
         self._count = min(2 * self._count, self._count_max) if were_used else 1
-        target, table_now = self._target, now + self._table_ahead_s()
+        target = self._target
+        table_now = now + self._table_ahead_s()
         if isinstance(target, Split):
             self._choose(target.draw(self._count), now, table_now, secure, url)
             target.put_back(self._count - len(self.prepared))
         else:
             target.chooser.balancer.take_back_picks()
             self._choose([target] * self._count, now, table_now, secure, url)
-        self.until, self.secure = now + PREPARED_S, secure
+        self.until = now + PREPARED_S
+        self.secure = secure
         for balancer in self._balancers.values():
             balancer.undo_picks = self.put_back
 
@@ -88,7 +91,9 @@ class PreparedPicks:
         """Prepare a decision in each of `pools`, up to the first one that needs Python."""
         prepared = self.prepared
         for pool in pools:
-            chooser, connector, meter = pool.chooser, pool.connector, pool.connector.meter
+            chooser = pool.chooser
+            connector = pool.connector
+            meter = pool.connector.meter
             decision = chooser.begin_unrecorded(table_now, url)
             if decision is None or (configured_backend := decision.backend) is None:
                 break

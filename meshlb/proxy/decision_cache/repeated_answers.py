@@ -43,7 +43,10 @@ class Tally:
     """
 
     def __init__(self, route: Route, refusal: OwnAnswer | None) -> None:
-        self.route, self.refusal, self.client, self.logged = route, refusal, b"", 0
+        self.route = route
+        self.refusal = refusal
+        self.client = b""
+        self.logged = 0
         self.times = memoryview(array("Q", [0]))
 
 
@@ -64,7 +67,8 @@ def render(
     say = route.render(
         replace(own, location=_LOCATION) if location else own, request, lambda: _VARIABLES
     )
-    rendered, marks = say(close=False), {**_MARKS, _LOCATION: location}
+    rendered = say(close=False)
+    marks = {**_MARKS, _LOCATION: location}
     parts = [piece for part in _split_at_marks(rendered) for piece in marks.get(part, (part,))]
     return template(*parts), rendered.partition(b"\r\n\r\n")[2]
 

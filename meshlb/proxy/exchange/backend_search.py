@@ -42,14 +42,18 @@ class BackendSearch:
 
     def __init__(self, exchange: ConnectingExchange, request: RequestHead, client: bytes) -> None:
         """Search for `request`, which comes from the address `client`."""
-        self._exchange, self._context, self._state = exchange, exchange.context, exchange.state
-        self._request, self._client = request, client
+        self._exchange = exchange
+        self._context = exchange.context
+        self._state = exchange.state
+        self._request = request
+        self._client = client
 
     # The pool, if the route splits
 
     def choose_pool(self, split: Split[Pool]) -> None:
         """Let `split` choose the pool, at once unless the cluster has to be asked."""
-        context, choice = self._context, None
+        context = self._context
+        choice = None
         if not context.table.is_paused and split.inquiry(self._request, context.table_now) is None:
             choice = pool, proposal = self._choose_version(split, context.table_now)
             if proposal is None:
@@ -97,7 +101,8 @@ class BackendSearch:
 
     def choose_backend(self, pool: Pool, *, has_inquired: bool) -> None:
         """Choose a backend in `pool` for a request that has missed the decision cache."""
-        context, self._state.connector = self._context, pool.connector
+        context = self._context
+        self._state.connector = pool.connector
         if not context.table.is_paused:
             if has_inquired or pool.chooser.inquiry(self._request, context.table_now) is None:
                 self._follow(self._route(pool, context.table_now))

@@ -62,7 +62,9 @@ class BufferedRequest:
         self._request = request
         self.trailers = b""
         self.is_sent = False
-        self._context, self._connection, self._owner = context, connection, owner
+        self._context = context
+        self._connection = connection
+        self._owner = owner
         settings = context.buffers.settings
         self._bytes_max, self._limit = min(
             (max_body_bytes, "max_body")
@@ -137,7 +139,8 @@ class BufferedRequest:
 
     def send_to(self, upstream: Upstream) -> None:
         """Send the body from its first byte to `upstream`, which has the head."""
-        self._upstream, self.is_sent = upstream, False
+        self._upstream = upstream
+        self.is_sent = False
         self._spool.rewind()
         self.send_on()
 
@@ -145,7 +148,8 @@ class BufferedRequest:
         """Send more of the body, until the backend is full or the disk has to be read."""
         while (upstream := self._upstream) is not None:
             if self._spool.is_read:
-                self._upstream, self.is_sent = None, True
+                self._upstream = None
+                self.is_sent = True
                 self._owner.resume_upload()
             elif upstream.backlog or not (piece := self._spool.read()):
                 return
@@ -155,7 +159,8 @@ class BufferedRequest:
 
     def stop_sending(self) -> None:
         """Detach from the backend connection without sending the rest of the body."""
-        self._upstream, self.is_sent = None, False
+        self._upstream = None
+        self.is_sent = False
 
     # The spool
 
@@ -178,7 +183,8 @@ class BufferedRequest:
 
     def close(self) -> None:
         """Free the body."""
-        self._is_receiving, self._upstream = False, None
+        self._is_receiving = False
+        self._upstream = None
         self._spool.close()
 
 

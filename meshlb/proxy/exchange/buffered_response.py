@@ -52,7 +52,9 @@ class BufferedResponse:
         `is_flowing`: the connection takes more at once.
         """
         self.backend = upstream.backend
-        self._context, self._connection, self._state = context, connection, state
+        self._context = context
+        self._connection = connection
+        self._state = state
         self._upstream: Upstream | None = upstream
         self._spool: Spool | None = None
         self._is_client_full = not is_flowing
@@ -88,7 +90,8 @@ class BufferedResponse:
         """Take what else the backend has written, as far as there is room."""
         left_bytes = EXTRA_BYTES_MAX
         for _ in range(EXTRA_READS_MAX):
-            spool, upstream = self._spool, self._upstream
+            spool = self._spool
+            upstream = self._upstream
             if spool is None or upstream is None or not spool.has_room:
                 break
             read_bytes = upstream.read(max(READ_BYTES, min(spool.room_bytes, LARGE_READ_BYTES)))
@@ -99,7 +102,8 @@ class BufferedResponse:
 
     def end_with(self, on_end: Callable[[], None]) -> None:
         """Detach from the backend, and call `on_end` once all stored bytes have been sent."""
-        self._upstream, self._on_end = None, on_end
+        self._upstream = None
+        self._on_end = on_end
 
     def drained(self) -> None:
         """Send more, because the client has taken everything."""
@@ -154,6 +158,9 @@ class BufferedResponse:
 
     def close(self) -> None:
         """Free the stored bytes, and drop all callbacks."""
-        spool, self._spool, self._upstream, self._on_end = self._spool, None, None, None
+        spool = self._spool
+        self._spool = None
+        self._upstream = None
+        self._on_end = None
         if spool is not None:
             spool.close()

@@ -32,7 +32,10 @@ class AwaitedClaim:
         self, reactor: Reactor, fd: int, after: AfterClaim, result: Callable[[], ClaimResult]
     ) -> None:
         """Call `after` with the `result` for the client at `fd`, once the cluster has agreed."""
-        self._reactor, self._fd, self._after, self._result = reactor, fd, after, result
+        self._reactor = reactor
+        self._fd = fd
+        self._after = after
+        self._result = result
         self.began_at = reactor.now
         self.response: Callable[[], tuple[ResponseHead, bytes]] | None = None
         self.successor: Claimant | None = None

@@ -99,7 +99,9 @@ class ConnectionSearch:
     __slots__ = ("_context", "_exchange", "_state")
 
     def __init__(self, exchange: ConnectingExchange) -> None:
-        self._exchange, self._context, self._state = exchange, exchange.context, exchange.state
+        self._exchange = exchange
+        self._context = exchange.context
+        self._state = exchange.state
 
     def begin(self, decision: Decision[Backend], request: RequestHead) -> None:
         """Wait for room at the backend if necessary, and then find a connection."""
@@ -131,11 +133,9 @@ class ConnectionSearch:
             self._exchange.await_response(upstream, request)
             return
         assert queue_entry is not None
-        queue_entry.on_end, queue_entry.owner, self._state.queue_entry = (
-            self._after_queue,
-            self._exchange,
-            queue_entry,
-        )
+        queue_entry.on_end = self._after_queue
+        queue_entry.owner = self._exchange
+        self._state.queue_entry = queue_entry
         self._state.enter(AWAITING_CONNECTION)
         self._state.wait_for(Wait.QUEUE)
         if queue_entry.result is not None:
@@ -143,8 +143,10 @@ class ConnectionSearch:
 
     def _after_queue(self, queue_entry: QueuedRequest) -> None:
         """Continue with a request that has left the queue of its backend."""
-        state, self._state.queue_entry = self._state, None
-        decision, request = state.decision, state.request
+        state = self._state
+        self._state.queue_entry = None
+        decision = state.decision
+        request = state.request
         assert decision is not None
         assert request is not None
         if self._context.reactor.now >= self._state.timeout_at():
@@ -178,18 +180,18 @@ class ConnectionSearch:
 
         `queue_entry` is the request's entry in the backend's queue, if it has had to wait there.
         """
-        backend, upstream, needs_task = decision.backend, None, False
+        backend = decision.backend
+        upstream = None
+        needs_task = False
         if backend is not None and backend.endpoints:
             backend = self._endpoint(decision, backend)
         if self._state.connector.names_hosts and backend is not None:
             upstream = self._take_named(backend, request)
         elif backend is not None:  # Otherwise the cluster has yet to agree on one.
             if self._exchange.kept is not None:
-                kept, self._exchange.kept, now = (
-                    self._exchange.kept.upstream,
-                    None,
-                    self._context.reactor.now,
-                )
+                kept = self._exchange.kept.upstream
+                self._exchange.kept = None
+                now = self._context.reactor.now
                 upstream = take_kept(kept, backend, now, is_repeatable=request.is_repeatable)
                 needs_task = backend.is_full
             if upstream is None and not needs_task and request.upgrade:
@@ -205,8 +207,11 @@ class ConnectionSearch:
 
     def _take_named(self, backend: Backend, request: RequestHead) -> Upstream | None:
         """Return an open connection whose server name is the host of `request`, if there is one."""
-        name, now = self._state.backend_host(request), self._context.reactor.now
-        kept, self._exchange.kept, upstream = self._exchange.kept, None, None
+        name = self._state.backend_host(request)
+        now = self._context.reactor.now
+        kept = self._exchange.kept
+        self._exchange.kept = None
+        upstream = None
         if kept is not None and server_name_of(kept.upstream) == name:
             upstream = take_kept(kept.upstream, backend, now, is_repeatable=request.is_repeatable)
         elif kept is not None:
@@ -239,7 +244,8 @@ class ConnectionSearch:
             waited_s, queue_entry: see `Connector.obtain`.
             delay_s: wait this long first.
         """
-        state, ends_at = self._state, self._state.timeout_at()
+        state = self._state
+        ends_at = self._state.timeout_at()
         decision = state.decision = copy(state.decision)  # Known sessions may share it.
         if queue_entry is not None and queue_entry.result is ROOM:
             queue_entry.hold_place()
@@ -270,8 +276,10 @@ class ConnectionSearch:
     ) -> None:
         if not await self._exchange.may_connect():
             return
-        state, connection = self._state, self._exchange.connection
-        decision, request = state.decision, state.request
+        state = self._state
+        connection = self._exchange.connection
+        decision = state.decision
+        request = state.request
         if decision is None or request is None or self._exchange.closed:
             return  # The client has left, or `give_back` has taken the request away.
         dispatch = state.dispatch_for(decision)

@@ -25,7 +25,8 @@ def end_event_streams(
 
 
 def _end(exchange: Exchange, backend: Backend, is_leaving: IsLeaving) -> None:
-    upstream, decision = exchange.upstream, exchange.state.decision
+    upstream = exchange.upstream
+    decision = exchange.state.decision
     if upstream is None or exchange.method != b"GET":
         return
     own = upstream.backend.configured_backend

@@ -183,7 +183,8 @@ class Exchange(ResponseReceiver):
 
     def serve(self, request: RequestHead) -> None:
         """Handle a complete head: find its route, and begin the first phase that it needs."""
-        context, state = self.context, self.state
+        context = self.context
+        state = self.state
         state.reset(request, context.reactor.now)
         context.recorder.served += 1
         self.method = request.method
@@ -218,7 +219,8 @@ class Exchange(ResponseReceiver):
         Args:
             has_inquired: the cluster has already been asked for the pin of an unknown session id.
         """
-        context, state = self.context, self.state
+        context = self.context
+        state = self.state
         route = state.route
         if not route.pools:
             answer_by_route(context, self.connection, state, request)
@@ -230,7 +232,8 @@ class Exchange(ResponseReceiver):
             known.meter.known += 1
             if route.split is not None:
                 state.route = route.versions[known.connector]
-            state.connector, state.decision = known.connector, known.decision
+            state.connector = known.connector
+            state.decision = known.decision
             state.pinned_to = known.backend.configured_backend.name
             find_connection(self, known.decision, request)
         # A request that is not `IDLE` has waited, and a reload may have changed its route.
@@ -261,7 +264,8 @@ class Exchange(ResponseReceiver):
             return None
         if session := decisions.recall(key, self.context.reactor.now):
             return session
-        self.decision_cache, self._session_key = decisions, key
+        self.decision_cache = decisions
+        self._session_key = key
         return None
 
     # 6. Awaiting a connection
@@ -317,7 +321,8 @@ class Exchange(ResponseReceiver):
     def await_response(self, upstream: Upstream, request: RequestHead) -> None:
         """Send the head, and the body received so far, to a connected upstream."""
         self.unreleased = upstream
-        context, state = self.context, self.state
+        context = self.context
+        state = self.state
         state.enter(AWAITING_RESPONSE)
         self.upstream = upstream
         # A reload may have moved a repeated request to a route that edits it.
@@ -404,7 +409,8 @@ class Exchange(ResponseReceiver):
 
     def on_request_body(self, chunk: bytes) -> bool:
         """Forward a piece of the request's body. Return False to pause the client."""
-        upstream, state = self.upstream, self.state
+        upstream = self.upstream
+        state = self.state
         state.received_bytes += len(chunk)
         state.received_at = self.context.reactor.now
         if state.buffered is not None:
@@ -484,7 +490,8 @@ class Exchange(ResponseReceiver):
 
     def _keys_in_location(self, response: ResponseHead, upstream: Upstream) -> Mapping[str, bytes]:
         """Return what `response` may have created, by the `Location` that the client is to get."""
-        state, request = self.state, self.state.request
+        state = self.state
+        request = self.state.request
         if request is None or response.status == 200 or state.route.pool is None:
             return NO_IDS
         if (prefix := state.route.filters.find(Prefix)) is not None:
@@ -563,7 +570,8 @@ class Exchange(ResponseReceiver):
             response: None if the fast path has begun it, which knows that it is not a stream.
             is_flowing: the client takes more at once.
         """
-        state, upstream = self.state, self.upstream
+        state = self.state
+        upstream = self.upstream
         if upstream is None or state.request is None:
             return is_flowing
         for each in state.route.filters.reads_ahead:
@@ -593,12 +601,14 @@ class Exchange(ResponseReceiver):
     def on_response_end(self, upstream: Upstream, *, reusable: bool) -> None:
         """Finish the response; continue with the next request if both connections allow it."""
         if self.changed_body is not None:
-            changed, self.changed_body = self.changed_body, None
+            changed = self.changed_body
+            self.changed_body = None
             if not self.closed and (rest := changed.rest(upstream.trailers)):
                 self.on_response_body(rest)
         if self.closed:  # The last write closed it, which released the upstream.
             return
-        connection, buffered = self.connection, self.state.buffered
+        connection = self.connection
+        buffered = self.state.buffered
         if connection.uploading or (buffered is not None and not buffered.is_sent):
             # The response has ended before the request. Finish the upload only to save a login.
             if reusable and upstream.logs_in and (buffered is None or buffered.is_sending):
@@ -796,7 +806,8 @@ class Exchange(ResponseReceiver):
 
     def _drop_download(self) -> None:
         """Free the buffered response, and finish the request if it has waited only for that."""
-        download, self.download = self.download, None
+        download = self.download
+        self.download = None
         if download is not None:
             download.close()
             if self.state.phase is AWAITING_DOWNLOAD:

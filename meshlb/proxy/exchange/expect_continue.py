@@ -28,8 +28,11 @@ class ExpectContinue:
     def __init__(
         self, exchange: ExpectingExchange, request: RequestHead, upstream: Upstream
     ) -> None:
-        self._exchange, self._state, self._upstream = exchange, exchange.state, upstream
-        self._length, self._is_met = request.body.length, False
+        self._exchange = exchange
+        self._state = exchange.state
+        self._upstream = upstream
+        self._length = request.body.length
+        self._is_met = False
         self._unasked: UnaskedBody | None = None
         if not upstream.is_full_duplex:
             resend = self._resend_without_expect if request.method in REPEATABLE_METHODS else None

@@ -26,7 +26,8 @@ def answer(
     Args:
         failed: the backend in whose place this node responds.
     """
-    status, added_fields = own.status, state.known_variables.lines_for(own.status)
+    status = own.status
+    added_fields = state.known_variables.lines_for(own.status)
     render = state.route.render(own, state.request, state.variables, added_fields)
     rendered = render(close=False) if context.recorder.measures_answers else b""
     reporting.finish_at_once(state, status, failed=failed, rendered=rendered)

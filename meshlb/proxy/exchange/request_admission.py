@@ -49,7 +49,9 @@ class RequestAdmission:
 
     def __init__(self, exchange: AdmittingExchange, *, receiver: ResponseReceiver) -> None:
         """`receiver` takes a response that a filter fetches for the client."""
-        self._exchange, self._context, self._state = exchange, exchange.context, exchange.state
+        self._exchange = exchange
+        self._context = exchange.context
+        self._state = exchange.state
         self._receiver = receiver
 
     # 2. Awaiting the filters
@@ -90,11 +92,9 @@ class RequestAdmission:
         self.admit(iter(route.filters.admit), request, earlier)
 
     async def _await_filter(self, decide: Deferred, go_on: Callable[[], None]) -> None:
-        reactor, fd, address_pair = (
-            self._context.reactor,
-            self._exchange.connection.fd,
-            self._exchange.connection.address_pair,
-        )
+        reactor = self._context.reactor
+        fd = self._exchange.connection.fd
+        address_pair = self._exchange.connection.address_pair
         decided = await decide(
             WaitingClient(reactor, fd, address_pair, self._receiver, self._exchange.adopt_upstream)
         )
@@ -133,7 +133,8 @@ class RequestAdmission:
 
     def _await_body(self, request: RequestHead) -> None:
         """Take the whole body from the client first, if a filter asks for that."""
-        state, context = self._state, self._context
+        state = self._state
+        context = self._context
         if request.body.kind is not NONE and state.buffered is None:
             for each in state.route.filters.collect_body:
                 if (bytes_max := each.collect_body(state, request)) is not None:

@@ -296,7 +296,8 @@ class RequestState:
 
     def free_body(self) -> None:
         """Free the buffered body of the request, if there is one."""
-        buffered, self.buffered = self.buffered, None
+        buffered = self.buffered
+        self.buffered = None
         if buffered is not None:
             buffered.close()
 

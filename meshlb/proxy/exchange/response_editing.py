@@ -34,7 +34,8 @@ def head_for_client(
         edited = FilteredResponse(response, body, sender.backend.address)
         for each in editing:
             each.edit_response(state, state.request, edited)
-        response, added = edited.head, edited.added
+        response = edited.head
+        added = edited.added
     if decision is not None:
         if response.may_begin_login:
             chooser = state.find_pool().chooser

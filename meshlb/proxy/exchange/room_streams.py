@@ -70,10 +70,14 @@ def join_earlier_streams(client: Abortable) -> None:
 
 
 def _join(exchange: RoomExchange) -> None:
-    upstream, request, decision = exchange.upstream, exchange.state.request, exchange.state.decision
+    upstream = exchange.upstream
+    request = exchange.state.request
+    decision = exchange.state.decision
     if upstream is None or request is None or decision is None or request.upgrade:
         return
-    rooms, key, rule = exchange.context.clients.tunnels.rooms, decision.key, decision.rule
+    rooms = exchange.context.clients.tunnels.rooms
+    key = decision.key
+    rule = decision.rule
     pool = upstream.backend.configured_backend.pool
     if not (key and rule and (rule.is_shared or rooms.is_shared(pool, rule.label))):
         return
@@ -108,7 +112,8 @@ def leave_room(exchange: RoomExchange) -> None:
 
 def end_stream(exchange: RoomExchange) -> None:
     """End a request of a room that has moved, if its time is up. The order is repeated."""
-    upstream, request = exchange.upstream, exchange.state.request
+    upstream = exchange.upstream
+    request = exchange.state.request
     if upstream is None or request is None or not exchange.is_in_room:
         return
     if is_conversation(request):
@@ -133,7 +138,8 @@ def _may_start_over(exchange: RoomExchange, upstream: Upstream, request: Request
 
 
 def _end_unanswered(exchange: RoomExchange, upstream: Upstream, request: RequestHead) -> None:
-    context, state = exchange.context, exchange.state
+    context = exchange.context
+    state = exchange.state
     if exchange in context.clients.tunnels.rooms.writes:
         _end_write_if_late(exchange, upstream)
     elif context.reactor.now < state.forwarded_at + POLL_S_MIN:
@@ -147,7 +153,8 @@ def _end_unanswered(exchange: RoomExchange, upstream: Upstream, request: Request
 
 
 def _end_write_if_late(exchange: RoomExchange, upstream: Upstream) -> None:
-    state, now = exchange.state, exchange.context.reactor.now
+    state = exchange.state
+    now = exchange.context.reactor.now
     writes = exchange.context.clients.tunnels.rooms.writes
     writes[exchange] = min(writes[exchange], now + state.find_pool().finish_time_s)
     if now >= writes[exchange]:
@@ -169,13 +176,15 @@ async def _follow_with_old_settings(exchange: RoomExchange, forwarded_at: float)
     An earlier process or a removed listener gets no new settings. If it chose a backend with its
     old ones, it could move the room back.
     """
-    context, state = exchange.context, exchange.state
+    context = exchange.context
+    state = exchange.state
     rooms = context.clients.tunnels.rooms
     if (room_backend := rooms.backend_of.get(exchange)) is None:
         return
     pin = await context.table.decide(partial(context.table.look_up, room_backend.key))
     context.reactor.update_time()
-    upstream, request = exchange.upstream, state.request
+    upstream = exchange.upstream
+    request = state.request
     if upstream is None or request is None or upstream.answering:
         return
     if state.forwarded_at != forwarded_at:  # This is another attempt, or the next request.
@@ -189,7 +198,9 @@ async def _follow_with_old_settings(exchange: RoomExchange, forwarded_at: float)
 
 
 def _end_call(exchange: RoomExchange, upstream: Upstream, request: RequestHead) -> None:
-    state, connection, is_answering = exchange.state, exchange.connection, upstream.answering
+    state = exchange.state
+    connection = exchange.connection
+    is_answering = upstream.answering
     since = state.answered_at if is_answering else state.forwarded_at
     size_bytes = state.sent_bytes if is_answering else state.received_bytes
     unary_s = min(UNARY_S_MAX, UNARY_S_MIN + size_bytes / SLOW_BYTES_PER_S)

@@ -49,7 +49,9 @@ class TimedExchange(RunningExchange, Protocol):
 
 def due_at(exchange: TimedExchange) -> float:
     """Return when the exchange will have made no progress for too long."""
-    upstream, connection, request = exchange.upstream, exchange.connection, exchange.state.request
+    upstream = exchange.upstream
+    connection = exchange.connection
+    request = exchange.state.request
     if upstream is None or request is None:
         if exchange.state.phase not in (AWAITING_BODY, AWAITING_DOWNLOAD):
             return math.inf
@@ -67,7 +69,8 @@ def due_at(exchange: TimedExchange) -> float:
 
 def _limit_at(exchange: TimedExchange) -> float:
     """Return when the route's `timeout` or `try_timeout` ends a request that is at a backend."""
-    state, limit = exchange.state, exchange.state.route.time_limit
+    state = exchange.state
+    limit = exchange.state.route.time_limit
     if limit is None or exchange.upstream is None:
         return math.inf
     return min(state.timeout_at(), state.forwarded_at + limit.try_s)
@@ -92,7 +95,8 @@ def _end_at_limit(exchange: TimedExchange, upstream: Upstream) -> None:
 
 def _longest_pause_s(exchange: TimedExchange, upstream: Upstream) -> float:
     """Return how long a body may make no progress; only a backend gets `stream_timeout`."""
-    idle_s, state = exchange.context.settings.timeouts.idle_s, exchange.state
+    idle_s = exchange.context.settings.timeouts.idle_s
+    state = exchange.state
     if exchange.connection.backlog or state.phase is AWAITING_UPLOAD:
         return idle_s
     stream_s = _stream_timeout_s(exchange) or idle_s
@@ -108,7 +112,8 @@ def _stream_timeout_s(exchange: TimedExchange) -> float | None:
 
 def time_out(exchange: TimedExchange) -> None:
     """End an exchange that makes no progress; see `TimeoutSettings` for the time-outs."""
-    upstream, connection = exchange.upstream, exchange.connection
+    upstream = exchange.upstream
+    connection = exchange.connection
     if exchange.state.phase is AWAITING_BODY:
         exchange.reject(DownstreamError(408, "the request body made no progress"))
     elif exchange.state.phase is AWAITING_DOWNLOAD:
@@ -159,7 +164,8 @@ def renew_in_flight(
     context: ListenerContext, route: Route, session: KnownSession, now: float
 ) -> float:
     """Renew the session of an exchange in the C code, and return by when to do that again."""
-    pool, decision = route.pools[0], session.decision
+    pool = route.pools[0]
+    decision = session.decision
     pool.chooser.pins.renew(decision, now + context.table_ahead_s)
     if decision.minted and decision.pin is None:
         return now  # A new cookie gets its pin from one of the next calls.
@@ -187,7 +193,8 @@ def plan_check(exchange: TimedExchange, now: float) -> None:
 def client_left(exchange: TimedExchange) -> None:
     """Record that the client has left, or can never complete its request."""
     exchange.state.note_end(Cause.CLIENT_CLOSED)
-    upstream, phase = exchange.upstream, exchange.state.phase
+    upstream = exchange.upstream
+    phase = exchange.state.phase
     waited_s = _kept_waiting_s(exchange, exchange.context.reactor.now)
     is_waiting = phase in DECIDING or phase is AWAITING_BODY
     if is_waiting or (upstream is not None and not upstream.answering):
@@ -201,7 +208,9 @@ def client_left(exchange: TimedExchange) -> None:
 
 def _kept_waiting_s(exchange: TimedExchange, now: float) -> float:
     """Return how long the client has got nothing; 0 if it is itself slow, or expects pauses."""
-    state, upstream, connection = exchange.state, exchange.upstream, exchange.connection
+    state = exchange.state
+    upstream = exchange.upstream
+    connection = exchange.connection
     if upstream is None or state.request is None:
         if state.phase is AWAITING_PIN and any(pool.has_rooms for pool in state.route.pools):
             return 0.0  # The wait after a move is intended.

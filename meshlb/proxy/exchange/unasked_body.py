@@ -39,10 +39,13 @@ class UnaskedBody:
         `resend` is called with the held part, if the request has to begin again without Expect.
         It is None if the request must not be sent twice.
         """
-        self._reactor, self._upstream, self._resend = reactor, upstream, resend
+        self._reactor = reactor
+        self._upstream = upstream
+        self._resend = resend
         # A server that authenticates the connection (NTLM) answers early, but still reads the body.
         self._due_at = reactor.now + (0 if upstream.logs_in else SILENCE_S)
-        self._is_holding, self._is_whole = True, False
+        self._is_holding = True
+        self._is_whole = False
         self.held = bytearray()
 
     def send(self, chunk: bytes, *, is_last: bool) -> bool:
@@ -65,7 +68,9 @@ class UnaskedBody:
             self._upstream.on_drained()
 
     def _send_held(self) -> bool:
-        held, self.held, self._is_holding = bytes(self.held), bytearray(), False
+        held = bytes(self.held)
+        self.held = bytearray()
+        self._is_holding = False
         return self._upstream.send(held)
 
     def check_deadline(self, now: float) -> None:

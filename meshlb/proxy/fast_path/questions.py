@@ -72,7 +72,8 @@ class AskedRequest:
 
     def repeated(self, answer: OwnAnswer, location: Template = ()) -> Decided:
         """Return a `RepeatedAnswer`, valid until its Date changes; None: Python answers."""
-        context, until = self.context, self.now + 1 - time.time() % 1
+        context = self.context
+        until = self.now + 1 - time.time() % 1
         text, body = render(self.route, self.request, answer, location)
         if context.cache.decisions.has_proxies and shows_request_id(body):
             return until, None  # A trusted proxy's id may have another length, or need escapes.
@@ -132,7 +133,8 @@ WHO_ASKS: Final = Question(
 
 def which_route(asked: AskedRequest) -> Decided:
     """Choose the route of a request whose host is not cached, or whose path is ambiguous."""
-    routes, client = asked.context.routes, asked.client
+    routes = asked.context.routes
+    client = asked.client
     return ONCE, routes.answering(asked.request, client=client.address, secure=client.secure)
 
 
@@ -141,7 +143,10 @@ WHICH_ROUTE: Final = Question(None, which_route)
 
 def log_upgrade(asked: AskedRequest) -> Decided:
     """Log that an upgrade is not passed on. Java's client asks for one with each request."""
-    context, request, client, now = asked.context, asked.request, asked.client, asked.now
+    context = asked.context
+    request = asked.request
+    client = asked.client
+    now = asked.now
     if request.upgrade_fault:
         context.failure_log.about_upgrade(client.address.decode(), request.upgrade_fault, now=now)
     return now + UPGRADE_LOGGED_S, None
@@ -152,7 +157,9 @@ LOG_UPGRADE: Final = Question(key_template(b"@upgrade", []), log_upgrade)
 
 def takes(asked: AskedRequest) -> Decided:
     """Decide whether a route whose host and path match also accepts the request otherwise."""
-    route, request, client = asked.route, asked.request, asked.client
+    route = asked.route
+    request = asked.request
+    client = asked.client
     path = compared_path(request.target.partition(b"?")[0])
     return ALWAYS, not skip_reason(route, request, path, client.address, secure=client.secure)
 
@@ -177,7 +184,8 @@ def request_head(
     user: bytes,
 ) -> bytes:
     """Return the head for the backend, without the final empty line."""
-    state, request = RequestState(context, peer, secure=secure), context.heads.parser.parse(head)
+    state = RequestState(context, peer, secure=secure)
+    request = context.heads.parser.parse(head)
     state.take_over(request, route, request_id=request_id, user=user)
     return route.filters.backend_head(state, request)[:-2]
 
@@ -201,9 +209,11 @@ def response_head(
         received_head, body: the head of the response, and as much of its body as has arrived.
         is_whole: that is all of a body with a stated length, so it may be changed.
     """
-    state, request = RequestState(context, peer, secure=secure), context.heads.parser.parse(head)
+    state = RequestState(context, peer, secure=secure)
+    request = context.heads.parser.parse(head)
     state.take_over(request, route, request_id=request_id, user=user)
-    state.decision, backend = session.decision, session.backend
+    state.decision = session.decision
+    backend = session.backend
     response = context.heads.response_parser.parse(received_head, method=request.method)
     if response.body.kind is CLOSE:
         response = response.in_chunks
@@ -224,7 +234,8 @@ def take_sample(
     lines: bytes,
 ) -> None:
     """Sample an exchange whose response the C code forwards with these field `lines`."""
-    samples, at = session.connector.samples, time.monotonic()
+    samples = session.connector.samples
+    at = time.monotonic()
     samples.charge(session.meter, context.reactor.now)
 
     def add() -> None:
@@ -272,5 +283,6 @@ def end_sampled(
     state.take_over_record(session, traceparent, waits)
     state.asked_at = context.reactor.now - total_s
     state.answered_at = state.asked_at + first_byte_s
-    state.status, state.sent_bytes = status, sent_bytes
+    state.status = status
+    state.sent_bytes = sent_bytes
     reporting.record(state, None if session is None else session.backend)

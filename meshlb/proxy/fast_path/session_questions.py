@@ -36,7 +36,8 @@ class UnparsedHead(RequestHead):
 
     def __init__(self, parser: RequestParser, head: bytes, lb_cookies: bytes) -> None:
         """Describe `head`; `lb_cookies` is its `Fact.LB_COOKIES`."""
-        self._parser, self._head = parser, head
+        self._parser = parser
+        self._head = head
         self.method, self.target, _ = head.split(b" ", 2)
         self.lb_cookies = lb_cookies.split(b";") if lb_cookies else []
         self.soap_elements = NO_IDS
@@ -103,7 +104,9 @@ def which_session(
         has_id: the request may have a session id that a backend has issued, which is part of `key`.
         is_last: the session is unlikely to send more requests, so nothing is remembered.
     """
-    pool, split, now = route.pool, route.split, context.table_now
+    pool = route.pool
+    split = route.split
+    now = context.table_now
     request = UnparsedHead(context.heads.parser, head, lb_cookies)
     if context.table.is_paused:
         return None
@@ -213,8 +216,10 @@ def claim_for_response(
         received: the response's head of `head_bytes`, and as much of its body as has arrived.
         is_over: that is all of the body.
     """
-    chooser, body = route.pools[0].chooser, received[head_bytes:]
-    keys, learner = chooser.issued_keys, session.connector.learner
+    chooser = route.pools[0].chooser
+    body = received[head_bytes:]
+    keys = chooser.issued_keys
+    learner = session.connector.learner
     request = UnparsedHead(context.heads.parser, head, b"")
     # A head with a new id is in no cache, and most ids are found without the parser.
     parse = partial(

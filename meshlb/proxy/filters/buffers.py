@@ -42,7 +42,8 @@ class Buffers(Filter):
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         pools = {name: source.pools[name].settings for name in settings.pools}
-        requests, responses = settings.buffer_requests, settings.buffer_responses
+        requests = settings.buffer_requests
+        responses = settings.buffer_responses
         if requests is None:
             requests = any(pool.buffer_requests for pool in pools.values())
         names = [

@@ -85,7 +85,9 @@ class FilterChain:
 
     def backend_head(self, state: FilteredRequest, request: RequestHead) -> bytes:
         """Return the head for the backend."""
-        line, lines, of_client = request.line, request.forward, state.client_of(request).lines
+        line = request.line
+        lines = request.forward
+        of_client = state.client_of(request).lines
         if not self.edits_requests:
             return b"%b%b%b%b\r\n" % (line, lines, of_client, request.upgrade_forward)
         if (target := self.backend_target(request.target)) is not request.target:

@@ -167,7 +167,8 @@ class CompressedResponse(ChangedBody):
     def behind_head(cls, coding: bytes, has_length: bool, accepts_chunked: bool) -> Self:
         """Return the compressor for a response whose head the C code has written."""
         made = cls(coding, accepts_chunked=accepts_chunked)
-        made._change, made._is_framed = CODINGS[coding](is_held=has_length), accepts_chunked
+        made._change = CODINGS[coding](is_held=has_length)
+        made._is_framed = accepts_chunked
         return made
 
     def pass_on(self, piece: bytes, is_last: bool) -> bytes:
@@ -209,7 +210,8 @@ class ResponseCodings(Memo[ResponseCoding | None]):
         for line in lines:
             name, _, value = line.partition(b":")
             found.setdefault(name.lower(), []).append(value.strip(b" "))
-        coding, decided = chosen(accepted), None
+        coding = chosen(accepted)
+        decided = None
         if added := _added_lines(int(key[:3]), found, coding):
             pack = partial(_pack, coding) if coding else None
             decided = ResponseCoding(added, pack, partial(CompressedResponse.behind_head, coding))

@@ -143,7 +143,8 @@ class Cors(Filter):
     def _allows(self, origin: bytes) -> bool:
         if self.allows_all:
             return True
-        origin, known = origin.lower(), self._origins
+        origin = origin.lower()
+        known = self._origins
         return b"*" not in origin and (
             origin in known
             or _first_label.sub(b"*", origin, count=1) in known

@@ -162,7 +162,8 @@ class Prefix(Filter):
         """
         if not (self.maps_locations or self.maps_cookies):
             return response
-        lines, prefix = response.forward, self.strip
+        lines = response.forward
+        prefix = self.strip
         outer = stated_prefix(dict(request.forwarded).get(b"x-forwarded-prefix", b""))
         if self.maps_locations:
             there = prefix + b"/", outer + prefix + b"/"

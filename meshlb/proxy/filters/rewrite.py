@@ -27,7 +27,8 @@ class Rewrite(Filter):
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if not settings.rewrite:
             return None
-        rewrite, paths = settings.rewrite.encode(), (settings.path, settings.path_regex)
+        rewrite = settings.rewrite.encode()
+        paths = (settings.path, settings.path_regex)
         return source.shared((cls, rewrite, paths), lambda: cls(rewrite, place_in(settings)))
 
     def edit_target(self, target: bytes) -> bytes | None:

@@ -535,7 +535,8 @@ class Http1Connection(ReactorStream, ClientConnection):
         """Pass the body on as it arrives, because a backend has the head."""
         self._discard_limits = None
         if self.uploading and self._buffer:
-            chunk, self._buffer = self._buffer, b""
+            chunk = self._buffer
+            self._buffer = b""
             self._pass_body(chunk)
         elif not self._ended and (self._buffer or not self._interest & READ):
             self.watch_reading(not self._buffer)
@@ -715,7 +716,8 @@ class Http1Connection(ReactorStream, ClientConnection):
             self.park()
             return
         if self._buffer:
-            chunk, self._buffer = self._buffer, b""
+            chunk = self._buffer
+            self._buffer = b""
             self._held_soap = None  # It is read again, from its first byte.
             self._collect_head(chunk)
         if self.phase is HEAD and not self.closed:
@@ -738,7 +740,8 @@ class Http1Connection(ReactorStream, ClientConnection):
         Returns:
             The bytes that the client has already sent in the new protocol.
         """
-        from_client, self._buffer = self._buffer, b""
+        from_client = self._buffer
+        self._buffer = b""
         self.send(
             b"%b%b%bConnection: Upgrade\r\nUpgrade: %b\r\n\r\n%b"
             % (response.line, response.forward, added, protocol, early)

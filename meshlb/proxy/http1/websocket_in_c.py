@@ -56,7 +56,8 @@ class OpenedWebSocket(NamedTuple):
         state = RequestState(context, client, secure=secure)
         request = context.heads.parser.parse(self.head)
         state.take_over(request, route, request_id=self.request_id, user=self.user)
-        state.decision, state.asked_at = self.decision, self.asked_at
+        state.decision = self.decision
+        state.asked_at = self.asked_at
         state.sent_bytes = self.early_bytes
         return credentials, reporting.tunnel_line(state, self.backend, is_websocket=True)
 
@@ -78,14 +79,17 @@ class WebSocketPlan(TunnelPlan):
         ttl_s: float | None,
         rule: str,
     ) -> None:
-        pool, tunnels = route.pool, context.clients.tunnels
+        pool = route.pool
+        tunnels = context.clients.tunnels
         assert pool is not None
-        idle_s, labels = context.tunnel_idle_s(pool), labels_of(pool, backend, route.name)
+        idle_s = context.tunnel_idle_s(pool)
+        labels = labels_of(pool, backend, route.name)
         params = tunnels.params_of(
             backend.configured_backend, ttl_s, idle_s, True, context.clients, labels, rule
         )
         super().__init__(tunnels.owned, params, backend, context.recorder.access_log is not None)
-        self._context, self._pool_name = context, pool.name
+        self._context = context
+        self._pool_name = pool.name
         self.shared = tunnels.shared
         self._expects_proxy_header = context.settings.proxy_protocol
         if (

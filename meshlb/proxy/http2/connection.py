@@ -271,10 +271,13 @@ class Http2Connection(ReactorStream):
         """Take over a request from the fast path, with the attributes of its `StreamState`."""
         stream = self._new_stream()
         stream.progress_at = progress_at
-        stream.stream_id, stream.has_received_end = stream_id, not handoff.is_uploading
+        stream.stream_id = stream_id
+        stream.has_received_end = not handoff.is_uploading
         self.session.take_back(stream)
-        stream.send_window, stream.receive_window = send_window, receive_window
-        stream.window_bytes, stream.unacknowledged_bytes = window_bytes, unacknowledged_bytes
+        stream.send_window = send_window
+        stream.receive_window = receive_window
+        stream.window_bytes = window_bytes
+        stream.unacknowledged_bytes = unacknowledged_bytes
         stream.resume(handoff)
 
     def _leave_fast_path(self) -> None:
@@ -343,7 +346,8 @@ class Http2Connection(ReactorStream):
 
     def _begin_exchanges(self) -> None:
         """Begin the requests that were not cancelled; parts of their bodies may already be here."""
-        asking, self.asking = self.asking, []
+        asking = self.asking
+        self.asking = []
         until = monotonic() + TURN_S_MAX
         for stream, request in asking:
             if stream.closed:
@@ -376,7 +380,8 @@ class Http2Connection(ReactorStream):
         self._spare.append(stream)
 
     def _drop_spare(self) -> None:
-        spare, self._spare = self._spare, []
+        spare = self._spare
+        self._spare = []
         for stream in spare:
             stream.close()
         close_proxy_header_upstreams(self.proxy_header_upstreams)
@@ -410,7 +415,8 @@ class Http2Connection(ReactorStream):
             return
         if self._writers and not self.backlog:
             left_bytes = TURN_BYTES_MAX
-            talking, self._writers = self._writers, []
+            talking = self._writers
+            self._writers = []
             for index, stream in enumerate(talking):
                 if left_bytes <= 0:  # The others are first in the next turn.
                     self._writers = talking[index:] + self._writers
@@ -449,7 +455,8 @@ class Http2Connection(ReactorStream):
         Raises:
             MalformedMessageError, DownstreamError: see `request_head` and `RequestParser.parse`.
         """
-        parser, known = self.context.heads.http2_parser, self._heads.get(id(fields))
+        parser = self.context.heads.http2_parser
+        known = self._heads.get(id(fields))
         if known is not None and known[1] is has_body and known[2] is parser:
             return known[3]
         key = b64encode(os.urandom(16)) if OPENS_WEBSOCKET in fields else b""

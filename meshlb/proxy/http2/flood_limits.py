@@ -48,7 +48,8 @@ class Allowance:
         """Return what the client has sent too much of; empty if it is within its limits."""
         if session.useless_frames <= USELESS_FRAMES_MAX and session.resets <= GIVEN_UP_MAX:
             return ""
-        passed_s, self._forgiven_at = now - self._forgiven_at, now
+        passed_s = now - self._forgiven_at
+        self._forgiven_at = now
         session.useless_frames = max(0, session.useless_frames - int(passed_s * USELESS_FRAMES_MAX))
         session.resets = max(0, session.resets - int(passed_s * GIVEN_UP_PER_S))
         if session.useless_frames > USELESS_FRAMES_MAX:

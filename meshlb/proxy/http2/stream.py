@@ -176,7 +176,8 @@ class Http2Stream(RequestStream, ClientConnection):
         context = connection.context
         self.progress_at = connection.progress_at
         self._is_answered = self._is_complete = False
-        self.uploading, self._trailers = not ended, b""
+        self.uploading = not ended
+        self._trailers = b""
         if not ended:
             self._expect_body()
         is_late = context.clients.draining or context.clients.parking
@@ -233,7 +234,8 @@ class Http2Stream(RequestStream, ClientConnection):
             self._held_soap = None
             self._connection.asking.append((self, with_soap_header(request, scanner.found)))
         else:  # The rest of the Header may not fit into the window.
-            size_bytes, self._held_bytes = self._held_bytes, 0
+            size_bytes = self._held_bytes
+            self._held_bytes = 0
             self.acknowledge(size_bytes)
 
     def resume(self, handoff: FastPathExchange) -> None:
@@ -309,7 +311,8 @@ class Http2Stream(RequestStream, ClientConnection):
         self._flowing = True
         if not self.uploading:
             return
-        content, size_bytes = b"".join(self._held), self._held_bytes
+        content = b"".join(self._held)
+        size_bytes = self._held_bytes
         self._held.clear()
         self._held_bytes = 0
         self.uploading = not self.has_received_end
@@ -351,7 +354,8 @@ class Http2Stream(RequestStream, ClientConnection):
         self._leftover = UnreadBodyLimits(self._connection.context.reactor.now, is_missing=True)
         self._held_soap = None
         self._held.clear()
-        size_bytes, self._held_bytes = self._held_bytes, 0
+        size_bytes = self._held_bytes
+        self._held_bytes = 0
         self.acknowledge(size_bytes)
 
     # The response
@@ -421,7 +425,8 @@ class Http2Stream(RequestStream, ClientConnection):
         """
         if self._is_answered or self.closed:
             return 0
-        session, backlog = self._connection.session, self.backlog or bytearray()
+        session = self._connection.session
+        backlog = self.backlog or bytearray()
         size = min(len(backlog), size_bytes, session.room(self)) if backlog else 0
         written = size + len(self._block)
         # Without trailers, the last frame of the body or head ends the stream.
@@ -429,7 +434,8 @@ class Http2Stream(RequestStream, ClientConnection):
         if size:
             self.progress_at = self._connection.context.reactor.now
         if self._block:
-            block, self._block = self._block, b""
+            block = self._block
+            self._block = b""
             if has_last and size == len(backlog):
                 session.send_message(self, block, backlog)
                 self.backlog = None
@@ -515,7 +521,8 @@ class Http2Stream(RequestStream, ClientConnection):
         self, upstream: Upstream, decision: Decision[Backend], *, is_websocket: bool
     ) -> None:
         """Let a tunnel carry the bytes, and connect this stream to it by a pipe."""
-        context, state = self._connection.context, self.exchange.state
+        context = self._connection.context
+        state = self.exchange.state
         self._pipe, end = pipe_to_tunnel(context.reactor, self)
         context.tunnel(
             end,

@@ -96,7 +96,8 @@ class StreamPipe(ReactorStream):
             self._end_input()
 
     def _give_back(self) -> None:
-        size_bytes, self._unacknowledged_bytes = self._unacknowledged_bytes, 0
+        size_bytes = self._unacknowledged_bytes
+        self._unacknowledged_bytes = 0
         self._stream.acknowledge(size_bytes)
 
     def close(self) -> None:

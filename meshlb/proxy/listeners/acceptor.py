@@ -143,7 +143,8 @@ class Acceptor:
         self._gate = context.gate
         self._on_accepted = on_accepted
         self._on_declined = on_declined
-        self._clients, self._ready_in_batch = context.clients, 0
+        self._clients = context.clients
+        self._ready_in_batch = 0
         self._on_crowded = on_crowded
         self._accepts_max = accepts_max
         self._turn = turn
@@ -221,7 +222,8 @@ class Acceptor:
             end_failed(self)
 
     def _on_new_clients(self, event: int) -> None:
-        turn, sock = self._turn, self.sock
+        turn = self._turn
+        sock = self.sock
         if turn is not None and sock is not None and turn.yields():
             self._reactor.watch(sock.fileno(), 0)
             turn.later(partial(self._resume, sock))
@@ -253,7 +255,8 @@ class Acceptor:
         # Descriptors from `last_fd` on are reserved for uses other than new clients.
         last_fd = left_to_clients()
         context = self._context
-        self._clients.accept_credit, self._clients.last_fd = 0, last_fd
+        self._clients.accept_credit = 0
+        self._clients.last_fd = last_fd
         free_slots = self._gate.room  # How many more clients the connection limit allows.
         while count > 0:
             if self.sock is None:
@@ -308,7 +311,8 @@ class Acceptor:
 
     def _accept_in_c(self, sock: socket.socket, count: int) -> int | None:
         """Let the C code accept up to `count` clients. Return how many; None: accept no more."""
-        clients, fast_path = self._clients, self._reactor.fast_path
+        clients = self._clients
+        fast_path = self._reactor.fast_path
         needs_check = self._paused or self._reactor.now >= self._sample_at
         if needs_check or fast_path is None or clients.opening_plan is None:
             return 0
@@ -353,7 +357,8 @@ class Acceptor:
                     self._count_kept_out(self.sock, by_limit=is_full)
                 return now + ACCEPT_PAUSE_S
             self._watch(READ)
-        self._paused, self._kept_out = False, 0
+        self._paused = False
+        self._kept_out = 0
         self._report_full(by_limit=False, by_descriptors=False)
         return None
 
@@ -379,7 +384,8 @@ class Acceptor:
             self._context.failure_log.about_pause(reason, now=self._reactor.now)
 
     def _listen_again(self) -> None:
-        self._paused, self._clients.accept_credit = False, 0
+        self._paused = False
+        self._clients.accept_credit = 0
         if self.sock is not None and self._accepting:
             self.sock.listen(BACKLOG_CONNECTIONS)  # `ss --kill`, for one, ends the listening.
             self._reactor.register(self.sock.fileno(), self._on_new_clients)

@@ -248,10 +248,12 @@ class ForwardExchange(Exchange):
 
     def _is_within_limit(self, by: str) -> bool:
         """Apply `request_limit` if it counts by `by` ("client" or "user"); False: refused."""
-        params, limit = self.context.settings.request_limit, self._routes.request_limit
+        params = self.context.settings.request_limit
+        limit = self._routes.request_limit
         if params is None or limit is None or params.by != by:
             return True
-        user, now = self.state.user, self.context.reactor.now
+        user = self.state.user
+        now = self.context.reactor.now
         key = limit_id_of(user) if user else key_of_address(self.connection.client)
         if limit.admit(key, now):
             return True
@@ -315,7 +317,8 @@ class ForwardExchange(Exchange):
                 DownstreamError(508, "proxy loop: the request has come back to this forward proxy")
             )
             return
-        routes, client = self._routes, self.connection.client
+        routes = self._routes
+        client = self.connection.client
         try:
             allowed = routes.rights.clear(request, destination, client, self.state.user)
         except DownstreamError as error:
@@ -355,7 +358,9 @@ class ForwardExchange(Exchange):
         """Find a connection for a request that is allowed."""
         if self.state.allowed_addresses is None and not self._is_within_limit("user"):
             return
-        self.state.allowed_addresses, self._routed_by, self._silent = allowed, self._routes, ()
+        self.state.allowed_addresses = allowed
+        self._routed_by = self._routes
+        self._silent = ()
         is_tunnel = request.method == CONNECT
         self._hops = self._routes.hops.find(destination, allowed, is_tunnel=is_tunnel)
         for hop in self._hops[1:]:
@@ -369,7 +374,9 @@ class ForwardExchange(Exchange):
 
     def _connect_for_tunnel(self, decision: Decision[Backend]) -> None:
         """Open a connection; a host name, a parent or a second attempt takes a task."""
-        state, backend, upstream = self.state, decision.backend, None
+        state = self.state
+        backend = decision.backend
+        upstream = None
         if state.parent is None and backend is not None:
             upstream = state.connector.open_for_upgrade(backend, self.connection)
         if upstream is None:
@@ -388,9 +395,12 @@ class ForwardExchange(Exchange):
 
     def _decide(self, destination: Address) -> Decision[Backend]:
         """Direct the request to the first of its hops."""
-        state, hop = self.state, self._hops[0]
+        state = self.state
+        hop = self._hops[0]
         state.route = self._routes.route_to(hop.pool)
-        state.connector, state.parent, self._pinned = hop.pool.connector, hop.parent, None
+        state.connector = hop.pool.connector
+        state.parent = hop.parent
+        self._pinned = None
         if hop.parent is not None:
             hop.parent.note_attempt()
         decision = hop.decide(self.connection.client, state.user, destination)
@@ -412,7 +422,9 @@ class ForwardExchange(Exchange):
 
     async def may_connect(self) -> bool:
         """Resolve the destination's name, and return whether the request goes on."""
-        hop, decision, request = self._hops[0], self.state.decision, self.state.request
+        hop = self._hops[0]
+        decision = self.state.decision
+        request = self.state.request
         if not isinstance(hop, HostHop) or decision is None or request is None:
             return not self.closed
         try:
@@ -431,7 +443,9 @@ class ForwardExchange(Exchange):
 
     def fail_unserved(self, error: UpstreamError, request: RequestHead) -> None:
         """Handle an unreachable hop: retry with reloaded settings or the next parent, or refuse."""
-        hop, decision, routes = self._hops[0], self.state.decision, self.context.routes
+        hop = self._hops[0]
+        decision = self.state.decision
+        routes = self.context.routes
         if isinstance(hop, HostHop) and self._pinned is not None and decision is not None:
             hop.addresses.move_back(decision, self._pinned)
         if routes is not self._routed_by and isinstance(routes, ForwardRoutes):
@@ -448,7 +462,8 @@ class ForwardExchange(Exchange):
         self, upstream: Upstream, error: UpstreamError, *, unanswered: bool = False
     ) -> None:
         """Ask the next parent if this one has not responded, and the request may be repeated."""
-        parent, request = self.state.parent, self.state.request
+        parent = self.state.parent
+        request = self.state.request
         was_stale = (unanswered and upstream.reused) or error.is_unprocessed
         if parent and request and not (was_stale or upstream.answering or self.closed):
             if error.status == 504:
@@ -517,7 +532,8 @@ class ForwardExchange(Exchange):
 
     def _begin_tunnel(self, upstream: Upstream, received: bytes) -> None:
         """Begin the tunnel of a successful CONNECT; the destination has sent `received`."""
-        connection, decision = self.connection, self.state.decision
+        connection = self.connection
+        decision = self.state.decision
         assert isinstance(connection, ForwardConnection)
         assert decision is not None
         reporting.finish_at_once(self.state, 200, switched=upstream.backend)
@@ -575,7 +591,8 @@ class ForwardConnection(Http1Connection):
     ) -> None:
         """See `Http1Connection`."""
         super().__init__(context, sock, client, address_pair)
-        self.exchange, self._has_exchange = ForwardExchange(context, self), True
+        self.exchange = ForwardExchange(context, self)
+        self._has_exchange = True
 
     def _collect_head(self, chunk: bytes) -> None:
         super()._collect_head(with_crlf(self._buffer, chunk))
@@ -590,6 +607,7 @@ class ForwardConnection(Http1Connection):
         Returns:
             The bytes that the client has already sent to the destination.
         """
-        begun, self._buffer = self._buffer, b""
+        begun = self._buffer
+        self._buffer = b""
         self.send(ESTABLISHED + received)
         return begun

@@ -233,7 +233,8 @@ class WaitingClient(ReactorStream):
 
     def on_left(self, event: int) -> None:
         """Close, unless the client may have closed only its own side and wants an answer."""
-        context, settings = self._context, self._context.settings
+        context = self._context
+        settings = self._context.settings
         if event & BROKEN or settings.sni or (settings.speaks_http and settings.abort_on_close):
             context.overload_queue.shed(self, LEFT)
         else:
@@ -503,10 +504,8 @@ class TlsHandshake(Handshake[TlsResult]):
         return super().check_deadline(now)
 
     def _read(self) -> None:
-        scheduler, is_new = (
-            self._reactor.scheduler,
-            self._channel is None and not self._peeked_bytes,
-        )
+        scheduler = self._reactor.scheduler
+        is_new = self._channel is None and not self._peeked_bytes
         if scheduler.try_now(self.advance, Stage.NEW if is_new else Stage.BEGUN):
             return
         if not is_new:
@@ -535,7 +534,8 @@ class TlsHandshake(Handshake[TlsResult]):
     def take_turn(self) -> None:
         """Take the step that has waited."""
         if not self.closed:
-            self._is_waiting, self._waits_as = False, None
+            self._is_waiting = False
+            self._waits_as = None
             self._due_at += self._reactor.now - self.progress_at
             self.progress_at = self._reactor.now
             self.open(self._interest or READ)
@@ -604,7 +604,8 @@ class TlsHandshake(Handshake[TlsResult]):
 
         The ClientHello stays in the socket, from which OpenSSL reads it.
         """
-        passes_through, hello = self._others.passes_through, ClientHelloReader()
+        passes_through = self._others.passes_through
+        hello = ClientHelloReader()
         if passes_through is None and not self._peeked_bytes:
             return True
         peeked = self._plain.recv(2 * HELLO_BYTES_MAX, socket.MSG_PEEK)
@@ -688,7 +689,8 @@ class SniHandshake(Handshake[ServerNameResult]):
     ) -> None:
         """Own `sock`, which joins the reactor immediately."""
         super().__init__(context, sock, done)
-        self._client, self._hello = client, ClientHelloReader()
+        self._client = client
+        self._hello = ClientHelloReader()
         self.open()
 
     def _read(self) -> None:

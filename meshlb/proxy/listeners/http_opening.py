@@ -97,12 +97,17 @@ class HttpOpening:
     )
 
     def __init__(self, context: ListenerContext, tls: ServerTls | None, steps: FirstSteps) -> None:
-        self.context, self._tls, self._steps = context, tls, steps
-        self.owned, self.scheduler = context.clients.owned, context.reactor.scheduler
+        self.context = context
+        self._tls = tls
+        self._steps = steps
+        self.owned = context.clients.owned
+        self.scheduler = context.reactor.scheduler
         self.has_tls = tls is not None
-        self.idle_s, self.recheck_s = context.settings.timeouts.idle_s, context.recheck_s
+        self.idle_s = context.settings.timeouts.idle_s
+        self.recheck_s = context.recheck_s
         self.brief_s = min(STALLED_S, self.idle_s) / 2
-        self.overload_queue, self.handshakes = context.overload_queue, 0
+        self.overload_queue = context.overload_queue
+        self.handshakes = 0
         self._websocket_plans: dict[Hashable, WebSocketPlan] = {}
         self._is_for_http = context.settings.protocol == "http"
 
@@ -192,7 +197,8 @@ class HttpOpening:
     ) -> TlsHandshake:
         """Return a `TlsHandshake` that takes over a client from C."""
         assert self._tls is not None
-        sock, tls = socket_of(channel or fd), self._tls
+        sock = socket_of(channel or fd)
+        tls = self._tls
         # Any delay beyond `brief_s` is this node's fault, so it does not count against the client.
         until = self.context.reactor.now if waiting is None else progress_at
         due_at = max(check_at, until) - self.brief_s + self.idle_s

@@ -47,7 +47,8 @@ class StreamListener:
     ) -> None:
         """Set the listener up. See `Acceptor`, which owns `sock`, for the last three arguments."""
         self.name = settings.name
-        self.context, self.clients = context, context.clients
+        self.context = context
+        self.clients = context.clients
         self._reactor = context.reactor
         self.protocol_choice = ProtocolChoice(context)
         self.acceptor = Acceptor(
@@ -69,7 +70,8 @@ class StreamListener:
         """Use other settings from now on; exchanges that have a backend keep the old ones."""
         if self.clients.owned and not opens_alike(self.settings, settings):
             take_from_c(self.clients.owned)
-        self.tls, self.pools = tls, pools
+        self.tls = tls
+        self.pools = pools
         self.context.apply(settings, pools, address=self.acceptor.address, has_tls=tls is not None)
         access_policy = AccessPolicy(self.context, tls, pools.passed_through)
         self.context.gate.apply(

@@ -29,7 +29,9 @@ class ListenerSet:
 
     def __init__(self, reactor: Reactor, counters: ProxyCounters, *, accepts: bool) -> None:
         """Start without listeners. `accepts`: False if other processes accept the clients."""
-        self._reactor, self._counters, self._accepts = reactor, counters, accepts
+        self._reactor = reactor
+        self._counters = counters
+        self._accepts = accepts
         self.current: list[Listener] = []
         self.unbound: Mapping[str, str] = {}
         self._retired: list[Listener] = []

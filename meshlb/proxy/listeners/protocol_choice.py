@@ -55,7 +55,8 @@ class ProtocolChoice:
         self, settings: ListenerSettings, pools: ListenerPools, *, tls: ServerTls | None
     ) -> None:
         """Use other settings from now on."""
-        self._pools, self._tls = pools, tls
+        self._pools = pools
+        self._tls = tls
         self._handshakes.passes_through = pools.passed_through if pools.passes_through else None
         self._opens_with_http = settings.protocol == "http" and not (
             settings.proxy_protocol or settings.sni or tls or self._context.gate.checks_address
@@ -133,7 +134,8 @@ class ProtocolChoice:
         if not self._context.gate.admit(client):
             self._close(sock)
             return
-        tls, fast_path = self._tls, self._reactor.fast_path
+        tls = self._tls
+        fast_path = self._reactor.fast_path
         joins = self._joins_tcp_plan and self._context.may_leave_to_c(self._reactor.now)
         plan = self._tcp_plan if joins else self._opening
         if (

@@ -240,7 +240,8 @@ class Latecomers:
         `on_accepted` is called with each client and its IP address; None: other processes accept.
         """
         self.sock = sock
-        self._reactor, self._on_accepted = reactor, on_accepted
+        self._reactor = reactor
+        self._on_accepted = on_accepted
         self._ends_at = reactor.now + LATE_S_MAX * (1 if on_accepted else 2)
         leave_newcomers(sock)
         if on_accepted is not None:

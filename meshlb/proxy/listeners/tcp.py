@@ -93,7 +93,9 @@ class TcpClient(ReactorStream):
         self._credentials = shown._replace(target=hello.name) if hello.name else shown
         self._asked_at = self.progress_at
         self._context = context
-        self._plan, self._decisions, self._waited_s = plan, context.cache.decisions, 0.0
+        self._plan = plan
+        self._decisions = context.cache.decisions
+        self._waited_s = 0.0
         self._decision: Decision[Backend] | None = None
         """A choice of backend in `_pool` that has already been made; the task tries it first."""
         self._scope: trio.CancelScope | None = None
@@ -136,7 +138,9 @@ class TcpClient(ReactorStream):
 
     def _connect_in_c(self) -> bool:
         """Leave the client to the C code; return False if that is not possible."""
-        pool, decision, fast_path = self._pool, self._decision, self._reactor.fast_path
+        pool = self._pool
+        decision = self._decision
+        fast_path = self._reactor.fast_path
         assert pool is not None
         assert decision is not None
         assert fast_path is not None
@@ -146,10 +150,8 @@ class TcpClient(ReactorStream):
             return False
         if self._decisions is self._context.cache.decisions:  # Nothing has changed during a claim.
             self._plan.remember(self._client, pool, decision, plan)
-        header, early = (
-            pool.connector.header_for(plan.backend, self.fd, self._address_pair),
-            self._early,
-        )
+        header = pool.connector.header_for(plan.backend, self.fd, self._address_pair)
+        early = self._early
         attempt = ConnectAttempt(header + early, bool(early), self._take_back)
         self._context.clients.forget(self)
         origin = self._credentials, len(early)
@@ -157,7 +159,9 @@ class TcpClient(ReactorStream):
         return True
 
     def _take_back(self, sock: SocketChannel, waited_s: float) -> None:
-        self._sock, self.closed, self._waited_s = sock, False, waited_s
+        self._sock = sock
+        self.closed = False
+        self._waited_s = waited_s
         self._context.clients.enter(self)
         self._start_task()
 
@@ -188,7 +192,8 @@ class TcpClient(ReactorStream):
             upstream.send(self._early)
         self._upstream = upstream
         decision = dispatch.decision
-        credentials, asked_at = self._credentials, self._asked_at
+        credentials = self._credentials
+        asked_at = self._asked_at
         context.tunnel(
             self,
             upstream,

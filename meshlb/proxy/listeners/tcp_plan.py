@@ -79,10 +79,13 @@ class TcpTunnelPlan(TunnelPlan):
         self, tcp: "TcpPlan", pool: Pool, backend: Backend, ttl_s: float | None, rule: str
     ) -> None:
         context = tcp.context
-        self._context, self._pool, self._retry = context, pool, tcp.retry
+        self._context = context
+        self._pool = pool
+        self._retry = tcp.retry
         self._expects_proxy_header = context.settings.proxy_protocol
         tunnels = context.clients.tunnels
-        idle_s, labels = context.settings.timeouts.tunnel_idle_s, labels_of(pool, backend)
+        idle_s = context.settings.timeouts.tunnel_idle_s
+        labels = labels_of(pool, backend)
         params = tunnels.params_of(
             backend.configured_backend, ttl_s, idle_s, False, context.clients, labels, rule
         )
@@ -175,7 +178,10 @@ class TcpPlan:
         find_target: Callable[[str], Pool | Split[Pool] | None],
     ) -> None:
         self.find_target = find_target
-        self.context, self.retry, self.pinned_plans, self.choose = context, retry, {}, self._choose
+        self.context = context
+        self.retry = retry
+        self.pinned_plans = {}
+        self.choose = self._choose
         self._plans = lru_cache(PLANS_MAX)(TcpTunnelPlan)
         self._is_sticky = False
 
@@ -189,7 +195,8 @@ class TcpPlan:
 
     def plan_for(self, pool: Pool, decision: Decision[Backend]) -> TcpTunnelPlan | None:
         """Return the plan that follows `decision`; None if something has to be awaited first."""
-        backend, rule = decision.backend, decision.rule
+        backend = decision.backend
+        rule = decision.rule
         if backend is None or pool.backends.get(backend.name) is not backend:
             return None
         if backend.endpoints:
@@ -202,7 +209,8 @@ class TcpPlan:
     def _choose(
         self, client: bytes
     ) -> tuple[TcpTunnelPlan, SessionKey | None, Decision[Backend]] | None:
-        context, pool = self.context, self._pool
+        context = self.context
+        pool = self._pool
         if context.table.is_paused:
             return None
         decide = pool.chooser.follow if self._is_sticky else pool.chooser.route

@@ -106,9 +106,13 @@ class UdpListener:
             sock: bound; the listener owns it.
             serves_datagrams: False: another process reads this socket.
         """
-        self.name, self.ports = settings.name, ports
-        self.context, self.clients, self.reactor = context, context.clients, context.reactor
-        self.counters, self.listener_counters = context.counters, context.listener_counters
+        self.name = settings.name
+        self.ports = ports
+        self.context = context
+        self.clients = context.clients
+        self.reactor = context.reactor
+        self.counters = context.counters
+        self.listener_counters = context.listener_counters
         self.buffer = bytearray(DATAGRAM_BYTES_MAX)
         self.tls = None
         self._view = memoryview(self.buffer)
@@ -202,7 +206,8 @@ class UdpListener:
     def _adopt_arriving(self) -> None:
         """Continue the flows that the previous process has handed over in an upgrade."""
         self.reactor.update_time()
-        arriving, self.arriving = self.arriving, []
+        arriving = self.arriving
+        self.arriving = []
         for state, sock in arriving:
             source: Source = tuple(state["source"])
             answering = [(level, kind, value) for level, kind, value in state["answering"]]
@@ -283,7 +288,8 @@ class UdpListener:
     def count_unread(self) -> None:
         """Count datagrams that the kernel dropped, as they arrived faster than they were read."""
         if self._sock is not None:
-            before, self._unread = self._unread, dropped_by_kernel(self._sock)
+            before = self._unread
+            self._unread = dropped_by_kernel(self._sock)
             self.count_dropped("unread", (self._unread - before) % DROPS_MODULUS)
             if self._unread != before:  # The kernel does not say how many flows they belong to.
                 self.listener_counters.count(Reason.OVERLOADED)
@@ -338,7 +344,8 @@ class UdpListener:
         self.counters.datagrams_dropped["refused"] += 1
         now = self.reactor.now
         if now >= self._refused_until:
-            self._refused, self._refused_until = set(), now + REFUSED_S
+            self._refused = set()
+            self._refused_until = now + REFUSED_S
         if key not in self._refused and len(self._refused) < REFUSED_MAX:
             self._refused.add(key)
             self.listener_counters.accepted += 1

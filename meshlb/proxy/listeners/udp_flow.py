@@ -513,7 +513,9 @@ class UdpFlow:
         if self.closed:
             return
         self._resume(self._ensure_dispatch())
-        listener, reactor, pool = self._listener, self._listener.reactor, self._current_pool
+        listener = self._listener
+        reactor = self._listener.reactor
+        pool = self._current_pool
         if self._backend is not None and reactor.fast_path is not None:
             if pool is listener.pools.target and not self._failed:  # It may be at a stand-in.
                 listener.context.remember(self._client, pool, copy(self._decision), self._backend)
@@ -580,7 +582,8 @@ class UdpFlow:
             sock.close()
             return
         self._deciding = False
-        self._sock, self._backend = sock, backend
+        self._sock = sock
+        self._backend = backend
         self._labels = labels_of(self._pool, backend)
         backend.enter()
         self._listener.reactor.update_time()
@@ -598,7 +601,8 @@ class UdpFlow:
         if unsent is not None:
             self._count_received(datagram := bytearray(unsent))
             self._enqueue(datagram)
-        latest, self._latest = self._latest, None
+        latest = self._latest
+        self._latest = None
         if latest is not None:
             self._enqueue(latest, is_first=True)
         else:
@@ -665,7 +669,8 @@ class UdpFlow:
 
     def _redispatch(self, outcome: BackendOutcome) -> None:
         """Choose another backend, because this one cannot be reached."""
-        backend, listener = self._backend, self._listener
+        backend = self._backend
+        listener = self._listener
         assert backend is not None
         if outcome is UNREACHED:
             self._count(Reason.PORT_UNREACHABLE)
@@ -697,8 +702,10 @@ class UdpFlow:
     def _leave_backend(self, outcome: BackendOutcome = UNUSED) -> None:
         with Contained("connections"):
             self._count_bytes()
-        sock, self._sock = self._sock, None
-        backend, self._backend = self._backend, None
+        sock = self._sock
+        self._sock = None
+        backend = self._backend
+        self._backend = None
         if sock is not None:
             self._listener.reactor.unregister(sock.fileno())
             if not self._received == self._sent == 1:  # A query with its answer is complete.
@@ -708,7 +715,8 @@ class UdpFlow:
             backend.leave(outcome)
             if self._is_held:
                 self._listener.closed_ports.get(backend, {}).pop(self, None)
-        self._is_held, self._latest = False, None
+        self._is_held = False
+        self._latest = None
         self._served_at = -math.inf  # These replies say nothing about the next backend.
         self._envelope = None
         self._unread = 0
@@ -729,7 +737,8 @@ class UdpFlow:
                 self.on_error(error)
                 return
             now = self.progress_at = listener.reactor.now
-            self._asked_at, self._latest = 0.0, None
+            self._asked_at = 0.0
+            self._latest = None
             self._sent += 1
             self._sent_bytes += size
             if now - self._served_at >= SERVED_EVERY_S:
@@ -742,7 +751,8 @@ class UdpFlow:
                 self._backend.record(HealthSignal.GOOD)
             listener.reply(self.source, self._answering, size)
         if self._sock is not None and self._sent > sent_before + 1:  # One reply fills no queue.
-            before, self._unread = self._unread, dropped_by_kernel(self._sock)
+            before = self._unread
+            self._unread = dropped_by_kernel(self._sock)
             listener.count_dropped("unread", (self._unread - before) % DROPS_MODULUS)
         self.leave_to_c()
 
@@ -810,7 +820,9 @@ class UdpFlow:
 
     def leave_to_c(self) -> None:
         """Let the C code own the flow, if that is open and has no failure to remember."""
-        listener, sock, backend = self._listener, self._sock, self._backend
+        listener = self._listener
+        sock = self._sock
+        backend = self._backend
         fast_path = listener.reactor.fast_path
         if fast_path is None or sock is None or backend is None or self._is_held:
             return
@@ -834,17 +846,22 @@ class UdpFlow:
     def take_from_c(self, pool: Pool, backend: Backend, state: FlowState) -> None:
         """Take over a flow from the C code, which has already counted it at `backend`."""
         # The backend and the socket come first, so that `abort` frees them if the rest fails.
-        self._pool, self._backend = pool, backend
+        self._pool = pool
+        self._backend = backend
         if state.fd >= 0:
             kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
             self._sock = socket.socket(type=kind, proto=0, fileno=state.fd)
         self._labels = labels_of(pool, backend)
         self._decision = copy(state.decision)  # Other flows may share it.
         self._latest = None if state.latest is None else bytearray(state.latest)
-        self._began_at, self.progress_at = state.began_at, state.progress_at
-        self._asked_at, self._served_at = state.asked_at, state.served_at
-        self._received, self._received_bytes = state.received, state.received_bytes
-        self._sent, self._sent_bytes = state.sent, state.sent_bytes
+        self._began_at = state.began_at
+        self.progress_at = state.progress_at
+        self._asked_at = state.asked_at
+        self._served_at = state.served_at
+        self._received = state.received
+        self._received_bytes = state.received_bytes
+        self._sent = state.sent
+        self._sent_bytes = state.sent_bytes
         self._unread = state.unread
         self._counted_bytes = state.received_bytes, state.sent_bytes
         if state.fd < 0:
@@ -856,7 +873,9 @@ class UdpFlow:
 
     def release(self) -> MovingFlow:
         """End the flow in this process without a log line; return what `adopt` needs."""
-        reactor, sock, backend = self._listener.reactor, self._sock, self._backend
+        reactor = self._listener.reactor
+        sock = self._sock
+        backend = self._backend
         reactor.update_time()
         state = {
             "source": self.source,
@@ -1001,7 +1020,8 @@ class UdpFlow:
         """End the flow, and log it. A later datagram of the client begins a new one."""
         if self.closed:
             return
-        backend, context = self._backend, self._listener.context
+        backend = self._backend
+        context = self._listener.context
         with Contained("connections"):
             self.flush()
         self._end()

@@ -136,7 +136,8 @@ class FlowPorts:
         """Return whether a new flow has to avoid `port`."""
         cooldowns = self.cooldowns
         if port in cooldowns:
-            now, most = trio.current_time(), PORTS_SHARE * (self._ports - self._flows)
+            now = trio.current_time()
+            most = PORTS_SHARE * (self._ports - self._flows)
             while cooldowns and (len(cooldowns) > most or next(iter(cooldowns.values())) <= now):
                 cooldowns.popitem(last=False)
         return port in cooldowns

@@ -144,7 +144,8 @@ class ServiceLogin:
 
     async def _decide(self, login: LoginRequest, target: bytes) -> LoginDecision | None:
         """Do as `decide`, for one reading of the requested path."""
-        pool, settings = self._pool, self._settings
+        pool = self._pool
+        settings = self._settings
         decision = pool.chooser.route(login.request, login.client, login.table_now())
         head = login.traced(self.head(login, target))
         subrequest = AuthRequest(login, pool, decision, passes_401=settings.sign_in is None)
@@ -203,7 +204,8 @@ class ServiceLogin:
 
     def head(self, login: LoginRequest, target: bytes) -> bytes:
         """Return the head of the request to the service, for a client that requests `target`."""
-        request, settings = login.request, self._settings
+        request = login.request
+        settings = self._settings
 
         def is_dropped(name: bytes) -> bool:
             folded = hyphenated(name)
@@ -257,7 +259,8 @@ async def _ask(
     """
     connector = subrequest.pool.connector
     for attempt in range(1, TRIES_MAX + 1):
-        backend, upstream = decision.backend, None
+        backend = decision.backend
+        upstream = None
         # Try an idle connection first, unless the connector has to choose a backend or an address,
         # queue the request, or send a PROXY header.
         if attempt == 1 and not (
@@ -353,8 +356,10 @@ class AuthRequest(ResponseReceiver):
     def ask(self, upstream: Upstream, head: bytes) -> None:
         """Send the request on `upstream`, which is released afterwards."""
         self.done = trio.Event()
-        self.error, self.may_ask_again = None, False
-        self._upstream, self.backend = upstream, upstream.backend
+        self.error = None
+        self.may_ask_again = False
+        self._upstream = upstream
+        self.backend = upstream.backend
         self._asked_at = trio.current_time()
         if not upstream.send_request(self, head) and not upstream.backlog:
             error = UpstreamError(502, "the backend has closed the connection")
@@ -362,7 +367,8 @@ class AuthRequest(ResponseReceiver):
 
     def give_up(self) -> None:
         """Stop waiting for a response; one that goes to the client continues."""
-        upstream, self._upstream = self._upstream, None
+        upstream = self._upstream
+        self._upstream = None
         if upstream is not None and not self.is_forwarded:
             self.response = None
             release(upstream, UNUSED, reusable=False)
@@ -378,7 +384,8 @@ class AuthRequest(ResponseReceiver):
 
     def on_response_head(self, response: ResponseHead, body: bytes) -> bool:
         """Keep a response that admits the request; forward any other one to the client."""
-        upstream, exchange = self._upstream, self._login.asker
+        upstream = self._upstream
+        exchange = self._login.asker
         is_for_node = response.status < 300 or (response.status == 401 and not self.passes_401)
         if is_for_node or exchange.closed:
             self.response, self.body_start = response, body[:BEGINNING_BYTES]
@@ -416,7 +423,8 @@ class AuthRequest(ResponseReceiver):
             return
         assert self.response is not None
         self._upstream = None
-        status, now = self.response.status, trio.current_time()
+        status = self.response.status
+        now = trio.current_time()
         outcome = BackendOutcome(status, self._asked_at, now, now)
         release(upstream, outcome, reusable=reusable)
         self.done.set()

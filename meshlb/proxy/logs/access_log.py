@@ -120,7 +120,8 @@ class AccessLog:
     def take(self) -> list[bytes]:
         """Return the next batch, which the caller must `write`."""
         self._unformatted.run()
-        lines, self._lines = self._lines, []
+        lines = self._lines
+        self._lines = []
         return lines
 
     def write(self, lines: list[bytes], pause: Callable[[float], None] = time.sleep) -> None:
@@ -177,7 +178,8 @@ class AccessLogs:
 
     def __init__(self, counters: ProxyCounters, before_batch: Callable[[], None]) -> None:
         """Count dropped lines in `counters`; `before_batch` queues lines buffered elsewhere."""
-        self._counters, self._before_batch = counters, before_batch
+        self._counters = counters
+        self._before_batch = before_batch
         self._logs: dict[LogDestination, AccessLog] = {}
 
     def at(self, destination: LogDestination | None) -> AccessLog | None:
@@ -299,11 +301,13 @@ def _send_to_syslog(syslog: Syslog, lines: deque[bytes], pause: Callable[[float]
 
     That takes at most `BATCH_S_MAX`, not counting the pauses that spread the messages.
     """
-    server, now = syslog.server, time.localtime()
+    server = syslog.server
+    now = time.localtime()
     header = f"<{syslog.priority}>{MONTHS[now.tm_mon - 1]} {time.strftime('%e %T', now)} "
     address: Any
     if isinstance(server, UnixAddress):
-        family, address = socket.AF_UNIX, server.path
+        family = socket.AF_UNIX
+        address = server.path
     else:
         found = socket.getaddrinfo(server.host, server.port, type=socket.SOCK_DGRAM)
         family, *_, address = found[0]

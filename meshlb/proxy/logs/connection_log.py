@@ -82,7 +82,9 @@ class ConnectionLog:
         only: LogFilterSettings | None = None,
     ) -> None:
         """Use these values of `access_log`, `access_log_format` and `access_log_only`."""
-        self._listener, self._log, self._only = listener, log, only
+        self._listener = listener
+        self._log = log
+        self._only = only
         self._format = as_json if form == "json" else as_combined
         self.is_on = log is not None
 
@@ -103,7 +105,8 @@ class ConnectionLog:
             return
         if protocol == "UDP":
             if now >= self._refused_since + 1:
-                self._refused, self._refused_since = set(), now
+                self._refused = set()
+                self._refused_since = now
             if client in self._refused or len(self._refused) >= REFUSED_SENDERS_MAX:
                 return
             self._refused.add(client)
@@ -171,7 +174,8 @@ def _word(value: object) -> bytes:
 
 
 def _fields(line: ConnectionLine, listener: str, at: float) -> dict[str, Any]:
-    request, error = line.request, _error_of(line)
+    request = line.request
+    error = _error_of(line)
     fields: dict[str, Any] = {
         "at": iso_time(at),
         "listener": listener,

@@ -193,7 +193,8 @@ class RequestCounts:
                 histogram.add_counted(latest.usual, latest.usual_s)
             counters.down_bytes += latest.usual_bytes
             latest.usual.clear()
-            latest.usual_s, latest.usual_bytes = 0.0, 0
+            latest.usual_s = 0.0
+            latest.usual_bytes = 0
         if latest.ended:
             statuses, asked_at, answered_at, over_at, up, down = zip(*latest.ended, strict=True)
             latest.ended.clear()

@@ -43,15 +43,18 @@ class Sampler:
     """Turns candidates into the `ListenerCounters.samples` of one listener."""
 
     def __init__(self) -> None:
-        self._second_began_at, self._room = 0.0, 0
+        self._second_began_at = 0.0
+        self._room = 0
 
     def take(self, waiting: Iterable[tuple[str, list[Candidate]]], samples: Counter[str]) -> None:
         """Sample and empty the lists of each "pool/backend", unless this second's quota is used."""
-        now, lists = time.monotonic(), list(waiting)
+        now = time.monotonic()
+        lists = list(waiting)
         if now - self._second_began_at > KEPT_S:
             samples.clear()
         if lists and now - self._second_began_at >= 1:
-            self._second_began_at, self._room = now, PER_S_MAX
+            self._second_began_at = now
+            self._room = PER_S_MAX
         if not (lists and self._room):
             return
         lists.sort(key=lambda each: len(each[1]) + random.random())  # Quiet pools come first.
@@ -71,8 +74,10 @@ def _sample_of(name: str, candidate: Candidate) -> ClientSample:
     if head:
         host = crc32(found[1].lower()) if (found := _HOST.search(head)) else 0
         line = head.partition(b" HTTP/")[0]
-        asked, query = _QUERY_VALUES.sub(b"", line), crc32(line.partition(b"?")[2])
-        page, family = crc32(asked, host), crc32(_IDS.sub(b"/*", asked) + b" ", host)
+        asked = _QUERY_VALUES.sub(b"", line)
+        query = crc32(line.partition(b"?")[2])
+        page = crc32(asked, host)
+        family = crc32(_IDS.sub(b"/*", asked) + b" ", host)
     pool, _, backend = name.partition("/")
     agent = _AGENT.search(head)
     return ClientSample(

@@ -84,7 +84,8 @@ class ChangedBody(ABC):
             else:
                 self._change = change
                 self._is_framed = self._accepts_chunked
-                response, body = response.with_body(added + lines, -1), self._changed(body)
+                response = response.with_body(added + lines, -1)
+                body = self._changed(body)
         return (response, body) if self._next is None else self._next.begin(response, body)
 
     def _without_body(self, response: ResponseHead) -> ResponseHead:

@@ -132,7 +132,8 @@ class HeaderEdits:
         self, response: ResponseHead, variables: RequestVariables
     ) -> tuple[ResponseHead, bytes]:
         """Return the edited `response`, and the lines that are added for this client only."""
-        edited, added = self.edit_response(response), self.varying(variables)
+        edited = self.edit_response(response)
+        added = self.varying(variables)
         if self.defaults:
             added += self._missing(edited.forward + added, variables, bytes.lower)
         return edited, added
@@ -143,9 +144,11 @@ class HeaderEdits:
         known = self._edited.get(response.head)
         if known is not None and known[0] is response:
             return known[1]
-        earlier, kept = b"", without_fields(response.forward, self.removed)
+        earlier = b""
+        kept = without_fields(response.forward, self.removed)
         if self.appended and (others := without_fields(kept, self.appended)) != kept:
-            earlier, kept = _only_fields(kept, self.appended), others
+            earlier = _only_fields(kept, self.appended)
+            kept = others
         # New lines go in front, because the framing field has to stay last.
         edited = response.carrying(earlier + self.constant + kept)
         self._edited.keep(response.head, (response, edited))

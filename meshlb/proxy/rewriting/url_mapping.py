@@ -75,7 +75,8 @@ class SiteMap:
 
     def map_reference(self, reference: bytes) -> bytes:
         """Return a path or URL of the site as clients know it, and any other one unchanged."""
-        rest, site = reference, b""
+        rest = reference
+        site = b""
         stated = _read_site(reference)
         is_own = stated is not None and _plain(stated[1]) in [_plain(each) for each in self.own]
         if self.only_own and not is_own:

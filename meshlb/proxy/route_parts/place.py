@@ -91,7 +91,8 @@ def name_of(settings: RouteSettings) -> str:
 
 def place_in(settings: RouteSettings | UnlessSettings) -> RoutePlace:
     """Return the place that `settings` describe."""
-    host, path = (settings.host or "").lower().encode(), settings.path or ""
+    host = (settings.host or "").lower().encode()
+    path = settings.path or ""
     if settings.host_regex is not None:
         host = EXPRESSION_MARK + settings.host_regex.encode()
     if settings.path_regex is not None:

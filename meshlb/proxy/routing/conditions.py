@@ -171,7 +171,9 @@ class UnlessConditions:
 
         `is_reversed`: exclude all other requests instead, as `also` does.
         """
-        self.place, self.on_fields, self.is_reversed = place, on_fields, is_reversed
+        self.place = place
+        self.on_fields = on_fields
+        self.is_reversed = is_reversed
         self.methods = frozenset(method.encode() for method in methods)
 
     def have(self, request: RequestHead, path: bytes, client: bytes) -> bool:
@@ -225,10 +227,13 @@ class RouteConditions:
             scheme: `http` or `https`, as the client speaks it.
             cors: a preflight that it grants also matches by the method that it announces.
         """
-        self.among, self.not_among = Networks.of(among), Networks.of(not_among)
-        self.scheme, self.cors = scheme, cors
+        self.among = Networks.of(among)
+        self.not_among = Networks.of(not_among)
+        self.scheme = scheme
+        self.cors = cors
         self.methods = frozenset(method.encode() for method in methods)
-        self.on_fields, self.unless = on_fields, tuple(unless)
+        self.on_fields = on_fields
+        self.unless = tuple(unless)
         self.path_expressions = tuple(filter(None, (each.place.expression for each in unless)))
         of_fields = (on_fields, *(each.on_fields for each in unless))
         self.field_expressions = (

@@ -49,7 +49,8 @@ class RegexBudget:
     __slots__ = ("_left", "_left_s")
 
     def __init__(self) -> None:
-        self._left, self._left_s = WORK_MAX, TIMED_S_MAX
+        self._left = WORK_MAX
+        self._left_s = TIMED_S_MAX
 
     def charge_path(self, expression: Expression, path: bytes) -> None:
         """Charge for an expression that is about to read `path`."""
@@ -85,7 +86,8 @@ class RegexBudget:
 
 def sizes_of(route: Route) -> tuple[int, int]:
     """Return the worst-case regex work of `route` per byte of the path, and of the head."""
-    expression, conditions = route.place.expression, route.conditions
+    expression = route.place.expression
+    conditions = route.conditions
     of_path = 0 if expression is None else expression.size
     if conditions is None:
         return of_path, 0

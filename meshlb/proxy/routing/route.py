@@ -76,10 +76,12 @@ class Route:
     plan: Plan | None = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
-        action, versions = self.action, _NO_VERSIONS
+        action = self.action
+        versions = _NO_VERSIONS
         pools: tuple[Pool, ...] = () if action.pool is None else (action.pool,)
         if action.split is not None:
-            pools, own = action.split.pools, dict(self.pool_filters)
+            pools = action.split.pools
+            own = dict(self.pool_filters)
             versions = {
                 each.connector: replace(
                     self, action=action.with_pool(each), filters=own.get(each.name, self.filters)
@@ -141,7 +143,8 @@ class Route:
 
     async def chosen(self, request: RequestHead) -> "Route":
         """Return a copy of the route that serves the requested file if it exists, else `self`."""
-        files, filters = self.files, self.filters
+        files = self.files
+        filters = self.filters
         if files is None or not await files.has(filters.backend_target(request.target)):
             return self
         return replace(
@@ -160,7 +163,8 @@ class Route:
 
         `added`: lines that are not edited, each with its CRLF.
         """
-        page, filters = own.page, self.filters.all
+        page = own.page
+        filters = self.filters.all
         for each in filters:
             page = page or each.error_page(own.status, request, variables, self.pool)
 

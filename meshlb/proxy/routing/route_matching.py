@@ -158,7 +158,8 @@ class RouteTable:
             further: returns the routes of a host that come after `routes`; requires `first_wins`.
             further_close: whether some of these refuse requests or require a login.
         """
-        self.nowhere, self._further = nowhere, further
+        self.nowhere = nowhere
+        self._further = further
         self._routes = routes
         self._named_hosts: NamedHosts | None = None
         """Made at the first use, because only a login service behind a proxy needs it."""
@@ -295,7 +296,8 @@ class RouteTable:
         # A request that would go elsewhere now is refused if a route to its pool still exists, but
         # has conditions that exclude this client.
         if target and not _leads_to(route, target):
-            taken, reasons = route, set(OF_CLIENTS)
+            taken = route
+            reasons = set(OF_CLIENTS)
             if route is self.nowhere:
                 taken = replace(route, id=b"nowhere")  # Other routes may have an empty id, too.
                 reasons.add("method")
@@ -311,7 +313,8 @@ class RouteTable:
 
         They include routes of other places only if the order of the file applies.
         """
-        path, host = compared_path(request.target.partition(b"?")[0]), host_of(request.host)
+        path = compared_path(request.target.partition(b"?")[0])
+        host = host_of(request.host)
         if taken.id == _REFUSAL_ID:
             return
         listed = [*self._in_order, *(self._further(host) if self._further else ())]
@@ -571,7 +574,8 @@ class PlaceMatcher:
     """The host and the path of a route; implements `conditions.HostAndPath`."""
 
     def __init__(self, route: Route) -> None:
-        self._host, self.expression = route.place.host, route.place.expression
+        self._host = route.place.host
+        self.expression = route.place.expression
         is_marked = route.place.host.startswith(EXPRESSION_MARK)
         self.host_expression = (
             host_expression_of(route.place.host[1:].decode()) if is_marked else None

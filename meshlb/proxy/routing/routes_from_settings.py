@@ -113,7 +113,8 @@ class ListenerPools:
         self.limit = connection_limit_of(settings, limits) if limits is not None else None
         self._sites = sites = sites.in_scope(settings.scope) if settings.ingress else NO_SITES
         self._find_pools(settings, pools)
-        self._login_pools, self._identity_fields = _login_pools(settings, sites), identity_fields
+        self._login_pools = _login_pools(settings, sites)
+        self._identity_fields = identity_fields
         self._checks = None if settings.tls is None else ChecksByHost(settings.tls, sites)
         has_new_checks = before is not None and self._identifies_otherwise(before[0])
         before = None if has_new_checks else before  # The plans of all routes depend on these.
@@ -214,7 +215,8 @@ class ListenerPools:
         has_new_checks: bool,
     ) -> None:
         """Make the routes of the sites that have changed, or that use a pool which has."""
-        settings, sites = source.listener, self._sites.hosts
+        settings = source.listener
+        sites = self._sites.hosts
         self._by_host: dict[str, Sequence[Route]] = {}
         self._closing: set[str] = set()
         """The keys of the sites with a route that keeps clients out; see `Route.closes`."""
@@ -266,7 +268,9 @@ class ListenerPools:
             return RouteTable(routes, self._nowhere, first_wins=settings.first_route_wins)
         # The catch-all route for the listener's `pool` has to come after the sites.
         end = len(routes) - (settings.pool is not None)
-        sites, by_host, last = self._sites, self._by_host, routes[end:]
+        sites = self._sites
+        by_host = self._by_host
+        last = routes[end:]
 
         def further(host: bytes) -> Sequence[Route]:
             """Return the routes that `host` tries after the listener's own."""
@@ -484,7 +488,8 @@ def _completed_in_order(routes: Sequence[Route], further: Iterator[int]) -> Iter
 
 def _bare_prefix(route: Route) -> bytes:
     """Return `/app` for a route that both matches and strips `/app`; otherwise empty."""
-    place, prefix = route.place, route.filters.find(Prefix)
+    place = route.place
+    prefix = route.filters.find(Prefix)
     if prefix is None or place.is_exact or place.is_beginning or place.is_pattern:
         return b""
     return prefix.strip if prefix.strip == place.path.rstrip(b"/") else b""

@@ -49,7 +49,8 @@ def error_type(line: AccessLine) -> str:
 def attributes_of(line: AccessLine) -> Attributes:
     """Return the attributes of the span, without those that are empty."""
     path, _, query = line.target[:TEXT_BYTES_MAX].partition(b"?")
-    is_known, is_answered = line.method in METHODS, line.status != CLIENT_CLOSED_REQUEST
+    is_known = line.method in METHODS
+    is_answered = line.status != CLIENT_CLOSED_REQUEST
     found: Attributes = {
         "http.request.method": line.method.decode() if is_known else "_OTHER",
         "http.request.method_original": "" if is_known else _text(line.method),

@@ -165,5 +165,6 @@ def _resource(service: str | None) -> Resource:
 
 
 def _context(parent: TraceParent, vendors: TraceState | None, *, is_remote: bool) -> SpanContext:
-    trace_id, span_id = int(parent.trace_id, 16), int(parent.span_id, 16)
+    trace_id = int(parent.trace_id, 16)
+    span_id = int(parent.span_id, 16)
     return SpanContext(trace_id, span_id, is_remote, TraceFlags(parent.flags), vendors)

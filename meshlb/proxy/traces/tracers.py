@@ -53,7 +53,8 @@ class Tracer:
         Sampling does not depend on the trace id, because a client can choose that.
         """
         share, follows_proxies, follows_others = self.sampling
-        span_id, flags = token_hex(8).encode(), SAMPLED * (random() < share)
+        span_id = token_hex(8).encode()
+        flags = SAMPLED * (random() < share)
         if caller is None:
             return TraceParent(token_hex(16).encode(), span_id, flags)
         if follows_proxies if is_relayed else follows_others:
@@ -131,7 +132,8 @@ def sdk_fault() -> str:
 
 def _sampling(tracing: TracingSettings) -> Sampling:
     """Return how to sample by `tracing`, and by the environment for what it leaves open."""
-    share, follow = tracing.sample, tracing.follow
+    share = tracing.sample
+    follow = tracing.follow
     if share is None:
         sampler = variable("OTEL_TRACES_SAMPLER") or "parentbased_always_on"
         fixed = _SHARES[sampler.removeprefix("parentbased_")]

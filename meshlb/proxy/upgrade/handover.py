@@ -102,7 +102,8 @@ def _packed_slot(slot: SockmapSlot | None) -> SockmapSlot | None:
 
 def _adopt_sockmaps(plane: DataPlane, message: FdMessage) -> list[Sockmap]:
     """Return the sockmaps of the message `keep`; hold them until their tunnels have arrived."""
-    left, adopted = iter(message.files), []
+    left = iter(message.files)
+    adopted = []
     try:
         for state in message.payload:
             sockmap = Sockmap(state["pairs_max"], list(islice(left, state["files"])))

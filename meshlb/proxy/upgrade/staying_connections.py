@@ -73,7 +73,8 @@ class Fingerprints:
 
     def of(self, settings: ListenerSettings, plane: DataPlane) -> bytes:
         """Return the fingerprint of a listener with these settings."""
-        known, sites = self._known.get(settings.name), plane.settings.sites
+        known = self._known.get(settings.name)
+        sites = plane.settings.sites
         if known is None or known[0] is not settings or known[1] is not sites:
             whole = settings.model_copy(update={"routes": all_routes(settings, sites)})
             known = self._known[settings.name] = settings, sites, _fingerprint_of(whole)

@@ -75,17 +75,24 @@ class ClientState:
         is_connected: Callable[[], bool] = lambda: True,
     ) -> None:
         """`send` queues bytes for the client, and never waits."""
-        self.send, self.until_gone, self.is_connected = send, until_gone, is_connected
+        self.send = send
+        self.until_gone = until_gone
+        self.is_connected = is_connected
         self.number = number
         self.counters = counters or RedisCounters()
-        self.hub, self.keyspace = hub, keyspace
+        self.hub = hub
+        self.keyspace = keyspace
         self.password_given = password_digest(password)
         self._passwords: tuple[bytes, ...] = () if password is None else (self.password_given,)
         self._names: dict[SubscriptionKind, dict[SubscribedName, None]] = {
             kind: {} for kind in SubscriptionKind
         }
-        self.is_leaving, self.has_to_go, self.has_waited, self.may_wait = False, False, False, True
-        self.waited_s, self.may_have_lost_scripts = 0.0, False
+        self.is_leaving = False
+        self.has_to_go = False
+        self.has_waited = False
+        self.may_wait = True
+        self.waited_s = 0.0
+        self.may_have_lost_scripts = False
         self._begin()
 
     def _begin(self) -> None:
@@ -111,7 +118,8 @@ class ClientState:
         """Accept the passwords with these digests from now on; without any, require none."""
         self._passwords = digests
         if not digests:
-            self.password_given, self.is_authenticated = password_digest(None), True
+            self.password_given = password_digest(None)
+            self.is_authenticated = True
 
     def log_in(self, user: bytes, password: bytes) -> bool:
         """Return whether the login succeeds; without a configured password, any is accepted."""
@@ -121,7 +129,8 @@ class ClientState:
             given = hashlib.sha256(password).digest()
             if not any(hmac.compare_digest(given, each) for each in self._passwords):
                 return False
-            self.password_given, self.is_authenticated = given, True
+            self.password_given = given
+            self.is_authenticated = True
         return True
 
     @property
@@ -175,7 +184,8 @@ class ClientState:
         """Begin or end subscriptions where necessary; return a confirmation for each of `texts`."""
         known = self._names[kind]
         word = b"subscribe" if begins else b"unsubscribe"
-        confirmations, names = [], []
+        confirmations = []
+        names = []
         for text in texts:
             name = SubscribedName(kind, text)
             if begins and name not in known:

@@ -684,7 +684,8 @@ class Connection:
 
     def _run_now(self, call: Call) -> bytes | Work:
         """Return the reply to a request that concerns no key, or the work that produces it."""
-        reply, dialect = run_now(self.client, call), self.client.dialect
+        reply = run_now(self.client, call)
+        dialect = self.client.dialect
         if type(reply) is not int and isinstance(reply, Awaitable):  # That check is slow.
             return partial(_write_late, reply, dialect)
         return written(reply, dialect) or partial(write, reply, dialect)
@@ -849,6 +850,7 @@ async def _raise(error: Exception) -> NoReturn:
 
 def _combined(batch: Sequence[PendingReply]) -> KeyEdit:
     """Return one step for several requests; its change is `several_keys` if it needs a task."""
-    key, changes = batch[0].key, [pending.plan.steps[0].change for pending in batch]
+    key = batch[0].key
+    changes = [pending.plan.steps[0].change for pending in batch]
     is_one_key = several_keys not in changes and all(pending.key == key for pending in batch)
     return KeyEdit(key, CombinedChange(changes) if is_one_key else several_keys)

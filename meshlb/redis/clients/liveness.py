@@ -101,7 +101,8 @@ class ClientLiveness:
     """Tells whether one client still waits for the reply to its last request."""
 
     def __init__(self, sock: trio.socket.SocketType | socket, stalls: "StallDetector") -> None:
-        self._sock, self._stalls = sock, stalls
+        self._sock = sock
+        self._stalls = stalls
         self._has_given_up: bool | None = None
         """The result when the client was first found to have closed its side.
 
@@ -169,14 +170,17 @@ class TlsClientLiveness(ClientLiveness):
         asked_at: Callable[[], float],
     ) -> None:
         super().__init__(sock, stalls)
-        self._has_ended, self._asked_at = has_ended, asked_at
+        self._has_ended = has_ended
+        self._asked_at = asked_at
         self._latest_data_between = -math.inf, -math.inf
         self._earlier_data_at = -math.inf
         """The arrival time of data known to be a request, not close_notify, as more followed."""
 
     def _tcp_info(self) -> TcpInfo:
-        has_ended, before = self._has_ended(), trio.current_time()
-        tcp, now = super()._tcp_info(), trio.current_time()
+        has_ended = self._has_ended()
+        before = trio.current_time()
+        tcp = super()._tcp_info()
+        now = trio.current_time()
         earliest, latest = self._latest_data_between
         if before - tcp.data_s > latest + KERNEL_CLOCK_ERROR_S:
             self._earlier_data_at = earliest
@@ -201,8 +205,10 @@ class StallDetector:
         awake: Callable[[], float] = time.monotonic,
     ) -> None:
         """`awake` does not count the time in which the machine was suspended."""
-        self._since_boot, self._awake = since_boot, awake
-        self._beat_at, self._awake_at = since_boot(), awake()
+        self._since_boot = since_boot
+        self._awake = awake
+        self._beat_at = since_boot()
+        self._awake_at = awake()
         self._resumed_at = -math.inf
         self._suspended_s = 0.0
         """How long the machine was suspended during the last stall."""
@@ -231,7 +237,8 @@ class StallDetector:
 
     def beat(self) -> None:
         """Check for a stall; to be called before reading any request that may have waited."""
-        now, awake = self._since_boot(), self._awake()
+        now = self._since_boot()
+        awake = self._awake()
         if now > self._beat_at + STALL_S:
             self._resumed_at = now
             self._suspended_s = (now - self._beat_at) - (awake - self._awake_at)
@@ -240,7 +247,8 @@ class StallDetector:
             self._is_probing = False
             for client in self._clients:
                 client.end_probe()
-        self._beat_at, self._awake_at = now, awake
+        self._beat_at = now
+        self._awake_at = awake
 
     def _probe(self) -> None:
         """Have the kernel probe all clients.

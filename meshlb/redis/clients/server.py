@@ -135,7 +135,9 @@ class RedisServer:
         """
         self._gate = gate
         self.finish_change: Callable[[], None] | None = None
-        self._hub, self._reactor, self._password = hub, reactor, password
+        self._hub = hub
+        self._reactor = reactor
+        self._password = password
         self._earlier: bytes | None = None
         """The digest of a former password that is still accepted."""
         self.keyspace = None if values is None else Keyspace(Commits(values), hub)
@@ -144,7 +146,8 @@ class RedisServer:
         self._connections: set[Connection] = set()
         self._clients: trio.Nursery | None = None
         self._adopted: list[tuple[socket.socket, dict[str, Any]]] = []
-        self._scope, self._accepting = trio.CancelScope(), trio.CancelScope()
+        self._scope = trio.CancelScope()
+        self._accepting = trio.CancelScope()
         self._is_fit_again = trio.Event()
         self._is_deaf = trio.Event()
         """Set once no further client is accepted."""
@@ -379,7 +382,8 @@ class RedisServer:
         """
         if (password, earlier) == (self._password, self._earlier):
             return
-        self._password, self._earlier = password, earlier
+        self._password = password
+        self._earlier = earlier
         try:
             self._review_passwords()
         except Exception:
@@ -503,7 +507,8 @@ class RedisServer:
         """Return the stream of a new client after its handshake, if any; None if it is refused."""
         if self._tls is None:
             return plain
-        stream, refused = None, partial(self._note_refusal, address)
+        stream = None
+        refused = partial(self._note_refusal, address)
         with trio.CancelScope() as scope:
             self._handshakes += 1
             # A handshake takes two descriptors, so it counts as two unauthenticated connections.

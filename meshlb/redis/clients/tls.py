@@ -130,12 +130,14 @@ class RedisTls:
     """The table `redis.tls`, with its files as they were when it was read."""
 
     def __init__(self, server: ServerTls, *, allows_plain: bool) -> None:
-        self.server, self.allows_plain = server, allows_plain
+        self.server = server
+        self.allows_plain = allows_plain
 
     @classmethod
     def read(cls, settings: Settings) -> Self:
         """Read the files; raise `ValueError` if one of them cannot be used."""
-        port, name = settings.redis_clients, "pubsub" if settings.redis is None else "redis"
+        port = settings.redis_clients
+        name = "pubsub" if settings.redis is None else "redis"
         assert port is not None
         assert port.tls is not None
         server = port_tls(settings, port.tls, name=name, bind=port.bind)

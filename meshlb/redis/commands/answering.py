@@ -52,7 +52,8 @@ def call_of(client: ClientState, request: Request) -> Call | ErrorReply:
     if name in WITH_SUBCOMMANDS:
         if not arguments:
             return _wrong_number(name)
-        name, arguments = f"{name}|{shown(arguments[0]).upper()}", arguments[1:]
+        name = f"{name}|{shown(arguments[0]).upper()}"
+        arguments = arguments[1:]
     command = COMMANDS.get(name)
     if command is None or (client.keyspace is None and command.needs_keys):
         return _unknown(client, name)

@@ -96,7 +96,8 @@ def _hello(client: ClientState, arguments: Request) -> Reply:
             "HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and "
             "select the RESP protocol version at the same time"
         )
-    client.dialect, client.name = dialect, name
+    client.dialect = dialect
+    client.name = name
     return {
         b"server": b"meshlb",
         b"version": REDIS_VERSION.encode(),
@@ -152,7 +153,8 @@ COMMANDS.command("CLIENT|SETINFO", 2)(lambda client, arguments: OK)
 
 def _described(client: ClientState) -> str:
     database = 0 if client.keyspace is None else client.keyspace.number
-    version, name = client.dialect.version, client.name.decode()
+    version = client.dialect.version
+    name = client.name.decode()
     about = f"id={client.number} addr={_UNKNOWN_ADDRESS} name={name} db={database}"
     return f"{about} user={USER.decode()} resp={version}\n"
 

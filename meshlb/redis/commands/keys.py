@@ -222,7 +222,8 @@ async def _scan(client: ClientState, keyspace: Keyspace, arguments: Request) -> 
     Keys with the same cursor are returned together, so there may be more than COUNT says.
     """
     cursor, pattern, count, wanted_type = scan_options(arguments, has_type=True)
-    cursor, count = min(cursor, _CURSORS - 1), min(count, KEYS_LISTED_MAX)
+    cursor = min(cursor, _CURSORS - 1)
+    count = min(count, KEYS_LISTED_MAX)
     found, following = await _keys_from(keyspace, cursor, literal_prefix(pattern), count)
     matches = matcher_of(pattern)
     matching: list[bytes] = []
@@ -251,7 +252,8 @@ async def _keys_from(
             if _cursor_at(found[-1], prefix) >= following:
                 end = bisect_left(found, following, count, key=lambda key: _cursor_at(key, prefix))
                 return found[:end], following
-        start, limit = after(page[-1]), KEYS_AT_A_TIME
+        start = after(page[-1])
+        limit = KEYS_AT_A_TIME
         await trio.lowlevel.checkpoint()
     return found, 0
 

@@ -259,7 +259,8 @@ class _Script(SteppedChange):
         yield from until_turn()
         self._is_left = True
         while True:
-            calls, began = _Calls({key: document}, now_ms), time.perf_counter()
+            calls = _Calls({key: document}, now_ms)
+            began = time.perf_counter()
             try:
                 reply = yield from self._asked.begin(calls)
             except _UnreadError:
@@ -300,7 +301,8 @@ class _Calls:
         *,
         guess: Callable[[bytes], tuple[Value | None, Document | None]] | None = None,
     ) -> None:
-        self._now_ms, self._guess = now_ms, guess
+        self._now_ms = now_ms
+        self._guess = guess
         self.guessed: dict[bytes, Value | None] = {}
         self._documents = {key: _copied(document) for key, document in present.items()}
         self._before = dict(self._documents)

@@ -153,7 +153,8 @@ async def _values(keyspace: Keyspace, pattern: bytes, elements: Sequence[bytes])
         return [None] * len(elements)
     suffix, arrow, field = suffix.partition(b"->")
     if not field:
-        suffix, arrow = suffix + arrow, b""
+        suffix = suffix + arrow
+        arrow = b""
 
     def look(document: Document | None, now_ms: int) -> KeyOutcome:
         content = None if document is None else document.content

@@ -114,7 +114,10 @@ class Attempt:
 
     def __init__(self, key: bytes, change: KeyChange, parts: Parts, now_ms: int) -> None:
         """`key` is the key as it is stored; `now_ms` is the time on the wall clock."""
-        self.key, self._change, self._parts, self._now_ms = key, change, parts, now_ms
+        self.key = key
+        self._change = change
+        self._parts = parts
+        self._now_ms = now_ms
         self._contents: dict[bytes, Content] | None = None
         """Contents of the parts that this change needs, kept even if the cache drops them."""
         self._result: _ChangeResult | None = None

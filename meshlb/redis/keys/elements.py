@@ -87,7 +87,9 @@ class MissingError(Exception):
         If `work` is given, the caller runs it in time slices instead of fetching parts.
         """
         super().__init__()
-        self.parts, self.others, self.work = parts, others, work
+        self.parts = parts
+        self.others = others
+        self.work = work
 
 
 def contents_of(
@@ -124,7 +126,9 @@ class Division:
 
     def __init__(self, parts: PartList, find: Find, gone: Iterable[bytes] = ()) -> None:
         """`gone` are elements that were deleted, although parts still have them."""
-        self.parts, self.find, self.gone = parts, find, set(gone)
+        self.parts = parts
+        self.find = find
+        self.gone = set(gone)
         self.loaded: dict[bytes, Any] = {}
         """The elements loaded from parts so far, with the values that are stored there."""
         self.is_whole = False
@@ -345,7 +349,8 @@ class Elements(dict[bytes, V], Generic[V]):
                     starts.append(start)
                     parts.append(new_name())
                     new[parts[-1]] = piece
-                run, run_parts = {}, 0
+                run = {}
+                run_parts = 0
         starts[:1] = [0]  # The parts before it may have become empty.
         settled = [name for part in chosen for name in differing[part]]
         return Rewriting(self.parts, PartList(starts, parts), new, settled)
@@ -397,12 +402,15 @@ def _pieces(elements: Mapping[bytes, V], first: int) -> Iterator[tuple[int, dict
     total = sum(sizes.values())
     piece_bytes = total / max(1, -(-total // PART_BYTES_MAX))
     piece: dict[bytes, V] = {}
-    taken, last = 0, first
+    taken = 0
+    last = first
     for place, name in sorted([(crc32(name), name) for name in elements]):
         # Elements with the same hash have to stay in one piece.
         if taken >= piece_bytes and place != last:
             yield first, piece
-            first, piece, taken = place, {}, 0
+            first = place
+            piece = {}
+            taken = 0
         piece[name] = elements[name]
         taken += sizes[name]
         last = place

@@ -81,7 +81,8 @@ class KeyWatch:
     """
 
     def __init__(self, watchers: Watchers, stored_keys: Sequence[bytes]) -> None:
-        self._watchers, self._keys = watchers, stored_keys
+        self._watchers = watchers
+        self._keys = stored_keys
         self.changed = trio.Event()
 
     def __enter__(self) -> Self:
@@ -130,8 +131,10 @@ class Keyspace:
         queue: TransactionQueue | None = None,
     ) -> None:
         """`hub` publishes the events of keys; databases share `watchers`, `parts` and `queue`."""
-        self.number, self.clock_ms = number, values.clock_ms
-        self.values, self._hub = values, hub
+        self.number = number
+        self.clock_ms = values.clock_ms
+        self.values = values
+        self._hub = hub
         self._database = bytes([number])
         self._watchers = Watchers() if watchers is None else watchers
         self._parts = Parts(values) if parts is None else parts

@@ -150,12 +150,15 @@ class Items:
             self.replace(())
             return
         starts = self._part_starts()
-        first, last = bisect_left(starts, start), bisect_right(starts, stop) - 1
+        first = bisect_left(starts, start)
+        last = bisect_right(starts, stop) - 1
         if first >= last:
             self.replace(self.between(start, stop))
             return
-        left, right = self.between(start, starts[first]), self.between(starts[last], stop)
-        self.left, self.right = left, right
+        left = self.between(start, starts[first])
+        right = self.between(starts[last], stop)
+        self.left = left
+        self.right = right
         names, counts = self.parts
         if last - first < len(names):
             self.parts = ItemParts(names[first:last], counts[first:last])
@@ -192,7 +195,8 @@ class Items:
 
     def adopt_parts(self, new: ItemMove) -> None:
         """Use the new parts, which are stored, unless the list has changed in the meantime."""
-        left_start, right_stop = max(0, len(self.left) - len(new.left)), len(new.right)
+        left_start = max(0, len(self.left) - len(new.left))
+        right_stop = len(new.right)
         has_items = self.left[left_start:] == new.left and self.right[:right_stop] == new.right
         if self.parts == new.before and has_items:
             del self.left[left_start:], self.right[:right_stop]

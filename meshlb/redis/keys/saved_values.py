@@ -63,7 +63,8 @@ async def values_after(
     size_bytes = 0
     while after is not None and after < _END and len(page) < PAGE_KEYS:
         values, after = await read_range(after)
-        now_ms, pace = keyspace.clock_ms(), TaskPace()
+        now_ms = keyspace.clock_ms()
+        pace = TaskPace()
         saved: dict[bytes, SavedValue | None] = {}
         for key, value in values:
             if key >= _END:
@@ -97,7 +98,8 @@ async def read_page(keyspace: Keyspace, keys: Sequence[bytes]) -> list[SavedValu
             size_bytes += len(value.content) if value else 0
 
     await for_each(keys, read_small, at_a_time=READS_AT_A_TIME)
-    page, size_bytes = [], 0
+    page = []
+    size_bytes = 0
     for key in keys:
         if key not in small or size_bytes >= PAGE_BYTES:
             break
@@ -140,7 +142,8 @@ async def write_page(keyspace: Keyspace, writes: Sequence[ValueWrite]) -> list[s
 
 async def _write_batch(keyspace: Keyspace, writes: Sequence[ValueWrite]) -> list[str]:
     """Submit all `writes` at once; only those that have to be divided get a task."""
-    outcomes, large = [""] * len(writes), []
+    outcomes = [""] * len(writes)
+    large = []
     steps: dict[int, tuple[Keyspace, KeyEdit]] = {}
     refusals: list[Exception] = []
 
@@ -178,7 +181,8 @@ async def _write_batch(keyspace: Keyspace, writes: Sequence[ValueWrite]) -> list
 
 
 def _edit(write: ValueWrite) -> KeyEdit:
-    value, uid = write.value, os.urandom(16)
+    value = write.value
+    uid = os.urandom(16)
     unpacked = unpack_content(value.content) if value.content else None
 
     def put(document: Document | None, now_ms: int) -> KeyOutcome:

@@ -92,9 +92,11 @@ class Ranking:
                 self._items = SortedList(zip(scores.values(), scores.keys(), strict=True))
             else:
                 self._turn_to(scores, scores.division)
-            self._asker, scores.moved = scores, {}
+            self._asker = scores
+            scores.moved = {}
         elif scores.moved:
-            moved, scores.moved = scores.moved, {}
+            moved = scores.moved
+            scores.moved = {}
             self._move(moved, {name: scores.get(name) for name in moved})
         items: Sequence[Item] = self._items
         return items
@@ -162,7 +164,8 @@ class Ranking:
         for content in contents:
             items ^= content.items()  # Items in both versions cancel out.
             yield
-        self._compared, self._work = (before, after, {name for name, _ in items}), None
+        self._compared = (before, after, {name for name, _ in items})
+        self._work = None
 
     def _sorting(
         self, division: Division, contents: Mapping[bytes, Content]

@@ -150,7 +150,9 @@ class EntryStream:
         tail: Iterable[Entry] = (),
         gone: Iterable[EntryId] = (),
     ) -> None:
-        self.uid, self.last, self.trimmed = uid, last, trimmed
+        self.uid = uid
+        self.last = last
+        self.trimmed = trimmed
         self.chunks, self.tail, self.gone = [*chunks], [*tail], [*gone]
         self.find: Find = lambda name: None
         self._stored = last
@@ -168,7 +170,8 @@ class EntryStream:
     def copied(self) -> "EntryStream":
         """Return a copy that can be changed independently."""
         copy = EntryStream(*self._state())  # type: ignore[arg-type]  # they come from the same place
-        copy.find, copy._stored = self.find, self._stored
+        copy.find = self.find
+        copy._stored = self._stored
         return copy
 
     def undivided(self, uid: bytes) -> "EntryStream":
@@ -243,7 +246,8 @@ class EntryStream:
 
     def trim_to(self, length: int, *, is_exact: bool) -> None:
         """Trim the stream to `length` entries, or to somewhat more if only whole chunks may go."""
-        excess, number = self.length - length, 0
+        excess = self.length - length
+        number = 0
         while number < len(self.chunks) and (count := self._count(number)) <= max(0, excess):
             excess -= count
             number += 1
@@ -285,7 +289,8 @@ class EntryStream:
         if number == len(self.chunks):
             del self.tail[:start]
             start = 0
-        self.chunks, self.trimmed = self.chunks[number:], start
+        self.chunks = self.chunks[number:]
+        self.trimmed = start
         self.gone = self.gone[bisect_left(self.gone, first) :]
 
     # Chunks ------------------------------------------------------------------------------

@@ -12,7 +12,8 @@ class ValueLayer(SharedValues, Generic[Below]):
     """Base class of `Commits` and `TransactionSnapshot`."""
 
     def __init__(self, values: Below) -> None:
-        self._values, self.clock_ms = values, values.clock_ms
+        self._values = values
+        self.clock_ms = values.clock_ms
 
     @property
     def on_stored(self) -> Callable[[bytes], None]:

@@ -118,13 +118,17 @@ class RequestReader:
             if len(self._unread) <= min(SMALL_BYTES, self.limits.size_bytes_max) and (
                 request := self._only_one()
             ):
-                self.small, self._unread = bytes(self._unread), b""
+                self.small = bytes(self._unread)
+                self._unread = b""
                 return request
         request = None
         while not request and self._read_one():
-            request, self._arguments, self._size_bytes = self._arguments, [], 0
+            request = self._arguments
+            self._arguments = []
+            self._size_bytes = 0
         if self._at == len(self._unread):
-            self._unread, self._at = b"", 0
+            self._unread = b""
+            self._at = 0
         return request or None
 
     def _only_one(self) -> Request | None:
@@ -157,13 +161,15 @@ class RequestReader:
             if self._next_bytes is None and not self._read_length():
                 return False
             assert self._next_bytes is not None
-            start, end = self._at, self._at + self._next_bytes
+            start = self._at
+            end = self._at + self._next_bytes
             if len(unread) < end + len(_LINE_END):
                 return False
             if not unread.startswith(_LINE_END, end):
                 raise RequestError("an argument is longer than its stated length")
             self._arguments.append(bytes(unread[start:end]))
-            self._at, self._next_bytes = end + len(_LINE_END), None
+            self._at = end + len(_LINE_END)
+            self._next_bytes = None
             self._missing -= 1
         return True
 
@@ -204,7 +210,8 @@ class RequestReader:
 
     def _number(self, kind: int) -> int | None:
         """Return the number after `kind` in the next line, or None while that is incomplete."""
-        unread, start = self._unread, self._at
+        unread = self._unread
+        start = self._at
         if len(unread) == start:
             return None
         if unread[start] != kind:
@@ -228,7 +235,8 @@ def words_of(text: bytes) -> Request:
         RequestError: quotes are not closed, or are followed by something other than a blank.
     """
     words: Request = []
-    at, text = 0, text.strip()
+    at = 0
+    text = text.strip()
     while at < len(text):
         match = _WORD.match(text, at)
         if match is None:

@@ -192,7 +192,8 @@ class Hub:
             self._post(SUBSCRIPTIONS, *pages(changed))
 
     def _send_snapshot(self, peer: NodeName) -> Work:
-        names, is_snapshot = self._local.names(), True
+        names = self._local.names()
+        is_snapshot = True
         for part in slices(names) if names else [names]:
             # Changes since the first part were also announced separately.
             counts = {name: self._local.count(name) for name in part}
@@ -220,13 +221,15 @@ class Hub:
         """Send a publication to this node's subscribers; count those of all nodes in `delivery`."""
         channel, message = publication
         encoded: dict[bytes, bytes] = {}
-        encoded_for, count = channel, 0
+        encoded_for = channel
+        count = 0
         try:
             for receiver in self._local.receivers(channel):
                 if receiver is not None:
                     name, client = receiver
                     if name is not encoded_for:
-                        encoded, encoded_for = {}, name
+                        encoded = {}
+                        encoded_for = name
                     push_type = client.dialect.push_type
                     if push_type not in encoded:
                         encoded[push_type] = _message(push_type, name, channel.text, message)

@@ -95,14 +95,16 @@ class PartJoiner:
             self._parts.clear()
             return publication_at(*_WHOLE.unpack(data))
         if index == 0:
-            self._number, self._parts = number, []
+            self._number = number
+            self._parts = []
         elif number != self._number or index != len(self._parts):
             self._parts = []
             return None
         self._parts.append(data)
         if index + 1 < count:
             return None
-        whole, self._parts = b"".join(self._parts), []
+        whole = b"".join(self._parts)
+        self._parts = []
         return publication_at(*_WHOLE.unpack(whole))
 
 

@@ -89,7 +89,8 @@ class Formats:
             object_pairs_hook=_Pairs,
         )
         unpacker.feed(data)
-        found, end = [], 0
+        found = []
+        end = 0
         try:
             for value in unpacker:
                 found.append(self._as_lua(value, None))

@@ -140,7 +140,9 @@ class Interpreter:
         Raises:
             ScriptError: the script fails, or one of its commands does.
         """
-        self._call, self._calls, self._ending = call, 0, None
+        self._call = call
+        self._calls = 0
+        self._ending = None
         self._post = post or (lambda request: self._as_value(call(request)))
         table = self._lua.table_from
         result = self._within_limits(

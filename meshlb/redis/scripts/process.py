@@ -139,7 +139,9 @@ class _Runner:
             self._call(None)
 
     def _take_posted(self) -> list[list[bytes]]:
-        posted, self._posted, self._posted_bytes = self._posted, [], 0
+        posted = self._posted
+        self._posted = []
+        self._posted_bytes = 0
         return posted
 
     def _call(self, request: list[bytes] | None) -> Answer:

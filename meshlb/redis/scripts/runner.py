@@ -152,7 +152,8 @@ class _Budget(Pending):
 
     async def _renew(self, renewed: trio.Event) -> None:
         await trio.lowlevel.cancel_shielded_checkpoint()  # The budget outlives a run of trio.
-        self._spent_s, self._renewed = 0.0, None
+        self._spent_s = 0.0
+        self._renewed = None
         renewed.set()
 
     async def wait(self) -> None:
@@ -170,7 +171,8 @@ class _Readable(Pending):
     """Waits for the next message of a process, for at most `timeout_s`."""
 
     def __init__(self, sock: socket.socket, timeout_s: float = math.inf) -> None:
-        self._sock, self._timeout_s = sock, timeout_s
+        self._sock = sock
+        self._timeout_s = timeout_s
 
     async def wait(self) -> None:
         with trio.move_on_after(self._timeout_s):
@@ -303,7 +305,9 @@ class _Conversation:
     """
 
     def __init__(self, process: _Process, script: Script, call: RedisCall) -> None:
-        self._process, self._script, self._call = process, script, call
+        self._process = process
+        self._script = script
+        self._call = call
         self.has_ended = False
         self._turn_began = time.perf_counter()
 
@@ -353,7 +357,8 @@ class _Turn(Pending):
     """Waits until a process is free."""
 
     def __init__(self, processes: "_Processes") -> None:
-        self._processes, self._freed = processes, processes.freed
+        self._processes = processes
+        self._freed = processes.freed
 
     async def wait(self) -> None:
         await self._freed.wait()

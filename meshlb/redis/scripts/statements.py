@@ -53,7 +53,8 @@ def marked(text: bytes) -> bytes:
             is_alone = _may_precede(words[callee - 1]) and not _continues(words[at + 1])
             if is_alone and words[callee] in callees and blocks[-1:] != [b"{"]:
                 statements.append(matches[callee - 1])
-    pieces, done = [], 0
+    pieces = []
+    done = 0
     for each in sorted(statements, key=re.Match.start):
         pieces += [text[done : each.start()], MARK, b"(", each[0], b")"]
         done = each.end()

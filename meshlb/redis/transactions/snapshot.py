@@ -64,7 +64,8 @@ class TransactionSnapshot(ValueLayer[Commits]):
 
     async def commit(self) -> bool:
         """Commit all changes at once, if no value that was read has changed; return whether so."""
-        later, self._later = self._later, []
+        later = self._later
+        self._later = []
         await self.read([key for key, _ in later])
         for key, change in later:
             self._change(key, change)
@@ -92,7 +93,8 @@ class TransactionSnapshot(ValueLayer[Commits]):
         try:
             yield
         except BaseException:
-            self.after, self._later = after, later
+            self.after = after
+            self._later = later
             del self.publications[count:], self._deleted[deleted:]
             raise
 

@@ -104,7 +104,8 @@ def cut(stored: list[Stored], *, is_end: bool) -> PackedRun:
         else:
             buckets_upto = None
     upto = None if is_end else SessionKey(stored[-1][0])
-    records, ends = b"".join(chain.from_iterable(stored)), b""
+    records = b"".join(chain.from_iterable(stored))
+    ends = b""
     if len(records) != PACKED_PIN_BYTES * len(stored):
         records, ends = _without_ends(stored)
     return PackedRun(PackedPins(records), PackedEnds(ends), upto, buckets_upto)
@@ -136,7 +137,8 @@ def renumbered(records: PackedPins, *, old: NameNumbers, new: NameNumbers) -> Pa
     if all(to[number] == number for number in used):
         return records
     to[TOMBSTONE] = TOMBSTONE
-    pack, parts = _AROUND_NUMBERS.pack, _AROUND_NUMBERS.iter_unpack(records)
+    pack = _AROUND_NUMBERS.pack
+    parts = _AROUND_NUMBERS.iter_unpack(records)
     return PackedPins(
         b"".join(
             pack(key, to[claimer], stamp, to[pool], middle, to[backend], flags)
@@ -199,10 +201,8 @@ class RunTranslator:
     def _add_checksums(self, received: Sequence[int], stored: list[Stored]) -> None:
         """Use the received checksums for the buckets that end in a run, and compute the rest."""
         if not self._computes_checksums:
-            first, self._checksums_received = (
-                self._checksums_received,
-                self._checksums_received + len(received),
-            )
+            first = self._checksums_received
+            self._checksums_received = self._checksums_received + len(received)
             if self._checksums_received > BUCKETS:
                 raise WireError("received more sums than there are buckets")
             self.checksums[first : self._checksums_received] = received

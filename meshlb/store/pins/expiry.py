@@ -58,7 +58,8 @@ def find_expired(
     now_ms = round(now * MS_PER_S)
     grace_ms = now_ms - round((now - GRACE_S_MAX) * MS_PER_S)
     prolong_within_ms = round((now + TOMBSTONE_FADES_S) * MS_PER_S) - now_ms
-    swept, next_sweep_ms = SweepResult(), round((now + REST_S_MAX) * MS_PER_S)
+    swept = SweepResult()
+    next_sweep_ms = round((now + REST_S_MAX) * MS_PER_S)
     for key, value in stored:
         if not is_whole(value):
             swept.removed[SessionKey(key)] = value

@@ -118,7 +118,8 @@ class NameNumbers:
         for number in self._candidates.values():
             self._names[number] = _FREE
             self._unsaved.add(number)
-            self._taken_below, self.has_freed = 0, True
+            self._taken_below = 0
+            self.has_freed = True
         self._candidates.clear()
         while self._names and self._names[-1] == _FREE:
             self._names.pop()

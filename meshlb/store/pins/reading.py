@@ -179,7 +179,9 @@ class PinReader:
                 return transaction
             transaction.abort()
             self._tail.begin(generation)
-            self._journaled, self._journaled_names, self._followed = {}, {}, -1
+            self._journaled = {}
+            self._journaled_names = {}
+            self._followed = -1
 
     def _begin(self) -> Any:
         try:

@@ -193,7 +193,9 @@ class TableSet:
         base = transaction.get(_BASE_KEY, db=self._checksums_table)
         if base is None or len(base) != SUM_BYTES * BUCKETS:
             return summed_up(transaction.cursor(self.pins), names)
-        checksums, commits, changes = array("Q", base), 0, 0
+        checksums = array("Q", base)
+        commits = 0
+        changes = 0
         for key, changed in transaction.cursor(self._checksums_table):
             if key != _BASE_KEY:
                 commits = int.from_bytes(key, "big")

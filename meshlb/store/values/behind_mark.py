@@ -25,7 +25,8 @@ def is_marked_behind(directory: Path) -> bool:
 
 def mark_behind(directory: Path, *, is_behind: bool) -> None:
     """Set or remove the mark, unless the disk refuses even that."""
-    before, after = directory / _NAMES[not is_behind], directory / _NAMES[is_behind]
+    before = directory / _NAMES[not is_behind]
+    after = directory / _NAMES[is_behind]
     with suppress(OSError):
         if before.exists():
             if not is_behind:  # With `flush = "second"`, the missed writes may be unflushed.

@@ -82,7 +82,9 @@ class KeptValues:
         self, path: Path, keyring: Keyring, *, clock_ms: Callable[[], int] = wall_ms
     ) -> None:
         """Read the file, if there is one."""
-        self._path, self._keyring, self.clock_ms = path, keyring, clock_ms
+        self._path = path
+        self._keyring = keyring
+        self.clock_ms = clock_ms
         self._turn = trio.Lock()
         self._values: dict[bytes, Value] = {}
         try:

@@ -359,7 +359,8 @@ class LmdbValues:
             mark.unlink(missing_ok=True)
 
     def _open_tables(self, transaction: Any) -> None:
-        environment, directory = self.environment.lmdb, self.environment.directory
+        environment = self.environment.lmdb
+        directory = self.environment.directory
         meta = self._meta = environment.open_db(b"meta", txn=transaction)
         self._records = environment.open_db(b"records", txn=transaction)
         stored = transaction.get(_FORMAT_KEY, _FORMAT, db=meta)
@@ -501,7 +502,8 @@ class LmdbValues:
                 has_value, at_ms, data_bytes, _ = _HEAD.unpack_from(row)
                 size_bytes += data_bytes
             else:
-                has_value, at_ms = row.value, row.value and row.value.expires_at_ms
+                has_value = row.value
+                at_ms = row.value and row.value.expires_at_ms
             found.append((key, at_ms if has_value and not has_stamp else None))
             if size_bytes >= SCANNED_BYTES_MAX:
                 break
@@ -529,12 +531,14 @@ class LmdbValues:
 
     def _after(self, start: bytes | None) -> Iterator[tuple[bytes, Record | bytes]]:
         """Yield the keys above `start` in order, with their records; those from disk are packed."""
-        unwritten, in_order = self._unwritten, self._unwritten_keys
+        unwritten = self._unwritten
+        in_order = self._unwritten_keys
         # Dicts keep the order of insertion, so the keys that are not sorted yet are the last ones.
         if added := len(unwritten) - len(in_order):
             in_order.update(islice(reversed(unwritten), added))
         changes = in_order.irange(start, inclusive=(False, True))
-        changed, replaced = next(changes, _AFTER_ALL), start
+        changed = next(changes, _AFTER_ALL)
+        replaced = start
         cursor = self.environment.read().cursor(self._records)
         stored = cursor.iternext() if cursor.set_range(start or b"") else ()
         # Merge both sorted sequences. A change in memory hides the stored row with the same key.
@@ -666,7 +670,8 @@ class LmdbValues:
 
     def _begin_in_tables(self, group: _Group) -> Callable[[], Failure]:
         """Return a function that writes `group` and everything in the journal to the tables."""
-        rows, state = self._journaled | group.rows, group.state or self._journaled_state
+        rows = self._journaled | group.rows
+        state = group.state or self._journaled_state
         is_last = self._journal is None or self._is_journal_lost or not self._is_open
         generation = NO_GENERATION if is_last else new_generation()
         commit = self.environment.begin(
@@ -684,7 +689,8 @@ class LmdbValues:
         if self._aside is not None and self._aside._group is not None:
             self._aside.end_commit(failure)
             return False
-        group, self._group = self._group, None
+        group = self._group
+        self._group = None
         assert group is not None, "no commit has begun"
         if group.generation is None:
             if failure is not None:
@@ -714,8 +720,10 @@ class LmdbValues:
                 if record is not None:
                     self._recent.put(key, record)
         self._unwritten_keys.clear()
-        self._journaled, self._journaled_state = {}, None
-        self._sizes, self._generation = group.sizes, generation
+        self._journaled = {}
+        self._journaled_state = None
+        self._sizes = group.sizes
+        self._generation = generation
         if self._journal is not None:
             self._journal.begin(generation)
 
@@ -753,7 +761,8 @@ class LmdbValues:
         ballots: bytes = _packer.pack((promised, accepted, earlier))
         if value is None:
             return _HEAD.pack(_NONE, 0, 0, len(ballots)) + ballots
-        form, data = _PLAIN, value.data
+        form = _PLAIN
+        data = value.data
         if len(data) >= DEFLATED_FROM_BYTES:
             form, data = _deflated(data)
         head = _HEAD.pack(form, value.expires_at_ms, len(value.data), len(ballots)) + ballots

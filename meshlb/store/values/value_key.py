@@ -50,7 +50,8 @@ class ValueKey:
             UnusableStoreError: none of the secrets in `keyring` decrypts the key.
             StoreError: the file cannot be read or written.
         """
-        self.directory, self._path = directory, directory / KEY_FILE
+        self.directory = directory
+        self._path = directory / KEY_FILE
         content = read_private(self._path)
         self._key = secrets.token_bytes(_KEY_BYTES) if content is None else _open(content, keyring)
         key_ids = {each[0] for each in _sealed_in(content or b"") if any(each[2])}

@@ -344,7 +344,8 @@ class Upstream(ReactorStream):
     def resume_response(self, handoff: FastPathResponse, *, wants_plain_body: bool) -> None:
         """Continue with the response as well, after `resume`."""
         self.answering = True
-        self._reusable, self._is_events = handoff.keep_alive, handoff.is_events
+        self._reusable = handoff.keep_alive
+        self._is_events = handoff.is_events
         self.idle_s_max = handoff.idle_s
         self._left_bytes = handoff.left_bytes
         self._kind = CHUNKED if handoff.is_chunked else CLOSE if handoff.is_until_close else LENGTH
@@ -576,10 +577,12 @@ class Upstream(ReactorStream):
 
     def _scan_body(self, client: ResponseReceiver, piece: bytes) -> None:
         """Hold `piece` of the body as well, until the scanner has finished."""
-        scanner, held = self._scanner, self._held
+        scanner = self._scanner
+        held = self._held
         assert scanner is not None
         assert held is not None
-        response, rest = held[0], held[1] + piece
+        response = held[0]
+        rest = held[1] + piece
         self._held = response, rest
         if not scanner.feed(piece):
             return
@@ -613,7 +616,8 @@ class Upstream(ReactorStream):
 
     def claimed(self) -> None:
         """Send the held response: the cluster has agreed on the pin of the session it begins."""
-        client, held = self.client, self._held
+        client = self.client
+        held = self._held
         if client is None or held is None:
             return
         self._held, self._may_have_more = None, True  # Nothing was read during the wait.
@@ -704,7 +708,8 @@ class Upstream(ReactorStream):
 
         Clients discard an incomplete event. Within a chunk nothing happens: try again later.
         """
-        client, chunks = self.client, self._chunks
+        client = self.client
+        chunks = self._chunks
         is_endless = self.answering and self._kind in (CHUNKED, CLOSE)
         if client is None or not (is_endless and self._is_events) or self._held is not None:
             return

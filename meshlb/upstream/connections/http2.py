@@ -363,27 +363,29 @@ class StreamChannel(StreamState):
         """Continue with a stream of which the backend has the head, and perhaps more."""
         self.stream_id = handoff.stream_id
         self._shared.session.take_back(self)
-        self.send_window, self.receive_window = handoff.send_window, handoff.receive_window
-        self.window_bytes, self.unacknowledged_bytes = (
-            handoff.window_bytes,
-            handoff.unacknowledged_bytes,
-        )
+        self.send_window = handoff.send_window
+        self.receive_window = handoff.receive_window
+        self.window_bytes = handoff.window_bytes
+        self.unacknowledged_bytes = handoff.unacknowledged_bytes
         self.has_sent_end = handoff.has_sent_end
         self._left_bytes = handoff.left_bytes
         if handoff.is_chunked:
             self._chunks = ChunkedReader(decode=True)
             self._chunks.resume(handoff.left_bytes)
-        self._has_body, self._wants_trailers = not handoff.is_head, handoff.wants_trailers
+        self._has_body = not handoff.is_head
+        self._wants_trailers = handoff.wants_trailers
         if handoff.last_piece is not None:
             head_bytes = len(handoff.last_piece) - handoff.last_content_bytes
             self._head = handoff.last_piece[:head_bytes].removesuffix(b"\r\n")
             self._body.append(handoff.last_piece[head_bytes:])
-            self._is_answered, self.stated_bytes = True, 0
+            self._is_answered = True
+            self.stated_bytes = 0
 
     def resume_response(self, handoff: FastPathResponse) -> None:
         """Continue with a response of which the client has the head, and perhaps more."""
         if not self._is_answered:  # Otherwise it holds the last piece.
-            self._is_answered, self._is_chunked = True, handoff.is_chunked
+            self._is_answered = True
+            self._is_chunked = handoff.is_chunked
             self.stated_bytes = UNSTATED if handoff.is_chunked else handoff.left_bytes
 
     # The request
@@ -572,7 +574,8 @@ class StreamChannel(StreamState):
         self.has_news = False
         if self._awaits_end:
             raise BlockingIOError
-        text, self._head = self._head, b""
+        text = self._head
+        self._head = b""
         body = b"".join(self._body)
         self._body.clear()
         if text and self._is_answered:
@@ -645,7 +648,10 @@ class Occupancy:
     """Whether either side has cut a request short."""
 
     def __init__(self) -> None:
-        self.places, self.spare, self.owner, self.has_had_reset = set(), [], None, False
+        self.places = set()
+        self.spare = []
+        self.owner = None
+        self.has_had_reset = False
 
 
 class SharedConnection(ReactorStream):
@@ -693,7 +699,8 @@ class SharedConnection(ReactorStream):
         """Take ownership of `sock`, which is connected, and send the preface."""
         super().__init__(reactor, sock)
         self.backend = backend
-        self.parser, self.heads = parser, heads
+        self.parser = parser
+        self.heads = heads
         self.session = Http2Session(
             None,
             list_bytes_max=RESPONSE_HEAD_BYTES_MAX,
@@ -880,7 +887,8 @@ class SharedConnection(ReactorStream):
 
     def _serve(self) -> None:
         while self._due:
-            due, self._due = self._due, {}
+            due = self._due
+            self._due = {}
             for upstream in due:
                 upstream.serve()
 

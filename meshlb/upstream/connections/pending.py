@@ -28,14 +28,18 @@ class PendingConnection:
 
         If that raises, `owner` is aborted.
         """
-        self._reactor, self._upstream, self._on_end = reactor, upstream, on_end
-        self._since, self.abort = reactor.now, owner.abort
+        self._reactor = reactor
+        self._upstream = upstream
+        self._on_end = on_end
+        self._since = reactor.now
+        self.abort = owner.abort
         self._tick = reactor.schedule(self, reactor.now + upstream.connect_s)
         reactor.register(upstream.fd, self, WRITE)
 
     def __call__(self, event: int) -> None:
         """End the wait, which has succeeded if the socket is writable and not broken."""
-        reactor, upstream = self._reactor, self._upstream
+        reactor = self._reactor
+        upstream = self._upstream
         if event == WRITE:
             reactor.deadlines.forget(self, self._tick)
             upstream.connect_s = 0.0

@@ -85,7 +85,8 @@ def release(upstream: Upstream, outcome: BackendOutcome, *, reusable: bool) -> N
 
     `reusable`: the exchange has ended cleanly, as far as the caller knows.
     """
-    client, backend = upstream.client, upstream.backend
+    client = upstream.client
+    backend = upstream.backend
     if (
         not upstream.end_exchange(outcome, reusable=reusable)
         or not backend.accepts_pinned

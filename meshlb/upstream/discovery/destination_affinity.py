@@ -103,7 +103,8 @@ class ClaimLimit:
     """Keeps a client from filling the stick table, at one listener of one process."""
 
     def __init__(self, listener: str) -> None:
-        self._listener, self._warn_at = listener, -math.inf
+        self._listener = listener
+        self._warn_at = -math.inf
         self._limit = Limit(b"", requests_per_s=CLAIMS_PER_S, burst=CLAIMS_BURST)
         self._limit.share(part=1.0, processes=1, keys_max=COUNTED_CLIENTS_MAX)
 
@@ -146,7 +147,9 @@ class AddressChooser(EndpointChooser):
     ) -> None:
         """Manage the endpoints of `backend`; a pin is followed only if its address `is_allowed`."""
         super().__init__(FORWARD, context.table, context.table_now)
-        self._backend, self._context, self._is_allowed = backend, context, is_allowed
+        self._backend = backend
+        self._context = context
+        self._is_allowed = is_allowed
         self._claims = claims
         self._endpoints: dict[str, Endpoint] = {}
         self._seen: dict[str, tuple[float, int]] = {}
@@ -170,11 +173,14 @@ class AddressChooser(EndpointChooser):
 
     def note_answer(self, answer: Sequence[str]) -> None:
         """Send new clients to these addresses, which are allowed."""
-        now, ips = self._table_now(), frozenset(answer[:ADDRESSES_MAX])
+        now = self._table_now()
+        ips = frozenset(answer[:ADDRESSES_MAX])
         if ips != self._answer:
             if self._answer:
                 self._changed_at = self._changed_at[1], now
-            self._answer, self._equal_since, self._equal_answers = ips, now, 0
+            self._answer = ips
+            self._equal_since = now
+            self._equal_answers = 0
         self._answers += 1
         self._equal_answers += 1
         for ip in ips:
@@ -203,7 +209,8 @@ class AddressChooser(EndpointChooser):
         """Return whether `ip` has left DNS, and mark it if it is absent for the first time."""
         if ip in self._answer or not self._answer:
             return False
-        mark, now = self._look_up(self._mark_key(ip)), self._table_now()
+        mark = self._look_up(self._mark_key(ip))
+        now = self._table_now()
         if mark is None:
             self._mark(ip, ABSENT, None)
         if mark is None or mark.backend != ABSENT:
@@ -231,7 +238,8 @@ class AddressChooser(EndpointChooser):
         pin = self._look_up(key)
         if pin is None:
             return None
-        found, now = self._usable(pinned_address(key, pin, self._look_up)), self._table_now()
+        found = self._usable(pinned_address(key, pin, self._look_up))
+        now = self._table_now()
         if found is not None and pin.expires_at < now + RULE.quiet_s:
             self._table.touch(key, pin, RULE.ttl_s)
             renew_address(self._table, key, pin, now)
@@ -249,7 +257,8 @@ class AddressChooser(EndpointChooser):
             return None  # A reload has cut the wait for the address short, so the pin stays.
         if (found := self.pinned(decision)) is not None and found not in failed:
             return found
-        key, agreed = _key_of(decision), dict[SessionKey, Pin]()
+        key = _key_of(decision)
+        agreed = dict[SessionKey, Pin]()
 
         def look_up(each: SessionKey) -> Pin | None:
             return agreed.get(each) or self._look_up(each)
@@ -314,7 +323,9 @@ class AddressChooser(EndpointChooser):
 
     def _choose(self, decision: Decision[Backend], failed: Collection[Backend]) -> Endpoint | None:
         """Choose among the latest answer, or else among recent ones; IPv4 goes first."""
-        key, earlier, since = decision.key, "", self._table_now() - HOLD_S
+        key = decision.key
+        earlier = ""
+        since = self._table_now() - HOLD_S
         assert key is not None
         if decision.other_keys:  # Nodes up to 0.3.2 choose the address of a parent by this key.
             key = decision.other_keys[0][1]

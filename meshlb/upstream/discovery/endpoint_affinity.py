@@ -49,7 +49,8 @@ def best_endpoints(backend: Backend, failed: Collection[Backend] = ()) -> list[E
             rank = 0 if endpoint.accepts_pinned else 2 if endpoint.reason == NOT_PROBED else 4
             rank += ":" in endpoint.ip
             if not best or rank < best_rank:
-                best, best_rank = [endpoint], rank
+                best = [endpoint]
+                best_rank = rank
             elif rank == best_rank:
                 best.append(endpoint)
     return best
@@ -81,7 +82,9 @@ class EndpointChooser:
 
     def find_now(self, decision: Decision[Backend]) -> Endpoint | None:
         """Return the endpoint for `decision` if nothing has to be awaited; None: call `find`."""
-        backend, rule, key = decision.backend, decision.rule, decision.key
+        backend = decision.backend
+        rule = decision.rule
+        key = decision.key
         assert backend is not None
         if len(backend.endpoints) == 1 and not backend.has_many_endpoints:
             return backend.endpoints[0]
@@ -118,7 +121,8 @@ class EndpointChooser:
 
     def stays_until(self, decision: Decision[Backend], endpoint: Backend) -> float:
         """Return the table time until which a session needs no look-up of its pin to `endpoint`."""
-        rule, key = decision.rule, decision.key
+        rule = decision.rule
+        key = decision.key
         pin = None if key is None else self._table.look_up(endpoint_key(key), self._table_now())
         if (
             rule is None
@@ -145,7 +149,8 @@ class EndpointChooser:
         Raises:
             SharedKeyError: a shared key stays at an endpoint that this node cannot use.
         """
-        backend, key = decision.backend, decision.key
+        backend = decision.backend
+        key = decision.key
         assert backend is not None
         if not failed:
             found = self.find_now(decision)
@@ -181,7 +186,8 @@ class EndpointChooser:
         return now < self._first_seen.made_at(pin.stamp_ms / MS_PER_S, now) + NEWS_MS / MS_PER_S
 
     def _proposal(self, decision: Decision[Backend], chosen: Endpoint, pin: Pin | None) -> Proposal:
-        rule, key = decision.rule, decision.key
+        rule = decision.rule
+        key = decision.key
         assert rule is not None
         assert key is not None
         first = decision.pin

@@ -147,7 +147,9 @@ class PoolDiscovery:
 
     def record_answer(self, answer: "DnsAnswer", asked_at: float) -> None:
         """Record an answer that has backends."""
-        self.fault, self.answered_at, self.domain = "", asked_at, answer.domain
+        self.fault = ""
+        self.answered_at = asked_at
+        self.domain = answer.domain
         self.stale_s = max(self.stale_s, min(answer.ttl_s, STALE_S_MAX) + NEWS_S)
         inside = {s.port for s in answer.services if s.host.partition(".")[2] == answer.domain}
         port = inside.pop() if len(inside) == 1 else 0
@@ -315,7 +317,8 @@ class Discoverer:
         with trio.move_on_after(FIRST_S_MAX):
             async with trio.open_nursery() as nursery:
                 for pool in pools:
-                    source, known = pool.settings.discover, self._followed.get(pool.name)
+                    source = pool.settings.discover
+                    known = self._followed.get(pool.name)
                     if isinstance(source, BackendSource) and not (known and known.is_of(pool)):
                         nursery.start_soon(run_once, "discovery", self._poll_first, pool, source)
                 if new := self._new_services(pools):
@@ -439,7 +442,8 @@ class Discoverer:
         self.on_found(pool, list(pool.backends.values()))
 
     def _update(self, names: Iterable[PoolName]) -> None:
-        pools, changed = self._pools(), []
+        pools = self._pools()
+        changed = []
         for name in names:
             pool, discovery = pools[name], self._by_pods[name]
             before = _standing_of(pool)
@@ -472,7 +476,8 @@ class Discoverer:
 
     async def _identify_pod(self, pool: Pool, unknown: UnknownBackend, source: ServicePort) -> None:
         """Ask the API server whether the pod exists; if so, the watch will bring it in a moment."""
-        asked_at, gone_before = self._table_now(), None
+        asked_at = self._table_now()
+        gone_before = None
         with own_time.move_on_after(IDENTIFY_S_MAX):
             pods = await self._pods.fetch(source)
             if pods is not None and any(pod.backend_name == unknown.name for pod in pods):
@@ -708,7 +713,8 @@ class Discoverer:
             return _settings(name, source.name, source.port, ip)
         host, _, port = name.rpartition("-")
         if "." not in name:
-            host, port = f"{name}.{discovery.domain}", str(discovery.port)
+            host = f"{name}.{discovery.domain}"
+            port = str(discovery.port)
         ip = await self._find_host(host, discovery.servers)
         return _settings(name, host, int(port), ip) if ip else None
 

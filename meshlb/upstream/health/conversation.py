@@ -24,7 +24,9 @@ class Conversation:
         detector: mysql.Detector,
         on_waiting: Callable[[], None] | None,
     ) -> None:
-        self._settings, self._detector, self._on_waiting = settings, detector, on_waiting
+        self._settings = settings
+        self._detector = detector
+        self._on_waiting = on_waiting
         self.has_passed = False
         """Whether all steps have succeeded, so that a later time-out is not a fault."""
         self.is_mysql = False
@@ -72,7 +74,8 @@ class Conversation:
 
     async def complete_mysql_handshake(self, sock: socket.socket) -> None:
         """Finish MySQL's handshake, so that it counts no connection error; ignore the result."""
-        packet, is_answered = self._received, True
+        packet = self._received
+        is_answered = True
         with suppress(UpstreamError, OSError):
             while is_answered and len(packet) < EXAMINED_BYTES_MAX:
                 await trio.lowlevel.checkpoint()

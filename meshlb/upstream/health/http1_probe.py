@@ -62,13 +62,15 @@ async def _read_body(
     sock: socket.socket, framing: Body, piece: bytes, settings: HealthSettings
 ) -> bytes:
     """Return as much of the body, which begins with `piece`, as the check needs."""
-    chunks, body = ChunkedReader(decode=True, is_response=True), b""
+    chunks = ChunkedReader(decode=True, is_response=True)
+    body = b""
     while True:
         if framing.kind is BodyKind.CHUNKED:
             _, has_ended = chunks.feed(piece)
             body += chunks.payload()
         elif framing.kind is BodyKind.CLOSE:
-            body, has_ended = body + piece, False
+            body = body + piece
+            has_ended = False
         else:
             body = (body + piece)[: framing.length]
             has_ended = len(body) == framing.length

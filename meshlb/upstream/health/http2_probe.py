@@ -82,7 +82,8 @@ async def get_page(
         OSError: the connection is lost.
     """
     fields = [(name.lower().encode(), value.encode()) for name, value in request_fields(settings)]
-    method, path = settings.method.encode(), (settings.path or "/").encode()
+    method = settings.method.encode()
+    path = (settings.path or "/").encode()
     answer, session = _begin(
         method, path, host, fields, (settings.body or "").encode(), has_tls=has_tls
     )

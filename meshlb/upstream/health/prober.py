@@ -196,11 +196,13 @@ class _Watch:
         """Record the time of a probe, and the lapse that it ends, if any."""
         if reason:
             is_prompt = trio.current_time() - began_at < self.pool.settings.health.timeout_s
-            self.failed_at, self.fault = began_at, reason if is_prompt else ""
+            self.failed_at = began_at
+            self.fault = reason if is_prompt else ""
             return
         if self.fault and _is_in_service(backend):
             self.lapses = (*self.lapses, (began_at, self.fault))[-LAPSES_MAX:]
-        self.passed_at, self.fault = began_at, ""
+        self.passed_at = began_at
+        self.fault = ""
 
     @property
     def is_in_cooldown(self) -> bool:
@@ -213,7 +215,8 @@ class _Watch:
         `interval` and `fall` allow it more time. So their failures are ignored until regular probes
         could have taken it down, or for `RESTART_S_MAX` if that is shorter.
         """
-        now, settings = trio.current_time(), self.pool.settings.health
+        now = trio.current_time()
+        settings = self.pool.settings.health
         if good:
             self.failing_since = math.inf
         elif self.failing_since == math.inf:
@@ -291,10 +294,13 @@ class Prober:
         state = self._inherited.pop(ProbeTarget.of(backend, watch.pool), None)
         if state is None:
             return
-        now, settings = trio.current_time(), watch.pool.settings.health
-        backend.reason, backend.asks_for_drain = state.reason, state.asks_for_drain
+        now = trio.current_time()
+        settings = watch.pool.settings.health
+        backend.reason = state.reason
+        backend.asks_for_drain = state.asks_for_drain
         backend.set_healthy(state.healthy)
-        backend.failures, backend.stands_by = state.failures, state.stands_by
+        backend.failures = state.failures
+        backend.stands_by = state.stands_by
         backend.configured_backend.starts_until = time.monotonic() + state.starts_for_s
         watch.health = Health(rise=settings.rise, fall=settings.fall, up=state.healthy)
         watch.health.against = state.against
@@ -417,7 +423,8 @@ class Prober:
         Of a host name, every address that gets clients has to pass. `ASKS_FOR_DRAIN` is returned if
         there is no other fault: a release that takes no sessions must not pass a rollout.
         """
-        targets, faults = list(probe_targets([backend])), list[str]()
+        targets = list(probe_targets([backend]))
+        faults = list[str]()
 
         async def look(target: Backend) -> None:
             fault = await self._probe(target, pool)
@@ -442,7 +449,8 @@ class Prober:
         wanted = {
             backend: pool for pool in pools for backend in probe_targets(pool.backends.values())
         }
-        names, delay_s = self._by_pool if among is None else among, 0.0
+        names = self._by_pool if among is None else among
+        delay_s = 0.0
         before = (backend for name in names for backend in self._by_pool.get(name, ()))
         for backend in [b for b in before if b not in wanted]:
             self._end(backend)
@@ -506,7 +514,8 @@ class Prober:
                 await _wait_out_cooldown(watch)
                 settings = watch.pool.settings.health
                 watch.health = Health(rise=settings.rise, fall=settings.fall)
-            watch.probe_now, watch.due_at = trio.Event(), -math.inf
+            watch.probe_now = trio.Event()
+            watch.due_at = -math.inf
             began_at = trio.current_time()
             reason = await self._probe(backend, watch.pool, silent=silent)
             if reason is None or silent.is_inconclusive:
@@ -540,10 +549,8 @@ class Prober:
         if is_well and _is_left_to_kubernetes(pool):
             interval_s = max(interval_s, POD_INTERVAL_S, len(self._watches) * POD_PAUSE_S)
         elif len(self._watches) <= FEW_MAX:  # Move towards a tick; see `core.clock.ticks`.
-            late_s, most_s = (
-                math.remainder(trio.current_time(), interval_s),
-                interval_s * JITTER_FRACTION,
-            )
+            late_s = math.remainder(trio.current_time(), interval_s)
+            most_s = interval_s * JITTER_FRACTION
             return interval_s - max(-most_s, min(late_s, most_s))
         return interval_s * (1 + JITTER_FRACTION * random.uniform(-1, 1))
 
@@ -559,7 +566,8 @@ class Prober:
         health = _health_of(backend, pool)
         if as_standby:
             health = check_for_standbys(health)
-        running, watch = self._running, self._watches.get(backend)
+        running = self._running
+        watch = self._watches.get(backend)
         detector = watch.detector if watch and pool.takes_connections else None
         if running.total_tokens != (allowed := left_to_probes()):
             running.total_tokens = allowed
@@ -629,7 +637,8 @@ class Prober:
         now = trio.current_time()
         valid_until, kept = self._panics.get(pool.name, (now, set()))
         if now >= valid_until or not has_failed(backend):
-            before, backend.reason = backend.reason, reason
+            before = backend.reason
+            backend.reason = reason
             kept = set(kept_by_panic(pool))
             backend.reason = before
             self._panics[pool.name] = now + VALID_S_PER_BACKEND * len(pool.backends), kept
@@ -670,7 +679,8 @@ async def _probe_backend(
 
 def _health_of(backend: Backend, pool: Pool) -> HealthSettings:
     """Return the pool's health check settings, with the overrides of `backend`."""
-    own, common = backend.configured_backend.health, pool.settings.health
+    own = backend.configured_backend.health
+    common = pool.settings.health
     return common if own is None else common.model_copy(update=own.model_dump(exclude_none=True))
 
 
@@ -728,7 +738,8 @@ def _set_health(backend: Backend, pool: Pool, *, healthy: bool, reason: str) -> 
     """Set the state of `backend`, and log what has changed."""
     configured_backend = backend.configured_backend
     is_new = backend.reason == NOT_PROBED
-    was_healthy, changes = configured_backend.healthy, healthy != backend.healthy
+    was_healthy = configured_backend.healthy
+    changes = healthy != backend.healthy
     backend.reason = reason
     backend.set_healthy(healthy)
     if is_new and healthy:
@@ -877,7 +888,8 @@ async def _probe_by_connection(
     """Return if the backend is healthy; else raise `UpstreamError`, as `connect_tcp` does."""
     first = b"" if proxy_protocol is None else partial(_proxy_header, proxy_protocol)
     with await connect(address, tls, timeout_s=math.inf, first=first) as sock:
-        host, has_tls = settings.host or _host_of(address, tls), tls is not None
+        host = settings.host or _host_of(address, tls)
+        has_tls = tls is not None
         try:
             if settings.path is None:
                 if settings.protocol == "grpc":

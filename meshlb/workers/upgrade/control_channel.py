@@ -99,7 +99,8 @@ class ControlChannel:
 
     def __init__(self, sock: socket.socket) -> None:
         """Own `sock`; nothing is sent or received before `run`."""
-        self._sock, self._channel = sock, FdChannel(sock)
+        self._sock = sock
+        self._channel = FdChannel(sock)
         self._outbox, self._unsent = trio.open_memory_channel[FdMessage](UNSENT_MAX)
         self._scope = trio.CancelScope()
         self._waiting = 0
@@ -169,11 +170,9 @@ async def _receive(message: FdMessage, handle: Callable[[FdMessage], Awaitable[N
     try:
         if message.what == "bug":
             payload = message.payload
-            part, error, frames = (
-                str(payload["part"]),
-                str(payload["error"]),
-                map(str, payload["frames"]),
-            )
+            part = str(payload["part"])
+            error = str(payload["error"])
+            frames = map(str, payload["frames"])
             bugs.add(Bug(part, error, tuple(frames), int(payload["times"]), time.monotonic()))
         else:
             await handle(message)

@@ -100,13 +100,16 @@ class EarlierProcess:
         counters: Callable[[], WorkerCounters],
     ) -> None:
         """Own `control_socket`; see `pause`. The caller runs `plane`."""
-        self._plane, self._counters = plane, counters
+        self._plane = plane
+        self._counters = counters
         self._lingering = StayingConnections(plane)
         self._channel = ControlChannel(control_socket)
         self._next: socket.socket | None = None
         """The channel to use once this one closes, after a further upgrade."""
-        self._is_replaced, self._has_ended = trio.Event(), trio.Event()
-        self._since, self._paused_at = math.inf, time.monotonic()
+        self._is_replaced = trio.Event()
+        self._has_ended = trio.Event()
+        self._since = math.inf
+        self._paused_at = time.monotonic()
         self._counts: dict[str, Any] | None = None
         self._holding: dict[str, Any] | None = None
         """The last report of open connections; None forces a new one."""
@@ -213,7 +216,8 @@ class EarlierProcess:
             await self._is_replaced.wait()
             if self._next is None:
                 break
-            self._channel, self._next = ControlChannel(self._next), None
+            self._channel = ControlChannel(self._next)
+            self._next = None
             self._is_reviewed = False
             self._greet()
             self._plane.table.ask_again()
@@ -226,7 +230,8 @@ class EarlierProcess:
     def _greet(self) -> None:
         age_s = trio.current_time() - self._since
         self._channel.put("hello", pid=os.getpid(), version=__version__, age_s=age_s)
-        self._holding, self._renew_at = None, -math.inf
+        self._holding = None
+        self._renew_at = -math.inf
         self._asked.clear()
         self._plane.tunnels.rooms.start_over()
         self._report()
@@ -248,7 +253,8 @@ class EarlierProcess:
                 self._channel.put("bug", part=part, error=error, frames=frames, times=times)
 
     def _report_holding(self, *, logins: list[LoginTerms]) -> None:
-        listeners, backends = self._lingering.connections(), self._lingering.backends()
+        listeners = self._lingering.connections()
+        backends = self._lingering.backends()
         holding: dict[str, Any] = {"listeners": listeners, "backends": backends, "logins": logins}
         holding["waiting"] = self._lingering.waiting()
         holding["websockets"] = self._plane.tunnels.websockets

@@ -39,7 +39,8 @@ class SocketIoVisits:
     """The visits of all sessions at a Socket.IO server."""
 
     def __init__(self, plan: DrillOptions, trust: ssl.SSLContext) -> None:
-        self._plan, self._trust = plan, trust
+        self._plan = plan
+        self._trust = trust
         self._last_urls: dict[DrillSession, httpx.URL] = {}
 
     @asynccontextmanager

@@ -52,13 +52,15 @@ class ValueVisits:
     """The visits of all sessions at the Redis port."""
 
     def __init__(self, plan: DrillOptions, trust: ssl.SSLContext) -> None:
-        self._plan, self._trust = plan, trust
+        self._plan = plan
+        self._trust = trust
         self._values: dict[DrillSession, WrittenValue] = defaultdict(WrittenValue)
 
     @asynccontextmanager
     async def visit(self, url: httpx.URL, session: DrillSession) -> AsyncIterator[SessionResponse]:
         """Read the session's value, and write the next one."""
-        value, key = self._values[session], f"meshlb:{session.name}"
+        value = self._values[session]
+        key = f"meshlb:{session.name}"
         user, password = self._plan.login(url)
         async with open_stream(self._plan, self._trust, url, session) as stream:
             with trio.fail_after(self._plan.timeout_s):

@@ -130,7 +130,8 @@ async def open_socket(
 ) -> AsyncIterator[Any]:
     """Yield a WebSocket of `trio_websocket`, and keep the cookies of its handshake."""
     host = plan.destination or plan.host or f"{in_brackets(url.host)}:{port_of(url)}"
-    path, fields = filled(path.encode(), session).decode(), _fields(plan, session)
+    path = filled(path.encode(), session).decode()
+    fields = _fields(plan, session)
     if url.username and plan.connect is None:
         fields.setdefault("Authorization", basic_login(*plan.login(url)))
     async with (

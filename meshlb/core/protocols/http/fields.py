@@ -220,7 +220,8 @@ def field_value(block: bytes, name: bytes) -> bytes | None:
 
     Several values are joined by a comma and a space.
     """
-    lowered, begin = block.lower(), b"\n" + name + b":"
+    lowered = block.lower()
+    begin = b"\n" + name + b":"
     values = []
     at = lowered.find(begin)
     while at >= 0:

@@ -133,7 +133,8 @@ def respond(block: bytes, name: bytes, facts: FileMetadata) -> FileResponse:
     Args:
         block: the field lines of the request, after a line feed.
     """
-    size, tag = facts.size_bytes, facts.tag
+    size = facts.size_bytes
+    tag = facts.tag
     changed = formatdate(facts.changed_s, usegmt=True).encode()
     validators = b"ETag: %b\r\nLast-Modified: %b\r\n" % (tag, changed)
     if not _may_go_on(block, facts):

@@ -178,7 +178,8 @@ class Forwarding:
         self, client: bytes, stated: dict[bytes, bytes]
     ) -> tuple[dict[bytes, bytes], StatedClient]:
         """Return the headers that the trusted proxy `client` wrote, and the client they name."""
-        listed, elements = stated.get(_LISTS), stated.get(_ELEMENTS)
+        listed = stated.get(_LISTS)
+        elements = stated.get(_ELEMENTS)
         if elements is None:
             if listed is not None:
                 self._note(client, _LISTS)
@@ -186,7 +187,8 @@ class Forwarding:
         if listed is None:
             self._note(client, _ELEMENTS)
             return stated, self._read_elements(elements)
-        by_list, by_elements = self._read_list(listed), self._read_elements(elements)
+        by_list = self._read_list(listed)
+        by_elements = self._read_elements(elements)
         if by_elements.is_final and not by_list.is_final:
             return stated, by_elements
         if not by_elements.is_final or by_list.hops[:1] == by_elements.hops[:1]:
@@ -251,7 +253,8 @@ def _appended(
 ) -> bytes:
     """Return the lines that the trusted proxy `client` has sent, with that proxy appended."""
     lines = []
-    listed, elements = stated.get(_LISTS), stated.get(_ELEMENTS)
+    listed = stated.get(_LISTS)
+    elements = stated.get(_ELEMENTS)
     if listed is None:
         listed = b", ".join(account.hops) if account is not None else b""
     lines.append((_LISTS, listed + b", " + client if listed else client))

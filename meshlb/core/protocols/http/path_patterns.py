@@ -35,7 +35,8 @@ def starred(pieces: Sequence[bytes], path: bytes) -> list[bytes] | None:
     first, *others, last = pieces
     if not small.startswith(first):
         return None
-    end, found = len(first), []
+    end = len(first)
+    found = []
     for piece in others:
         at = small.find(piece, end)
         if at < 0:

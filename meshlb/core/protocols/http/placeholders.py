@@ -226,7 +226,8 @@ def login_url(text: bytes, back: ReturnAddress) -> bytes:
 
     def value_of(found: re.Match[bytes]) -> bytes:
         nonlocal further
-        name, before = found[0].decode(), text[: found.start()]
+        name = found[0].decode()
+        before = text[: found.start()]
         value = IN_SIGN_IN.values[name](back)
         if name == HOST and text.startswith(b":", found.end()):
             value = _port.sub(b"", value)

@@ -50,7 +50,8 @@ def judged_host(client: ClientFacts, routed: bytes, patterns_of: HostPatterns) -
     stated = stated_host(client, routed, patterns_of)
     if stated == routed or _is_plain_host(stated) is None:
         return routed
-    of_routed, of_stated = patterns_of(routed), patterns_of(stated)
+    of_routed = patterns_of(routed)
+    of_stated = patterns_of(stated)
     has_own_routes = of_routed and of_stated and of_routed != of_stated
     return routed if has_own_routes else stated
 
@@ -101,7 +102,8 @@ def with_same_host(lines: bytes) -> bytes:
     A proxy that writes only the latter passes on a client's `Forwarded`, which Spring prefers.
     """
     block = b"\n" + lines
-    elements, host = field_value(block, b"forwarded"), field_value(block, b"x-forwarded-host")
+    elements = field_value(block, b"forwarded")
+    host = field_value(block, b"x-forwarded-host")
     if elements is None or host is None:
         return lines
     safe = as_parameter(host)
@@ -123,7 +125,8 @@ def _host_name(host: bytes) -> bytes:
 
 def _is_internal(host: bytes, *, next_to: bytes) -> bool:
     """Return whether `host` looks like the address of a proxy, and not like another site."""
-    name, other = _host_name(host), _host_name(next_to)
+    name = _host_name(host)
+    other = _host_name(next_to)
     if parse_address(name.strip(b"[]")) is not None:
         return True
     # nginx sends the name of its `upstream` block. But on an intranet, sites have such names too.

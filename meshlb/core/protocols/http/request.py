@@ -410,7 +410,8 @@ def split_lb_cookies(values: list[bytes], name: bytes) -> tuple[list[bytes], lis
     named: list[bytes] = []
     suffixed: list[bytes] = []
     left: list[bytes] = []
-    is_shared, name = name.endswith(SHARED_MARK), name.removesuffix(SHARED_MARK)
+    is_shared = name.endswith(SHARED_MARK)
+    name = name.removesuffix(SHARED_MARK)
     plain = plain_name(name) if name.startswith(b"__") else name
     for value in values:
         if plain not in value:
@@ -582,7 +583,9 @@ class RequestHead:
 
     def as_sent(self) -> bytes:
         """Return a head that parses to the same method, target, host and `field`s. Slow path."""
-        target, fields, cookies = self.target, self._fields, self._cookies.as_sent
+        target = self.target
+        fields = self._fields
+        cookies = self._cookies.as_sent
         if self.method != b"CONNECT" and self.host != (fields.controls.host or b""):
             target = b"http://%b%b" % (self.host, b"" if target == b"*" else target)
         lines = fields.block[1:-2]
@@ -625,7 +628,8 @@ class RequestParser:
         self._reader = FieldReader(
             NOTED, passed=PASSED, fields_max=FIELDS_MAX, too_many=431, fault=client_fault
         )
-        self._drop_cookies, self._drop_cookies_at = tuple(drop_cookies), drop_cookies_at
+        self._drop_cookies = tuple(drop_cookies)
+        self._drop_cookies_at = drop_cookies_at
         self._default_host = default_host
         self._minor = minor
         self._fields: Memo[RequestFields] = Memo()
@@ -725,7 +729,8 @@ class RequestParser:
             at = block.rfind(b"\ncookie: ")  # the form in which proxies that speak HTTP/2 send it
         if at >= 0:
             # Cut out the cookie's value, so that different clients share one cached block.
-            begin, end = at + len(b"\nCookie: "), block.find(b"\r", at)
+            begin = at + len(b"\nCookie: ")
+            end = block.find(b"\r", at)
             fields = self._fields_of(block[:begin] + block[end:])
             if len(fields.cookies) == 1:
                 return fields, self._cookies_of(block[begin:end], host or fields.controls.host)
@@ -750,7 +755,8 @@ class RequestParser:
         return fields
 
     def _cookies_of(self, value: bytes, host: bytes | None) -> RequestCookies:
-        key, names = value, self._drop_cookies
+        key = value
+        names = self._drop_cookies
         if self._drop_cookies_at is not None:
             names = tuple(self._drop_cookies_at(host or b""))
             key = b"%b\r%b" % (b";".join(names), value)

@@ -193,7 +193,8 @@ class ResponseHead:
 
     def leading_to(self, reference: bytes) -> "ResponseHead":
         """Return a redirect to `reference`, with this page for clients that do not follow it."""
-        line, forward = b"HTTP/1.1 302 Found\r\n", b"Location: %b\r\n%b" % (reference, self.forward)
+        line = b"HTTP/1.1 302 Found\r\n"
+        forward = b"Location: %b\r\n%b" % (reference, self.forward)
         return replace(self, status=302, line=line).carrying(forward)
 
     def field(self, name: bytes) -> bytes | None:
@@ -268,7 +269,8 @@ class ResponseParser:
         match = _status_line(head)
         if match is None:
             raise UpstreamError(502, "invalid response: the status line is malformed")
-        minor, status = int(match[1]), int(match[2])
+        minor = int(match[1])
+        status = int(match[2])
         block = head[match.end() - 1 :]
         noted, lines = self._reader.split(block)
         found = by_name(noted)
@@ -342,7 +344,8 @@ def _read_body(found: Found, *, status: int, to_head: bool) -> tuple[Body, bytes
         )
     if status < 200 or status == NO_CONTENT:
         return NO_BODY, b""  # whatever the fields say, because the status decides
-    chunked, length = _is_chunked(found), _stated_length(found)
+    chunked = _is_chunked(found)
+    length = _stated_length(found)
     has_body = not to_head and status != NOT_MODIFIED
     if chunked:  # then a length is neither used nor forwarded
         if status == NOT_MODIFIED:

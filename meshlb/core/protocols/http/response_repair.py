@@ -56,7 +56,9 @@ def repair_head(head: bytes) -> bytes:
     lines = head[match.end() :].split(b"\n")
     if len(lines) - 2 > RESPONSE_FIELDS_MAX:
         return head
-    name, has_crlf, ends_in_lf = b"", match[4] == b"\r\n", False
+    name = b""
+    has_crlf = match[4] == b"\r\n"
+    ends_in_lf = False
     for line in lines[:-2]:
         if line[:1] in (b" ", b"\t"):
             problem = (
@@ -66,7 +68,8 @@ def repair_head(head: bytes) -> bytes:
             )
             raise backend_fault(400, problem)
         name = line.partition(b":")[0]
-        follows_lf, ends_in_lf = ends_in_lf, not line.endswith(b"\r")
+        follows_lf = ends_in_lf
+        ends_in_lf = not line.endswith(b"\r")
         if has_crlf and (follows_lf or ends_in_lf) and name.strip(b" \t").lower() in _FRAMING:
             # To a reader that accepts only CRLF, the field has another value, or is part of one.
             raise backend_fault(

@@ -76,13 +76,15 @@ def read_set_cookie(
     """
     pair, *attributes = field.split(b";")
     name, equals, value = pair.partition(b"=")
-    name, value = name.strip(_BLANK), value.strip(_BLANK)
+    name = name.strip(_BLANK)
+    value = value.strip(_BLANK)
     if not (equals and name) or len(name) + len(value) > COOKIE_BYTES_MAX or _has_controls(field):
         return None
     by_name: dict[bytes, bytes] = {}
     for attribute in attributes:
         key, _, content = attribute.partition(b"=")
-        key, content = key.strip(_BLANK).lower(), content.strip(_BLANK)
+        key = key.strip(_BLANK).lower()
+        content = content.strip(_BLANK)
         if len(content) <= ATTRIBUTE_BYTES_MAX and _counts(key, content):
             by_name[key] = content
     domain = by_name.get(b"domain", b"").removeprefix(b".").lower()

@@ -63,7 +63,8 @@ class RootPartReader:
         while self._root is None:
             if not (self._read_head if self._is_in_head else self._skip_part)(searched):
                 return ended
-            self._is_in_head, searched = not self._is_in_head, 0
+            self._is_in_head = not self._is_in_head
+            searched = 0
         if self._decode is None:  # XML has an end of its own, so the delimiter is not needed.
             self._unread = bytearray()
             return self._root.feed(bytes(unread), ended=ended)
@@ -120,5 +121,6 @@ class DimeReader:
             start = _DIME_HEAD.size + sum(padded)
             if len(head) < start:
                 return ended
-            piece, self._head = bytes(head[start:]), None
+            piece = bytes(head[start:])
+            self._head = None
         return self._record.feed(piece, ended=ended)

@@ -108,7 +108,9 @@ class Decoder:
 
     def _decode(self, block: bytes) -> list[Field]:
         fields: list[Field] = []
-        size_bytes, at, end = 0, 0, len(block)
+        size_bytes = 0
+        at = 0
+        end = len(block)
         keeps = True
         while at < end:
             first = block[at]
@@ -283,7 +285,8 @@ def _tree() -> tuple[list[list[int]], frozenset[int]]:
             node = nodes[node][bit]
         nodes[node][code & 1] = ~symbol
         code += 1
-    ends, node = [_ROOT], _ROOT
+    ends = [_ROOT]
+    node = _ROOT
     for _ in range(_PADDING_BITS_MAX):
         node = nodes[node][1]
         ends.append(node)

@@ -412,7 +412,8 @@ class Http2Session:
 
     def send_data(self, stream: StreamState, content: bytes | bytearray, *, ended: bool) -> None:
         """Send `content`, which must fit into the `room`."""
-        size, size_max = len(content), FRAME_BYTES_MAX
+        size = len(content)
+        size_max = FRAME_BYTES_MAX
         self._use_window(stream, size)
         if size <= size_max:
             start = len(self._out)
@@ -439,7 +440,8 @@ class Http2Session:
 
     def send_message(self, stream: StreamState, block: bytes, content: bytes | bytearray) -> None:
         """Send a whole message: a header list, and `content`, which must fit into the `room`."""
-        size, block_size = len(content), len(block)
+        size = len(content)
+        block_size = len(block)
         if not size or size + block_size > FRAME_BYTES_MAX or self._owes_table_size:
             self.send_fields(stream, block, ended=not size)
             if size:
@@ -560,14 +562,16 @@ class Http2Session:
             raise
 
     def _receive_frames(self, chunk: bytes) -> None:
-        at, end = 0, len(chunk)
+        at = 0
+        end = len(chunk)
         if self._awaits:
             if end < len(self._awaits) and self._awaits.startswith(chunk):
                 self._begun = chunk
                 return
             if not chunk.startswith(self._awaits):
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "no connection preface")
-            at, self._awaits = len(self._awaits), b""
+            at = len(self._awaits)
+            self._awaits = b""
         while end - at >= FRAME_HEAD_BYTES:
             size_and_kind, flags, stream_id = FRAME_HEAD.unpack_from(chunk, at)
             size = size_and_kind >> 8
@@ -636,7 +640,9 @@ class Http2Session:
         if flags & END_HEADERS:
             self._receive_block(stream_id, payload)
         else:
-            self._block, self._block_of, self._block_frames = payload, stream_id, 0
+            self._block = payload
+            self._block_of = stream_id
+            self._block_frames = 0
 
     def _receive_continuation(self, flags: int, payload: bytes) -> None:
         if not self._block_of:
@@ -647,8 +653,10 @@ class Http2Session:
             raise SessionError(ErrorCode.ENHANCE_YOUR_CALM, "too many CONTINUATION frames")
         self._block += payload
         if flags & END_HEADERS:
-            stream_id, self._block_of = self._block_of, 0
-            block, self._block = self._block, b""
+            stream_id = self._block_of
+            self._block_of = 0
+            block = self._block
+            self._block = b""
             self._receive_block(stream_id, block)
 
     def _receive_block(self, stream_id: int, block: bytes) -> None:
@@ -657,7 +665,8 @@ class Http2Session:
         try:
             fields = self._decoder.decode(block)
         except TooLongListError as error:
-            fields, too_long = None, str(error)
+            fields = None
+            too_long = str(error)
         except HpackError as error:
             raise SessionError(ErrorCode.COMPRESSION_ERROR, str(error)) from None
         ended = self._block_ends
@@ -814,7 +823,8 @@ class Http2Session:
     def _set_initial_window(self, size_bytes: int) -> None:
         if size_bytes > WINDOW_MAX:
             raise SessionError(ErrorCode.FLOW_CONTROL_ERROR, "a window that is too large")
-        by, self._first_send_window = size_bytes - self._first_send_window, size_bytes
+        by = size_bytes - self._first_send_window
+        self._first_send_window = size_bytes
         for stream in self.streams.values():
             stream.send_window += by
             if stream.send_window > WINDOW_MAX:

@@ -89,7 +89,8 @@ def request_head(headers: Iterable[Field], *, has_body: bool, websocket_key: byt
             lines.append(b"%b: %b\r\n" % (name, value))
         elif value != b"trailers":
             raise MalformedMessageError("TE has a value other than `trailers`")
-    method, target = pseudo.get(b":method", b""), pseudo.get(b":path", b"")
+    method = pseudo.get(b":method", b"")
+    target = pseudo.get(b":path", b"")
     authority = pseudo.get(b":authority") or (hosts[0] if hosts else b"")
     if method == b"CONNECT":
         if pseudo.get(b":protocol") != WEBSOCKET:
@@ -165,7 +166,9 @@ def request_fields(head: bytes, *, scheme: bytes) -> tuple[list[Field], int]:
     """
     line, _, lines = head.partition(b"\r\n")
     method, target, _ = line.split(b" ")
-    authority, fields, length = b"", [], 0
+    authority = b""
+    fields = []
+    length = 0
     for name, value in field_list(lines[:-2]):
         if name == b"host":
             authority = value

@@ -53,16 +53,19 @@ def read_names(der: bytes) -> CertificateNames:
 
 def _elements(der: bytes) -> list[tuple[int, bytes]]:
     """Return the tag and the content of each element in a series (X.690 8.1)."""
-    found, at = [], 0
+    found = []
+    at = 0
     while at < len(der):
         tag, size_bytes = der[at : at + 2]
         at += 2
         if tag & _LONG_TAG == _LONG_TAG or size_bytes == _LONG_LENGTH:
             raise ValueError("an element has a long tag or no length")
         if size_bytes > _LONG_LENGTH:
-            begin, at = at, at + size_bytes - _LONG_LENGTH
+            begin = at
+            at = at + size_bytes - _LONG_LENGTH
             size_bytes = int.from_bytes(der[begin:at])
-        begin, at = at, at + size_bytes
+        begin = at
+        at = at + size_bytes
         if at > len(der):
             raise ValueError("an element is cut short")
         found.append((tag, der[begin:at]))
@@ -95,7 +98,8 @@ def _text(tag: int, value: bytes) -> str:
 def _dotted(tag: int, oid: bytes) -> str:
     if len(oid) > OID_BYTES_MAX:
         raise ValueError("an identifier is too long")
-    numbers, number = [], 0
+    numbers = []
+    number = 0
     for byte in oid:
         number = number << 7 | byte & 0x7F
         if not byte & 0x80:

@@ -95,7 +95,8 @@ class TlsClient(bytes):
     def of(cls, address: bytes, certificate: bytes, server_name: bytes) -> "TlsClient":
         """Return the client with these attributes."""
         client = cls(address)
-        client.certificate, client.server_name = certificate, server_name
+        client.certificate = certificate
+        client.server_name = server_name
         return client
 
     def at(self, address: bytes) -> "TlsClient":

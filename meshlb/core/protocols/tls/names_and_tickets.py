@@ -148,7 +148,8 @@ class _Vectors:
         end = self._position + size
         if end > len(self._message):
             raise ClientHelloError("a length field exceeds the ClientHello")
-        taken, self._position = self._message[self._position : end], end
+        taken = self._message[self._position : end]
+        self._position = end
         return taken
 
     def number(self, size: int) -> int:
@@ -172,7 +173,8 @@ def _server_name(hello: bytes) -> str | None:
     name: str | None = None
     seen = False
     while extensions:
-        kind, content = extensions.number(2), extensions.vector(2)
+        kind = extensions.number(2)
+        content = extensions.vector(2)
         if kind == _SERVER_NAME:
             if seen:
                 raise ClientHelloError("two lists of server names")
@@ -208,7 +210,8 @@ def _host_name(content: bytes) -> str | None:
         raise ClientHelloError("a malformed list of server names")
     found: str | None = None
     while names:
-        kind, name = names.number(1), names.vector(2)
+        kind = names.number(1)
+        name = names.vector(2)
         if kind != _HOST_NAME:
             continue
         if found is not None:

@@ -67,7 +67,9 @@ class _Reading:
     """Reads the necessary elements of several keys."""
 
     def __init__(self, keys: Sequence[bytes], algebra: _Algebra, kinds: tuple[type, ...]) -> None:
-        self._keys, self._algebra, self._kinds = keys, algebra, kinds
+        self._keys = keys
+        self._algebra = algebra
+        self._kinds = kinds
         self._found: dict[bytes, _Found | int] = dict.fromkeys(keys, 0)
         """The elements of each key, or their number while some are still to be read."""
 
@@ -265,7 +267,9 @@ def _sorted_sets(
 ) -> tuple[_Asked, bool]:
     """Parse the sources, and whether the reply includes scores."""
     keys, words = _with_number(arguments, command)
-    weights, aggregate, is_with_scores = [1.0] * len(keys), _AGGREGATES[b"SUM"], False
+    weights = [1.0] * len(keys)
+    aggregate = _AGGREGATES[b"SUM"]
+    is_with_scores = False
     while words:
         match [words[0].upper(), *words[1:]]:
             case [b"WITHSCORES", *words] if may_list:

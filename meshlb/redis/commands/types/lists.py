@@ -108,7 +108,8 @@ COMMANDS.plan("RPOP", 1, 2)(_pop_planner(_RIGHT))
 @COMMANDS.ordered("LMOVE", 4)
 def _move(arguments: Request) -> CommandPlan:
     source, target, from_, to = arguments
-    start, end = _parse_end(from_), _parse_end(to)
+    start = _parse_end(from_)
+    end = _parse_end(to)
     moved: list[bytes] = []
 
     def rotate(items: Items) -> tuple[bool, Reply]:
@@ -226,7 +227,9 @@ def _range(arguments: Request) -> CommandPlan:
 @COMMANDS.plan("LPOS", 2, MANY)
 def _find(arguments: Request) -> CommandPlan:
     key, wanted, *words = arguments
-    rank, count, max_length = 1, None, 0
+    rank = 1
+    count = None
+    max_length = 0
     while words:
         match [words[0].upper(), *words[1:]]:
             case [b"RANK", number, *words]:

@@ -67,7 +67,8 @@ def _pop(arguments: Request) -> CommandPlan:
 @COMMANDS.ordered("SMOVE", 3)
 def _move(arguments: Request) -> CommandPlan:
     source, target, member = arguments
-    has_members, is_member = [False], [False]
+    has_members = [False]
+    is_member = [False]
 
     def look(members: Members) -> Reply:
         has_members[0], is_member[0] = len(members) > 0, member in members

@@ -89,7 +89,8 @@ def _add(arguments: Request) -> CommandPlan:
         return _adding(key, *new[0], conditions)
 
     def change(scores: Scores) -> tuple[bool, Reply]:
-        count_before, changed = len(scores), 0
+        count_before = len(scores)
+        changed = 0
         for member, number in new:
             before = scores.get(member)
             if before != number and conditions.allow(before, number):
@@ -215,7 +216,8 @@ _Part: TypeAlias = Callable[[Sequence[Item]], range]
 
 
 def _by_rank(first: bytes, last: bytes, *, is_reversed: bool = False) -> _Part:
-    start, end = integer(first), integer(last)
+    start = integer(first)
+    end = integer(last)
 
     def find(items: Sequence[Item]) -> range:
         begin = max(0, start + len(items)) if start < 0 else start
@@ -311,7 +313,8 @@ def _range_of(
     """Parse the range and the options of ZRANGE and ZRANGESTORE."""
     options = _options(words, frozenset({b"BYSCORE", b"BYLEX", b"REV", *allowed}))
     is_reversed = b"REV" in options.words
-    by_score, by_member = b"BYSCORE" in options.words, b"BYLEX" in options.words
+    by_score = b"BYSCORE" in options.words
+    by_member = b"BYLEX" in options.words
     if (by_score and by_member) or (by_member and b"WITHSCORES" in options.words):
         raise CommandError(SYNTAX)
     if not by_score and not by_member:

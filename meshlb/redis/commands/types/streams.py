@@ -133,7 +133,8 @@ def _add(arguments: Request) -> CommandPlan:
             if not may_create:
                 return KeyOutcome(document, None)
             stream = EntryStream(uid)
-        entry, before = Entry(_new_id(wanted_id, stream.last, now_ms), fields), stream.length
+        entry = Entry(_new_id(wanted_id, stream.last, now_ms), fields)
+        before = stream.length
         if trim is not None:
             trim.apply(stream, coming=1)  # This may need a chunk, so it comes before any change.
         stream.add(entry)
@@ -214,7 +215,8 @@ def _listing(*, is_reversed: bool) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
         key, start, end, *words = arguments
         first, last = (end, start) if is_reversed else (start, end)
-        least, most = _bound(first, is_last=False), _bound(last, is_last=True)
+        least = _bound(first, is_last=False)
+        most = _bound(last, is_last=True)
         count = None
         if words:
             if len(words) != 2 or words[0].upper() != b"COUNT":

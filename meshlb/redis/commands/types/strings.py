@@ -222,7 +222,8 @@ def _get_and_expire(arguments: Request) -> CommandPlan:
             if not document.expires_at_ms:
                 return KeyOutcome(document, text)
             return KeyOutcome(Document(text), text, ("persist",))
-        at_ms, is_exact = options.expiry.at_ms(now_ms), options.expiry.is_absolute
+        at_ms = options.expiry.at_ms(now_ms)
+        is_exact = options.expiry.is_absolute
         return KeyOutcome(
             with_expiry(document, at_ms, now_ms, is_exact=is_exact), text, ("expire",)
         )
@@ -329,7 +330,8 @@ def _subtract(arguments: Request) -> CommandPlan:
 
 @COMMANDS.plan("INCRBYFLOAT", 2)
 def _add_fraction(arguments: Request) -> CommandPlan:
-    key, amount = arguments[0], decimal(arguments[1])
+    key = arguments[0]
+    amount = decimal(arguments[1])
 
     def add(text: bytes | None) -> tuple[bytes, Reply]:
         total = summed(decimal(b"0" if text is None else text), amount)
