@@ -40,7 +40,7 @@ from meshlb.model import SessionKey
 from meshlb.net.containment import Abortable, end_failed, end_owner
 from meshlb.net.deadlines import Deadlines, Expiring
 from meshlb.net.direct_poll import DirectPoll, clock_offset_s
-from meshlb.net.owned_clients import OwnedClient
+from meshlb.net.native_clients import NativeClient
 from meshlb.net.pipe import Pipe
 from meshlb.net.scheduler import Scheduler, Stage
 
@@ -125,7 +125,7 @@ class FastPath(Protocol):
         """Hand the exchange in progress on `fd` back to its Python handler."""
         ...
 
-    def owned_clients(self) -> Sequence[OwnedClient]:
+    def native_clients(self) -> Sequence[NativeClient]:
         """Return an empty set of clients, which the C code fills."""
         ...
 
@@ -158,19 +158,19 @@ class FastPath(Protocol):
         seen: int,
         /,
     ) -> None:
-        """Own a tunnel whose sockets are both watched for `READ`; see `tunnel.owned_tunnels`."""
+        """Own a tunnel whose sockets are both watched for `READ`; see `tunnel.native_tunnels`."""
         ...
 
-    def route_of(self, flow: OwnedClient, /) -> tuple[Any, Any] | None:
-        """Return the backend and the decision of a UDP flow; None if it is no longer owned."""
+    def route_of(self, flow: NativeClient, /) -> tuple[Any, Any] | None:
+        """Return the backend and the decision of a UDP flow; None if it is no longer native."""
         ...
 
-    def client_fd_of(self, tunnel: OwnedClient, /) -> int:
-        """Return the descriptor of a tunnel's client; -1 if the tunnel is no longer owned."""
+    def client_fd_of(self, tunnel: NativeClient, /) -> int:
+        """Return the descriptor of a tunnel's client; -1 if the tunnel is no longer native."""
         ...
 
-    def key_of(self, tunnel: OwnedClient, /) -> SessionKey | None:
-        """Return the session key of a tunnel; None without one, or if it is no longer owned."""
+    def key_of(self, tunnel: NativeClient, /) -> SessionKey | None:
+        """Return the session key of a tunnel; None without one, or if it is no longer native."""
         ...
 
     def check(self, fd: int, now: float, /) -> float:
@@ -230,9 +230,9 @@ class Reactor:
         """The C code that handles the events; None in plain Python."""
         return self._fast_path
 
-    def owned_clients(self) -> Sequence[OwnedClient]:
+    def native_clients(self) -> Sequence[NativeClient]:
         """Return an empty set for clients that the C code owns; in plain Python it stays empty."""
-        return () if self._fast_path is None else self._fast_path.owned_clients()
+        return () if self._fast_path is None else self._fast_path.native_clients()
 
     def leave_fast_path(self, fd: int) -> None:
         """Let the handler of `fd` continue the exchange that is in progress on the fast path."""

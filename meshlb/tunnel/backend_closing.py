@@ -20,7 +20,7 @@ import trio
 from meshlb.core.protocols.http.websocket import CloseCode
 from meshlb.model import POSITIONS, SessionKey, position_of
 from meshlb.net.containment import end_failed
-from meshlb.net.owned_clients import OwnedClient
+from meshlb.net.native_clients import NativeClient
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_pair_of
 from meshlb.tunnel.registry import Tunnels, tunnel_of
@@ -84,7 +84,7 @@ class BackendClosing:
         self._reactor.update_time()
         self._end_streams(backend, is_leaving)
 
-        def schedule_if_leaving(found: Tunnel | OwnedClient) -> None:
+        def schedule_if_leaving(found: Tunnel | NativeClient) -> None:
             tunnel = tunnel_of(found)
             if tunnel is not None and is_leaving(tunnel.key, tunnel):
                 self._schedule_closing(tunnel, times)
@@ -94,7 +94,7 @@ class BackendClosing:
             if isinstance(found, Tunnel):
                 schedule_if_leaving(found)
                 continue
-            key = self._tunnels.owned.key_of(found)
+            key = self._tunnels.native.key_of(found)
             # Without a key, only the Python object has a position.
             if (key is None and upto > 0) or is_leaving(key, found):
                 in_c.append(found)

@@ -1,6 +1,6 @@
 """Holds all tunnels of one process: starts them, keeps their pins alive, counts and closes them.
 
-A tunnel is either a `Tunnel` object or a struct in the C fast path (`owned_tunnels`). Its
+A tunnel is either a `Tunnel` object or a struct in the C fast path (`native_tunnels`). Its
 `TunnelParams` are its backend and time-outs; its `credentials` are what access rules know about its
 client.
 
@@ -25,11 +25,12 @@ from meshlb.core.affinity.table import StickTable
 from meshlb.core.pins.pin import endpoint_key
 from meshlb.counters import ProxyCounters
 from meshlb.model import SessionKey
-from meshlb.net.owned_clients import OwnedClient
+from meshlb.net.native_clients import NativeClient
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_pair_of, local_host
 from meshlb.net.stream import ReactorStream
 from meshlb.tunnel.inherited_sockmaps import Sockmap, SockmapEnd
+from meshlb.tunnel.native_tunnels import OwnedTunnels, TunnelPlan
 from meshlb.tunnel.opening import (
     BACKEND_SENT,
     CLIENT_SENT_LAST,
@@ -38,7 +39,6 @@ from meshlb.tunnel.opening import (
     is_cut_short,
     judge,
 )
-from meshlb.tunnel.owned_tunnels import OwnedTunnels, TunnelPlan
 from meshlb.tunnel.room_register import RoomBackend, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelHost, TunnelParams, TunnelState
@@ -83,7 +83,7 @@ def _retired(backends: Iterable[Backend]) -> dict[Hashable, list[Backend]]:
     return found
 
 
-def tunnel_of(found: Tunnel | OwnedClient) -> Tunnel | None:
+def tunnel_of(found: Tunnel | NativeClient) -> Tunnel | None:
     """Return the object of a tunnel; None if it has ended in the C code."""
     return found if isinstance(found, Tunnel) else found.to_python()
 
@@ -105,7 +105,7 @@ class Tunnels:
         counters: the counters of the process.
         sockmaps: the inherited sockmaps that are still in use, by name.
         rooms: the tunnels and streams (SSE, gRPC) that must follow their pin; see `room_register`.
-        owned: the tunnels that the C code owns.
+        native: the tunnels that the C code owns.
         params_of, plan_of: cached constructors of `TunnelParams` and `TunnelPlan`.
         shared: returns the credentials, or equal ones of another tunnel, which saves memory.
         carriers: for each tunnel in an HTTP/2 stream, its client's connection.
@@ -121,7 +121,7 @@ class Tunnels:
         self.counters = counters
         self.sockmaps: WeakValueDictionary[str, Sockmap] = WeakValueDictionary()
         self.rooms = RoomRegister()
-        self.owned = OwnedTunnels(reactor, self)
+        self.native = OwnedTunnels(reactor, self)
         self._websockets = 0
         self._streams_at: Counter[TunnelHost] = Counter()
         self.carriers: dict[Tunnel, Carrier] = {}
@@ -129,7 +129,7 @@ class Tunnels:
         self._table = table
         self._table_now = table_now
         self.params_of = lru_cache(PARAMS_MAX)(_params_of)
-        self.plan_of = lru_cache(PARAMS_MAX)(partial(TunnelPlan, self.owned))
+        self.plan_of = lru_cache(PARAMS_MAX)(partial(TunnelPlan, self.native))
         self.shared = lru_cache(PARAMS_MAX)(_itself)
         self._open: dict[Tunnel, int | None] = {}
         """The tunnels in Python, each with its evidence; None if no outcome is left to count."""
@@ -139,7 +139,7 @@ class Tunnels:
 
     def __len__(self) -> int:
         """Return the number of open tunnels."""
-        return len(self._open) + self.owned.count
+        return len(self._open) + self.native.count
 
     def __iter__(self) -> Iterator[Tunnel]:
         """Iterate over all tunnels; see `where`."""
@@ -159,15 +159,15 @@ class Tunnels:
 
     def count_bytes(self) -> None:
         """Add the bytes moved so far to the metrics, before any backend's series is removed."""
-        self.owned.sum_up()
+        self.native.sum_up()
         for tunnel in list(self._open):
             tunnel.count_bytes()
 
-    def find(self, applies: Callable[[TunnelParams], bool]) -> list[Tunnel | OwnedClient]:
+    def find(self, applies: Callable[[TunnelParams], bool]) -> list[Tunnel | NativeClient]:
         """Like `where`, but leave C's tunnels unconverted; `tunnel_of` converts one."""
-        return [*(each for each in self._open if applies(each.params)), *self.owned.where(applies)]
+        return [*(each for each in self._open if applies(each.params)), *self.native.where(applies)]
 
-    def local_host_of(self, tunnel: Tunnel | OwnedClient) -> str:
+    def local_host_of(self, tunnel: Tunnel | NativeClient) -> str:
         """Return the IP address that the client of a tunnel has connected to; empty once closed."""
         if not isinstance(tunnel, Tunnel):
             assert self._reactor.fast_path is not None
@@ -184,18 +184,18 @@ class Tunnels:
     @property
     def websockets(self) -> int:
         """The number of open tunnels that are WebSockets."""
-        return self._websockets + self.owned.websockets
+        return self._websockets + self.native.websockets
 
     @property
     def streams_at(self) -> Counter[TunnelHost]:
         """The number of open tunnels that are not WebSockets, by listener."""
         counts = self._streams_at.copy()
-        for plan in self.owned.plans:
+        for plan in self.native.plans:
             if plan.tunnels and not plan.is_websocket:
                 counts[plan.host] += len(plan.tunnels)
         return counts
 
-    def to(self, backend: Backend) -> list[Tunnel | OwnedClient]:
+    def to(self, backend: Backend) -> list[Tunnel | NativeClient]:
         """Find the tunnels to `backend`, also to a predecessor that a reload has replaced."""
         same = {backend, *_retired(self._per_backend()).get((backend.name, backend.address), ())}
         return self.find(lambda params: params.backend in same)
@@ -214,7 +214,7 @@ class Tunnels:
 
     def _per_backend(self) -> dict[Backend, int]:
         counts = dict(self._by_backend)
-        for plan in self.owned.plans:
+        for plan in self.native.plans:
             if count := len(plan.tunnels):
                 counts[plan.params.backend] = counts.get(plan.params.backend, 0) + count
         return counts
@@ -415,11 +415,11 @@ class Tunnels:
 
     async def wait_empty(self) -> None:
         """Return when no tunnel is left."""
-        await self.owned.give_up_in_turns()
+        await self.native.give_up_in_turns()
         await self._emptied.wait()
 
     def cut_all(self) -> None:
         """Cut every tunnel."""
         for tunnel in self:
             tunnel.cut()
-        self.owned.sum_up()
+        self.native.sum_up()

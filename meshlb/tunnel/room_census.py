@@ -43,18 +43,18 @@ class RoomCensus:
             with trio.move_on_at(next_tick(trio.current_time() + pause_s)):
                 await self._is_due.wait()
             self._is_due = trio.Event()
-            await self._look_at_owned()
+            await self._look_at_native()
             await self._look_at_others()
 
-    async def _look_at_owned(self) -> None:
-        owned = self._tunnels.owned
-        for plan in [each for each in owned.plans if not each.is_shared]:
+    async def _look_at_native(self) -> None:
+        native = self._tunnels.native
+        for plan in [each for each in native.plans if not each.is_shared]:
             plan.is_shared = self._is_shared(plan.params)
             if plan.is_shared or self._is_counted(plan.params):
                 for number, client in enumerate(list(plan.tunnels)):
                     if number % EXAMINED_MAX == 0:
                         await trio.lowlevel.checkpoint()
-                    if plan.is_shared or self._seems_apart(owned.key_of(client), plan.params):
+                    if plan.is_shared or self._seems_apart(native.key_of(client), plan.params):
                         plan.join_room(client)
 
     async def _look_at_others(self) -> None:

@@ -50,7 +50,7 @@ async def close_websockets(
     """
     goodbye = WebSocketClosing(CloseCode.GOING_AWAY, spread_s=within_s * SPREAD_FRACTION)
     if only is None:
-        await tunnels.owned.give_up_in_turns()
+        await tunnels.native.give_up_in_turns()
     while True:
         goodbye.say(list(tunnels) if only is None else only)
         await trio.sleep(SWEEP_S)

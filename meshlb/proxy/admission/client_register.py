@@ -4,7 +4,7 @@ Drains, moves of floating addresses, upgrades, rebalancing and changed access ru
 clients here. A client is registered with its listener. If it becomes a tunnel (a WebSocket, say),
 it moves to the process-wide `tunnels`, because a tunnel may outlive its listener.
 
-A client that the C fast path serves alone is *owned*, and has only a small handle in Python.
+A client that the C fast path serves alone is *native*, and has only a small handle in Python.
 `take_from_c` turns it into a full Python client. That is slow for thousands, so many methods avoid
 it, or work *in turns*: a few clients at a time, with other work in between.
 """
@@ -21,7 +21,7 @@ from meshlb.core.affinity.address_pins import FORWARD
 from meshlb.counters import ListenerCounters
 from meshlb.native import c_struct
 from meshlb.net.containment import Abortable, end_failed
-from meshlb.net.owned_clients import OwnedClient, take_from_c
+from meshlb.net.native_clients import NativeClient, take_from_c
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.scheduler import Stage
 from meshlb.net.sockets.tcp import local_host
@@ -66,7 +66,7 @@ class ListenerClients:
     Attributes:
         name: the name of the listener.
         tunnels: the tunnels of all listeners; `tunnels_open` of them have this object as host.
-        owned: the connections or flows that the C code owns; iterating hands them to Python.
+        native: the connections or flows that the C code owns; iterating hands them to Python.
         are_flows: whether the clients are UDP flows.
         opening_plan: how the C code begins a new connection; None: Python does.
         accept_credit: how many clients the C code may accept before the `Acceptor` looks again.
@@ -80,7 +80,7 @@ class ListenerClients:
             logged in on its backend connection (NTLM, Negotiate). Neither does `parking`.
     """
 
-    owned: Sequence[OwnedClient]
+    native: Sequence[NativeClient]
     opening_plan: object
     accept_credit: int
     last_fd: int
@@ -95,7 +95,7 @@ class ListenerClients:
         "_emptied",
         "_open",
         "_reactor",
-        "_shows_owned",
+        "_shows_native",
         "accept_credit",
         "accepted",
         "allows_first_request",
@@ -104,8 +104,8 @@ class ListenerClients:
         "keeps_logins",
         "last_fd",
         "name",
+        "native",
         "opening_plan",
-        "owned",
         "parking",
         "tunnels",
         "tunnels_open",
@@ -120,9 +120,9 @@ class ListenerClients:
         self.tunnels = tunnels
         self.tunnels_open = 0
         self.draining = self.allows_first_request = self.parking = self.keeps_logins = False
-        self.owned = reactor.owned_clients()
+        self.native = reactor.native_clients()
         self.opening_plan = None
-        self._shows_owned = False
+        self._shows_native = False
         self.accept_credit = self.last_fd = self.accepted = 0
         self.are_flows = False
         self._dismisses_at = math.inf
@@ -132,22 +132,22 @@ class ListenerClients:
 
     def __len__(self) -> int:
         """Return the number of connections or flows."""
-        return len(self._open) + len(self.owned)
+        return len(self._open) + len(self.native)
 
     def __iter__(self) -> Iterator[Client]:
         """Iterate over the connections or flows that are open now; some may end meanwhile."""
-        take_from_c(self.owned)
+        take_from_c(self.native)
         return iter(list(self._open))
 
     def without_idle_in_c(self) -> list[Client]:
         """Return the clients, except idle HTTP connections in C, which get no Python object."""
-        take_from_c([each for each in self.owned if not getattr(each, "is_idle", False)])
+        take_from_c([each for each in self.native if not getattr(each, "is_idle", False)])
         return list(self._open)
 
     @property
     def total(self) -> int:
         """The number of clients, including tunnels."""
-        return len(self._open) + len(self.owned) + self.tunnels_open
+        return len(self._open) + len(self.native) + self.tunnels_open
 
     @property
     def connections(self) -> list[ReactorStream]:
@@ -157,21 +157,21 @@ class ListenerClients:
     async def connections_at(self, hosts: Collection[str]) -> list[ReactorStream]:
         """Return the connections to these addresses; those to others stay in the C code."""
 
-        def take_if_there(client: OwnedClient) -> None:
+        def take_if_there(client: NativeClient) -> None:
             fd = getattr(client, "fd", None)  # A tunnel that is still connecting does not show it.
             if fd is None or local_host(fd) in hosts:
                 client.to_python()
 
         if self.are_flows:
             return []
-        await scan(self.owned, take_if_there)
+        await scan(self.native, take_if_there)
         streams = [client for client in self._open if isinstance(client, ReactorStream)]
         return await scan(streams, lambda each: each in self._open and local_host(each.fd) in hosts)
 
     @property
     def descriptors(self) -> list[int]:
         """The sockets' descriptors, read without creating Python objects for clients in C."""
-        return [each.fd for each in (*self._open, *self.owned) if hasattr(each, "fd")]
+        return [each.fd for each in (*self._open, *self.native) if hasattr(each, "fd")]
 
     def enter(self, client: Client) -> None:
         """Add a new client."""
@@ -191,13 +191,13 @@ class ListenerClients:
         """Add the clients in C to the counters, which an old listener of this name may share."""
         self._counters.accepted += self.accepted
         self.accepted = 0
-        if self.owned or self._shows_owned:
-            self._counters.connections, self._shows_owned = len(self), bool(self.owned)
+        if self.native or self._shows_native:
+            self._counters.connections, self._shows_native = len(self), bool(self.native)
 
     async def wait_empty(self) -> None:
         """Return when no client is left, apart from tunnels."""
-        while self.owned:
-            take_from_c(list(islice(self.owned, ENDS_MAX)))
+        while self.native:
+            take_from_c(list(islice(self.native, ENDS_MAX)))
             await trio.lowlevel.checkpoint()
         await self._emptied.wait()
 
@@ -294,8 +294,8 @@ class ListenerClients:
 
     def _dismiss(self) -> None:
         self.allows_first_request = False
-        take_from_c(list(islice(self.owned, ENDS_MAX)))  # Thousands at once would stall the node.
-        if self.owned:
+        take_from_c(list(islice(self.native, ENDS_MAX)))  # Thousands at once would stall the node.
+        if self.native:
             self._reactor.scheduler.enqueue(self._dismiss, Stage.BEGUN)
         else:
             self._reactor.in_turns(list(self._open), lambda client: client.drain())
@@ -337,13 +337,13 @@ class ClientRegister:
 
     def of_listener(
         self, name: str
-    ) -> tuple[list[Client | OwnedClient], list[Tunnel | OwnedClient]]:
+    ) -> tuple[list[Client | NativeClient], list[Tunnel | NativeClient]]:
         """Return the clients and tunnels of a listener and its predecessors; see `Tunnels.find`."""
-        clients: list[Client | OwnedClient] = []
+        clients: list[Client | NativeClient] = []
         for each in self._listeners():
             if each.name == name:
                 # A drain creates Python objects for all clients in C anyway.
-                clients += each if each.draining else [*each.without_idle_in_c(), *each.owned]
+                clients += each if each.draining else [*each.without_idle_in_c(), *each.native]
         return clients, self.tunnels.find(lambda params: params.host.name == name)
 
     # The clients at some IP addresses of this machine
@@ -369,7 +369,7 @@ class ClientRegister:
         at = self._reactor.now - so_long_s
         counts = Counter[str]()
 
-        def count_tunnel(tunnel: Tunnel | OwnedClient) -> None:
+        def count_tunnel(tunnel: Tunnel | NativeClient) -> None:
             counts[self.tunnels.local_host_of(tunnel)] += 1
 
         def count_request(client: Client) -> None:

@@ -168,7 +168,7 @@ class ListenerContext:
         self.recheck_s = min(RECHECK_S_MAX, settings.timeouts.head_s, settings.timeouts.idle_s)
         self.has_hurried_pools = any(recheck_s_of(each) < self.recheck_s for each in needs)
         self.heads.apply(settings, pools, needs, address)
-        self.clients.tunnels.owned.sum_up()  # Tunnels that have ended belong in the old log.
+        self.clients.tunnels.native.sum_up()  # Tunnels that have ended belong in the old log.
         had_log = self.recorder.connections.is_on
         self.recorder.apply(settings, pools.every)
         if self.recorder.connections.is_on and not had_log:

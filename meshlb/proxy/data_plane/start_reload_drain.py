@@ -141,7 +141,7 @@ class DataPlane:
         self.table = PinsDuringUpgrade(table, table_now)
         tunnels = Tunnels(reactor, self._counters, self.table, self.table.now)
         self.clients = ClientRegister(reactor, tunnels, self._clients_by_listener)
-        self._access_logs = AccessLogs(self._counters, tunnels.owned.write_lines)
+        self._access_logs = AccessLogs(self._counters, tunnels.native.write_lines)
         self._factory = DataPlaneFactory(
             reactor=reactor,
             counters=self._counters,

@@ -40,7 +40,7 @@ class PlaneStats:
     def counters(self) -> ProxyCounters:
         """The counters for the metrics, brought up to date."""
         pools = self._pools()
-        self._tunnels.owned.sum_up()
+        self._tunnels.native.sum_up()
         for each in self._listeners:
             each.clients.sum_up()
             (each.context if isinstance(each, StreamListener) else each).sum_up()

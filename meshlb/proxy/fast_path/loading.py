@@ -15,7 +15,7 @@ without TLS. If no C compiler was available when meshlb was installed, everythin
   objects into the state that they would have reached in Python; see `fast_path_handoff`.
 
 The fast path also accepts clients, drives their TLS handshakes, and carries tunnels and flows. Most
-of these have no Python objects; see `net.owned_clients`.
+of these have no Python objects; see `net.native_clients`.
 
 There is only one definition of a valid request: the C code knows a part of the grammar of
 `core.protocols`, and forwards the same bytes for it. The fuzzers `tests/fuzz/fast_*.py`

@@ -267,7 +267,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     # The fast path
 
     def continue_from(self, progress_at: float, check_at: float, is_reused: bool) -> None:
-        """Take over the state of a connection that the C code has owned so far."""
+        """Take over the state of a connection that the C code has served so far."""
         self.progress_at = self._phase_since = progress_at
         self._is_new = not is_reused
         self.check_by(max(check_at, self._reactor.now - TICK_S))

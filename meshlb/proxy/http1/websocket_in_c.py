@@ -18,7 +18,7 @@ from meshlb.proxy.exchange import reporting
 from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.proxy.routing.route import Route
-from meshlb.tunnel.owned_tunnels import TunnelHistory, TunnelPlan
+from meshlb.tunnel.native_tunnels import TunnelHistory, TunnelPlan
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.upstream.backend import Backend
 
@@ -87,7 +87,7 @@ class WebSocketPlan(TunnelPlan):
         params = tunnels.params_of(
             backend.configured_backend, ttl_s, idle_s, True, context.clients, labels, rule
         )
-        super().__init__(tunnels.owned, params, backend, context.recorder.access_log is not None)
+        super().__init__(tunnels.native, params, backend, context.recorder.access_log is not None)
         self._context = context
         self._pool_name = pool.name
         self.shared = tunnels.shared

@@ -253,7 +253,7 @@ class Http2Connection(ReactorStream):
     # The fast path
 
     def continue_from(self, began_at: float, progress_at: float, check_at: float) -> None:
-        """Take over the times of a connection that the C code has owned so far."""
+        """Take over the times of a connection that the C code has served so far."""
         self._allowance = Allowance(began_at)
         self.progress_at = progress_at
         self.check_by(max(check_at, self._reactor.now - TICK_S))

@@ -16,7 +16,7 @@ from meshlb.core.affinity.decision import Decision
 from meshlb.core.protocols.http2.session import Http2Session
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.native import c_struct
-from meshlb.net.owned_clients import OwnedClient
+from meshlb.net.native_clients import NativeClient
 from meshlb.net.scheduler import Scheduler, Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel
@@ -37,7 +37,7 @@ from meshlb.proxy.listeners.handshakes import (
 )
 from meshlb.proxy.listeners.tcp_plan import PLANS_MAX
 from meshlb.proxy.routing.route import Route
-from meshlb.tunnel.owned_tunnels import socket_of
+from meshlb.tunnel.native_tunnels import socket_of
 from meshlb.upstream.backend import Backend
 
 FIRST_STEP: Final = Stage.NEW
@@ -82,7 +82,7 @@ class HttpOpening:
     """
 
     context: ListenerContext
-    owned: Sequence[OwnedClient]
+    native: Sequence[NativeClient]
     scheduler: Scheduler
     overload_queue: OverloadQueue
     has_tls: bool
@@ -93,14 +93,14 @@ class HttpOpening:
 
     __slots__ = (
         *("_is_for_http", "_steps", "_tls", "brief_s", "context", "handshakes", "has_tls"),
-        *("_websocket_plans", "idle_s", "overload_queue", "owned", "scheduler", "recheck_s"),
+        *("_websocket_plans", "idle_s", "overload_queue", "native", "scheduler", "recheck_s"),
     )
 
     def __init__(self, context: ListenerContext, tls: ServerTls | None, steps: FirstSteps) -> None:
         self.context = context
         self._tls = tls
         self._steps = steps
-        self.owned = context.clients.owned
+        self.native = context.clients.native
         self.scheduler = context.reactor.scheduler
         self.has_tls = tls is not None
         self.idle_s = context.settings.timeouts.idle_s

@@ -11,7 +11,7 @@ from functools import partial
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.net.containment import end_failed
-from meshlb.net.owned_clients import OwnedClient, take_from_c
+from meshlb.net.native_clients import NativeClient, take_from_c
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.admission.access_policy import AccessPolicy, ClosedPolicy
 from meshlb.proxy.admission.client_register import Client
@@ -68,8 +68,8 @@ class StreamListener:
         self, settings: ListenerSettings, pools: ListenerPools, *, tls: ServerTls | None
     ) -> None:
         """Use other settings from now on; exchanges that have a backend keep the old ones."""
-        if self.clients.owned and not opens_alike(self.settings, settings):
-            take_from_c(self.clients.owned)
+        if self.clients.native and not opens_alike(self.settings, settings):
+            take_from_c(self.clients.native)
         self.tls = tls
         self.pools = pools
         self.context.apply(settings, pools, address=self.acceptor.address, has_tls=tls is not None)
@@ -92,7 +92,7 @@ class StreamListener:
     # Changes of the access rules
 
     def review(
-        self, clients: Sequence[Client | OwnedClient], tunnels: Sequence[Tunnel | OwnedClient]
+        self, clients: Sequence[Client | NativeClient], tunnels: Sequence[Tunnel | NativeClient]
     ) -> None:
         """Disconnect clients of this listener or its predecessor that are no longer admitted."""
         self._reactor.update_time()
@@ -112,7 +112,7 @@ class StreamListener:
         self._reactor.in_turns(tunnels, self._review_tunnel)
 
     def _review_client(
-        self, access_policy: AccessPolicy | None, found: Client | OwnedClient
+        self, access_policy: AccessPolicy | None, found: Client | NativeClient
     ) -> None:
         self.context.gate.count_unchecked(-1)
         client = found.to_python() if hasattr(found, "to_python") else found
@@ -120,7 +120,7 @@ class StreamListener:
         if isinstance(client, (Http1Connection, Http2Connection, TcpClient)):
             client.review(access_policy or self.access_policy)
 
-    def _review_tunnel(self, found: Tunnel | OwnedClient) -> None:
+    def _review_tunnel(self, found: Tunnel | NativeClient) -> None:
         if (tunnel := tunnel_of(found)) is not None:
             self.access_policy.review_tunnel(tunnel)
 

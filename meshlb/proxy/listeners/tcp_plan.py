@@ -1,9 +1,9 @@
 """Tells the C fast path how to connect the TCP clients of one listener to their backends.
 
 A *plan* holds what C needs for one backend, such as its address and time-outs. C
-(`native/owned/tcp.h`) finds the plan by a cached decision, or calls `TcpPlan.choose`. A client that
-must first wait, for a pin or a handshake, begins as a `TcpClient` in Python and moves to C once it
-has a backend. If C fails to connect, a `TcpClient` takes over, because only Python retries.
+(`native/clients/tcp.h`) finds the plan by a cached decision, or calls `TcpPlan.choose`. A client
+that must first wait, for a pin or a handshake, begins as a `TcpClient` in Python and moves to C
+once it has a backend. If C fails to connect, a `TcpClient` takes over, because only Python retries.
 """
 
 from collections.abc import Callable, Hashable
@@ -26,7 +26,7 @@ from meshlb.proxy.admission.access_policy import ClientCredentials
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.records import dataclass
-from meshlb.tunnel.owned_tunnels import BareSocket, TunnelHistory, TunnelPlan, socket_of
+from meshlb.tunnel.native_tunnels import BareSocket, TunnelHistory, TunnelPlan, socket_of
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import ENDPOINT_S_MAX
@@ -89,7 +89,7 @@ class TcpTunnelPlan(TunnelPlan):
         params = tunnels.params_of(
             backend.configured_backend, ttl_s, idle_s, False, context.clients, labels, rule
         )
-        super().__init__(tunnels.owned, params, backend, context.recorder.connections.is_on)
+        super().__init__(tunnels.native, params, backend, context.recorder.connections.is_on)
         self.connect_s = pool.settings.connect_timeout_s / 2  # Python's attempt has the rest.
         if backend is not backend.configured_backend:
             self.connect_s = min(self.connect_s, ENDPOINT_S_MAX / 2)

@@ -27,7 +27,7 @@ from meshlb.config.schema import ListenerSettings
 from meshlb.logs.bugs import report_bug
 from meshlb.model import Address
 from meshlb.net.containment import Contained, end_failed, keep_running
-from meshlb.net.owned_clients import OwnedClient, take_from_c
+from meshlb.net.native_clients import NativeClient, take_from_c
 from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import address_of, is_silent
 from meshlb.net.sockets.udp import (
@@ -118,7 +118,7 @@ class UdpListener:
         self._view = memoryview(self.buffer)
         self._serves = serves_datagrams
         self._flows: FlowTable = OrderedDict()
-        """The flows by `_key_of`. A value that is not a `UdpFlow` is owned by the C code."""
+        """The flows by `_key_of`. A value that is not a `UdpFlow` is a struct of the C code."""
         self.closed_ports: dict[Backend, dict[UdpFlow, None]] = {}
         self.arriving: list[MovingFlow] = []
         self._refused: set[object] = set()
@@ -166,7 +166,7 @@ class UdpListener:
     @property
     def flows(self) -> list[UdpFlow]:
         """The open flows; the one that has been silent for the longest time is first."""
-        take_from_c(self.clients.owned)
+        take_from_c(self.clients.native)
         return [flow for flow in self._flows.values() if isinstance(flow, UdpFlow)]
 
     @property
@@ -282,7 +282,7 @@ class UdpListener:
         for _ in range(READS_MAX):
             if self._sock is None or not self._reading or is_silent(self._sock.fileno()):
                 break
-            take_from_c(self.clients.owned)
+            take_from_c(self.clients.native)
             self.on_datagrams(READ)
 
     def count_unread(self) -> None:
@@ -403,7 +403,7 @@ class UdpListener:
     def leave_drained(self, backend: Backend, is_leaving: IsLeaving) -> None:
         """End the flows to `backend` that `BackendClosing.close` has selected."""
         fast_path = self.reactor.fast_path
-        selected: dict[UdpFlow | OwnedClient, object] = {}
+        selected: dict[UdpFlow | NativeClient, object] = {}
         for key, flow in self._flows.items():
             if isinstance(flow, UdpFlow):
                 if flow.has_to_leave(backend, is_leaving):
@@ -413,7 +413,7 @@ class UdpListener:
                 if target.configured_backend is backend and is_leaving(decision.key, key):
                     selected[flow] = key
 
-        def leave(found: UdpFlow | OwnedClient) -> None:
+        def leave(found: UdpFlow | NativeClient) -> None:
             flow = self._take_flow(selected[found])
             if flow is not None and flow.has_to_leave(backend, is_leaving):
                 flow.move_on()

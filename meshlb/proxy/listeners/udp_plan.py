@@ -1,6 +1,6 @@
 """Tells the C fast path how to serve the flows of one UDP listener, and collects its counts.
 
-C (`native/owned/udp.h`) reads the listening socket. For a new flow it uses a cached decision or a
+C (`native/clients/udp.h`) reads the listening socket. For a new flow it uses a cached decision or a
 backend chosen in advance, or calls `UdpPlan.begin`. A flow is a Python `UdpFlow` only while it
 needs more, such as a pin or another backend. Both kinds share one table, in LRU order.
 
@@ -21,7 +21,7 @@ from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.native import c_struct
 from meshlb.net.connection_rate import key_of_address
 from meshlb.net.containment import end_failed
-from meshlb.net.owned_clients import OwnedClient
+from meshlb.net.native_clients import NativeClient
 from meshlb.net.sockets.connecting import known_sockaddr, pack_sockaddr
 from meshlb.net.sockets.udp import pack_address_pair, unpack_address_pair
 from meshlb.outcomes import Reason
@@ -55,9 +55,9 @@ closes one, so flows and spare sockets together keep to `max_connections`."""
 PAUSE_S_MAX: Final = 0.004
 DATAGRAMS_PER_PAUSE: Final = 16
 """A busy one-way listener waits for about this many datagrams, but at most that long. Larger bursts
-would save little, and could overflow a backend's socket. See `native/owned/udp_coalescing.h`."""
+would save little, and could overflow a backend's socket. See `native/clients/udp_coalescing.h`."""
 
-FlowTable = OrderedDict[Any, UdpFlow | OwnedClient]
+FlowTable = OrderedDict[Any, UdpFlow | NativeClient]
 """The flows of a listener; the one whose client has been silent for the longest time is first."""
 
 
@@ -149,7 +149,7 @@ class UdpPlan:
         closed_ports: the backends whose port is closed, each with the flows that wait for it.
         admitted: the addresses that `from` and `not_from` have let in, with their keys for `rate`.
         picks: the next backends if the pool has no sticky rule; else None.
-        spares: the sockets that wait for a new flow; see `native/owned/udp_sockets.h`.
+        spares: the sockets that wait for a new flow; see `native/clients/udp_sockets.h`.
         timers: the timer that ends the listener's pauses, if it has one.
         may_pause: whether the socket has a large queue, and has never sent a reply.
         reads_per_s: the recent rate of datagrams; `window_reads` have come since `window_at`.
@@ -177,8 +177,8 @@ class UdpPlan:
     admitted: BriefCache[bytes, bytes]
     rate: Limit | None
     picks: PreparedPicks | None
-    spares: Sequence[OwnedClient]
-    timers: Sequence[OwnedClient]
+    spares: Sequence[NativeClient]
+    timers: Sequence[NativeClient]
     may_pause: bool
     reads_per_s: float
     window_at: float
@@ -239,8 +239,8 @@ class UdpPlan:
         self.plans = {}
         self.closed_ports = listener.closed_ports
         self.picks = None
-        self.spares = listener.reactor.owned_clients()
-        self.timers = listener.reactor.owned_clients()
+        self.spares = listener.reactor.native_clients()
+        self.timers = listener.reactor.native_clients()
         self.may_pause = False
         self.reads_per_s = 0.0
         self.window_at = listener.reactor.now

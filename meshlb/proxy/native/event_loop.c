@@ -12,11 +12,11 @@
 #include "http2/exchange.h"
 #include "http2/session.h"
 #include "http2/tunnel.h"
-#include "owned/accepting.h"
-#include "owned/http_opening.h"
-#include "owned/relay.h"
-#include "owned/tcp.h"
-#include "owned/udp.h"
+#include "clients/accepting.h"
+#include "clients/http_opening.h"
+#include "clients/relay.h"
+#include "clients/tcp.h"
+#include "clients/udp.h"
 #include "python_objects.h"
 #include "sockets.h"
 #include "span.h"
@@ -183,9 +183,10 @@ take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
 {
     PyObject *owner = PyMethod_Check(handler) ? PyMethod_GET_SELF(handler) : handler;
     PyObject *kind = (PyObject *)Py_TYPE(owner);
-    if (kind == (PyObject *)&Owned_Type || (kind == (PyObject *)&HttpClient_Type &&
-                                            (exchange_at(self, fd) == NULL || speaks_http2(owner))))
-        return ((Owned *)owner)->kind->on_event(self, (Owned *)owner, fd, mask) < 0 ? -1 : 1;
+    if (kind == (PyObject *)&Native_Type ||
+        (kind == (PyObject *)&HttpClient_Type &&
+         (exchange_at(self, fd) == NULL || speaks_http2(owner))))
+        return ((Native *)owner)->kind->on_event(self, (Native *)owner, fd, mask) < 0 ? -1 : 1;
     if (kind == UdpPlan_class)
         return receive_datagrams(self, owner);
     if (kind == Acceptor_class)
@@ -419,7 +420,7 @@ FastPath_after_claim(FastPath *self, PyObject *args)
 static PyMethodDef FastPath_methods[] = {
     {"serve", (PyCFunction)FastPath_serve, METH_O, serve_doc},
     {"leave", (PyCFunction)FastPath_leave, METH_O, leave_doc},
-    {"owned_clients", (PyCFunction)make_owned_clients, METH_NOARGS, NULL},
+    {"native_clients", (PyCFunction)make_native_clients, METH_NOARGS, NULL},
     {"accept", (PyCFunction)FastPath_accept, METH_VARARGS, NULL},
     {"begin", (PyCFunction)FastPath_begin, METH_VARARGS, NULL},
     {"own_flow", (PyCFunction)FastPath_own_flow, METH_VARARGS, NULL},

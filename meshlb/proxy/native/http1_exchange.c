@@ -16,9 +16,9 @@ static void
 enter_phase(FastPath *self, PyObject *connection, PyObject *phase)
 {
     note_progress(self, connection);
-    HttpClient *owned = struct_in(&connection);
-    if (owned != NULL) {
-        owned->is_reused |= phase == HEAD_OBJECT;
+    HttpClient *native = struct_in(&connection);
+    if (native != NULL) {
+        native->is_reused |= phase == HEAD_OBJECT;
         return;
     }
     SET(connection, phase, connection, phase);
@@ -52,10 +52,10 @@ pass_read_to_python(FastPath *self, PyObject *connection, ssize_t size)
 static int
 find_http1_client(Client *client, int fd, PyObject *connection)
 {
-    const HttpClient *owned = struct_in(&connection);
-    if (owned != NULL)
-        return find_client(client, fd, connection, owned->opening->context, owned->address,
-                           boolean(owned->is_secure));
+    const HttpClient *native = struct_in(&connection);
+    if (native != NULL)
+        return find_client(client, fd, connection, native->opening->context, native->address,
+                           boolean(native->is_secure));
     PyObject *in_python = GET(connection, exchange, connection);
     return find_client(client, fd, connection, GET(connection, _context, connection),
                        GET(connection, client, connection), GET(connection, secure, connection)) &&
@@ -78,7 +78,7 @@ keep_head(FastPath *self, HttpClient *client, Span head)
 /* Keeps a head whose client waits for `100 Continue` before a body with the session key, as .NET
  * does, and asks for that body; see `_hold_for_soap_header`. */
 static int
-invite_body(FastPath *self, const Client *client, HttpClient *owned, Span message)
+invite_body(FastPath *self, const Client *client, HttpClient *native, Span message)
 {
     Outgoing outgoing;
     Span head = without_expectation(message, self->translated);
@@ -88,7 +88,7 @@ invite_body(FastPath *self, const Client *client, HttpClient *owned, Span messag
     int done = forward_request(self, client, &outgoing);
     if (!outgoing.awaits_body)
         return done;
-    if (note_request(self, owned) < 0 || keep_head(self, owned, head) < 0)
+    if (note_request(self, native) < 0 || keep_head(self, native, head) < 0)
         return -1;
     Span unsent = send_some(client->connection, span_of(GO_ON_OBJECT));
     return unsent.size && call_with_bytes(self, client->connection, "send", unsent) < 0 ? -1 : 1;
@@ -116,27 +116,28 @@ receive_request(FastPath *self, int fd, PyObject *connection)
     Client client;
     if (!find_http1_client(&client, fd, connection))
         return 0;
-    HttpClient *owned = struct_in(&connection);
+    HttpClient *native = struct_in(&connection);
     ssize_t size = receive_from(connection, self->in);
     if (is_early(size))
         return 1;
-    if (owned != NULL && owned->kept_head != NULL && !rejoin_head(self, owned, &size))
+    if (native != NULL && native->kept_head != NULL && !rejoin_head(self, native, &size))
         return pass_read_to_python(self, connection, size);
-    if (size <= 0 && owned != NULL)
-        return close_http_client(self, owned, size < 0) < 0 ? -1 : 1;
+    if (size <= 0 && native != NULL)
+        return close_http_client(self, native, size < 0) < 0 ? -1 : 1;
     Outgoing outgoing;
-    if (size <= 0 || (owned != NULL && owned->stage == IS_PARTING))
+    if (size <= 0 || (native != NULL && native->stage == IS_PARTING))
         return pass_read_to_python(self, connection, size);
     if (!read_outgoing(self, &client, (Span){self->in, size}, &outgoing)) {
-        int invited = owned == NULL ? 0 : invite_body(self, &client, owned, (Span){self->in, size});
+        int invited =
+            native == NULL ? 0 : invite_body(self, &client, native, (Span){self->in, size});
         return invited ? invited : pass_read_to_python(self, connection, size);
     }
-    if (owned != NULL && note_request(self, owned) < 0)
+    if (native != NULL && note_request(self, native) < 0)
         return -1;
-    outgoing.may_await_body = owned != NULL;
+    outgoing.may_await_body = native != NULL;
     int done = forward_request(self, &client, &outgoing);
-    if (owned != NULL && outgoing.awaits_body)
-        return keep_head(self, owned, outgoing.head);
+    if (native != NULL && outgoing.awaits_body)
+        return keep_head(self, native, outgoing.head);
     if (done > 0 && outgoing.exchange == NULL)
         return answer_by_http1(self, &client, outgoing.unsent, outgoing.request.is_last);
     if (done <= 0)

@@ -10,7 +10,7 @@
  * Each header says what its file offers, and no files include each other in a circle. From the top:
  *
  *     event_loop                         takes the events of a reactor
- *     owned/                             has the clients for which Python has no objects
+ *     clients/                             has the clients for which Python has no objects
  *     claims                             continues with exchanges that have waited for the cluster
  *     http1_exchange, http2/             read from clients and answer them
  *     websocket, tunnel                  begin tunnels and copy their bytes
@@ -27,8 +27,8 @@
 #include "event_loop.h"
 #include "http1_syntax.h"
 #include "http2/hpack_syntax.h"
-#include "owned/clients.h"
-#include "owned/http_opening.h"
+#include "clients/clients.h"
+#include "clients/http_opening.h"
 #include "plan/steps.h"
 #include "python_objects.h"
 #include "tls.h"
@@ -60,7 +60,7 @@ PyInit__fast_path(void)
     fill_hpack_tables();
     PyObject *made = PyModule_Create(&module);
     if (made == NULL || PyModule_AddType(made, &FastPath_Type) < 0 ||
-        PyType_Ready(&Owned_Type) < 0 || PyType_Ready(&OwnedClients_Type) < 0 ||
+        PyType_Ready(&Native_Type) < 0 || PyType_Ready(&NativeClients_Type) < 0 ||
         PyType_Ready(&HttpClient_Type) < 0 || PyModule_AddType(made, &TlsRecords_Type) < 0) {
         Py_XDECREF(made);
         return NULL;

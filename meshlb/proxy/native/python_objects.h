@@ -68,8 +68,8 @@
     LIMIT(int, POLICY_VIOLATION, "tunnel.opening") \
     LIMIT(int, APPLICATION_CODE_MIN, "tunnel.opening") \
     LIMIT(int, WAS_BRIEF, "tunnel.opening") \
-    LIMIT(long, SPLICED_FROM_BYTES, "tunnel.owned_tunnels") \
-    LIMIT(long, UNLOGGED_MAX, "tunnel.owned_tunnels") \
+    LIMIT(long, SPLICED_FROM_BYTES, "tunnel.native_tunnels") \
+    LIMIT(long, UNLOGGED_MAX, "tunnel.native_tunnels") \
     LIMIT(double, SHORT_OF_PORTS_S, "proxy.listeners.tcp_plan") \
     LIMIT(long, DATAGRAMS_PER_EVENT_MAX, "proxy.listeners.udp") \
     LIMIT(long, REPLIES_PER_EVENT_MAX, "proxy.listeners.udp_flow") \

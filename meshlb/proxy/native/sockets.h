@@ -12,7 +12,7 @@
 
 #pragma once
 
-#include "owned/http_client.h"
+#include "clients/http_client.h"
 #include "python_objects.h"
 #include "span.h"
 #include "tls.h"
@@ -34,7 +34,7 @@ is_closed(PyObject *stream)
     const HttpClient *client = struct_in(&stream);
     if (client != NULL) {
         /* `among` is the set of its listener's clients, which a struct leaves when it is closed. */
-        return client->owned.among == NULL;
+        return client->native.among == NULL;
     }
     return GET(stream, closed, stream) != Py_False;
 }

@@ -3,7 +3,7 @@
 #include "backend/bare_connections.h"
 #include "backend/responses.h"
 #include "http1_syntax.h"
-#include "owned/relay.h"
+#include "clients/relay.h"
 #include "plan/answers.h"
 #include "plan/decisions.h"
 #include "plan/facts.h"
@@ -95,8 +95,8 @@ begin_bare_tunnel(FastPath *self, Exchange *exchange, size_t early_bytes)
     release_exchange(self, exchange);
     spend_http_client(client);
     Py_INCREF(relay);
-    int failed = take_events(self, &relay->owned, client->fd) < 0 ||
-                 take_events(self, &relay->owned, relay->ends[BACKEND_END].fd) < 0;
+    int failed = take_events(self, &relay->native, client->fd) < 0 ||
+                 take_events(self, &relay->native, relay->ends[BACKEND_END].fd) < 0;
     failed = (failed || start_relay(self, relay) < 0) && report_failure((PyObject *)relay) < 0;
     Py_DECREF(relay);
     return failed ? -1 : 0;

@@ -34,7 +34,7 @@ TESTS = [
     "tests/fuzz/test_targets.py::test_a_target_finds_nothing_in_its_seeds_and_their_neighbours"
     "[fast_http2]",
     "tests/unit/test_native.py",
-    "tests/runtime/net/test_owned_clients.py",
+    "tests/runtime/net/test_native_clients.py",
     "tests/runtime/proxy/decision_cache",
     "tests/runtime/proxy/fast_path",
     "tests/runtime/proxy/listeners/test_udp_plan.py",

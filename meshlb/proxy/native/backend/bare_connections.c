@@ -1,7 +1,7 @@
 #include "bare_connections.h"
 
-#include "../owned/http_client.h"
-#include "../owned/tcp.h"
+#include "../clients/http_client.h"
+#include "../clients/tcp.h"
 #include "../plan/steps.h"
 #include "connections.h"
 
@@ -13,7 +13,7 @@ static int
 begin_bare_exchange(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing,
                     BareConnection bare)
 {
-    HttpClient *owned = (HttpClient *)client->connection;
+    HttpClient *native = (HttpClient *)client->connection;
     Span request = outgoing->unsent;
     char *held = NULL;
     Exchange *reserved = reserve_exchange(self, client->fd, bare.fd, outgoing->head);
@@ -33,8 +33,8 @@ begin_bare_exchange(FastPath *self, const Client *client, PyObject *session, Out
         exchange->waiting.held = (Span){memcpy(held, request.at, request.size), request.size};
     outgoing->unsent.size = 0;
     int failed = count_use(bare.plan->backend, 1) < 0 ||
-                 watch_owned(self, &owned->owned, bare.fd, held ? EPOLLOUT : EPOLLIN) < 0 ||
-                 (held && check_http_client_by(owned, self->now_s + bare.plan->connect_s) < 0);
+                 watch_native(self, &native->native, bare.fd, held ? EPOLLOUT : EPOLLIN) < 0 ||
+                 (held && check_http_client_by(native, self->now_s + bare.plan->connect_s) < 0);
     return failed ? -1 : 1;
 }
 
@@ -42,12 +42,12 @@ int
 open_bare_connection(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
 {
     PyObject *connection = client->connection, *backend = PyTuple_GET_ITEM(session, BACKEND);
-    const HttpClient *owned = struct_in(&connection);
-    if (owned == NULL || outgoing->exchange != NULL ||
+    const HttpClient *native = struct_in(&connection);
+    if (native == NULL || outgoing->exchange != NULL ||
         GET(backend, proxy_protocol, GET(backend, configured_backend, backend)) != Py_None)
         return 0;
     PyObject *plan =
-        call_method((PyObject *)owned->opening, "websocket_plan", "OOO", outgoing->facts->route,
+        call_method((PyObject *)native->opening, "websocket_plan", "OOO", outgoing->facts->route,
                     backend, PyTuple_GET_ITEM(session, DECISION));
     if (plan == NULL || plan == Py_None)
         return succeeded(plan);
@@ -69,9 +69,10 @@ send_by_bare_connection(FastPath *self, Exchange *exchange)
     exchange->waiting.held = (Span){NULL, 0};
     exchange->connect_s = self->now_s - exchange->asked_at;
     exchange->batch = self->batch;
-    int result = (size_t)sent < held.size
-                     ? resume_python_with(self, exchange, without_first(held, sent))
-                     : watch_owned(self, (Owned *)exchange->connection, exchange->bare.fd, EPOLLIN);
+    int result =
+        (size_t)sent < held.size
+            ? resume_python_with(self, exchange, without_first(held, sent))
+            : watch_native(self, (Native *)exchange->connection, exchange->bare.fd, EPOLLIN);
     PyMem_Free((void *)held.at);
     return result < 0 ? -1 : 1;
 }

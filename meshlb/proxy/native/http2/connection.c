@@ -28,12 +28,12 @@ static int
 find_http2_client(Client *client, int fd, PyObject *connection)
 {
     Http2Session *session = session_of(connection);
-    const HttpClient *owned = struct_in(&connection);
+    const HttpClient *native = struct_in(&connection);
     if (is_closed(connection))
         return 0;
-    if (owned != NULL)
-        return find_client(client, fd, connection, owned->opening->context, owned->address,
-                           boolean(owned->is_secure));
+    if (native != NULL)
+        return find_client(client, fd, connection, native->opening->context, native->address,
+                           boolean(native->is_secure));
     return find_client(client, fd, connection, GET(http2, context, connection),
                        GET(http2, client, connection), GET(http2, secure, connection)) &&
            !session->is_closing && !session->has_sent_goaway && !session->has_received_goaway &&
@@ -60,11 +60,11 @@ take_goaway(FastPath *self, PyObject *connection, Span *frames)
         return 0;
     if (send_frames(self, connection) < 0)
         return -1;
-    HttpClient *owned = struct_in(&connection);
-    if (owned == NULL || bytes_owed_to(owned)) /* Python waits for their delivery. */
+    HttpClient *native = struct_in(&connection);
+    if (native == NULL || bytes_owed_to(native)) /* Python waits for their delivery. */
         return 0;
     *frames = without_first(*frames, frames->size);
-    return close_http_client(self, owned, 0) < 0 ? -1 : 1;
+    return close_http_client(self, native, 0) < 0 ? -1 : 1;
 }
 
 /* Applies a WINDOW_UPDATE of `exchange`. */
@@ -219,9 +219,9 @@ receive_frames(FastPath *self, int fd, PyObject *connection)
     ssize_t size = read_frames(self, connection, self->frames, &bytes);
     if (is_early(size))
         return 1;
-    HttpClient *owned = struct_in(&connection);
-    if (size <= 0 && owned != NULL && !has_streams(owned->session))
-        return close_http_client(self, owned, 1) < 0 ? -1 : 1;
+    HttpClient *native = struct_in(&connection);
+    if (size <= 0 && native != NULL && !has_streams(native->session))
+        return close_http_client(self, native, 1) < 0 ? -1 : 1;
     if (size <= 0)
         return pass_read_to_python(self, connection, size);
     return take_frames(self, &client, bytes) < 0 || continue_stalled_streams(self, fd) < 0 ? -1 : 1;
@@ -237,7 +237,7 @@ begin_http2(FastPath *self, HttpClient *client, Http2Session *session)
 }
 
 int
-receive_owned_frames(FastPath *self, HttpClient *client)
+receive_native_frames(FastPath *self, HttpClient *client)
 {
     if (!client->session->has_settings && PyList_Append(self->writers, (PyObject *)client) < 0)
         return -1;

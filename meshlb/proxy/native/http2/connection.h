@@ -7,7 +7,7 @@
 #pragma once
 
 #include "../in_flight.h"
-#include "../owned/http_client.h"
+#include "../clients/http_client.h"
 
 /* Reads from a client. */
 int receive_frames(FastPath *self, int fd, PyObject *connection);
@@ -16,4 +16,4 @@ int receive_frames(FastPath *self, int fd, PyObject *connection);
 int begin_http2(FastPath *self, HttpClient *client, Http2Session *session);
 
 /* Does as `receive_frames` for such a struct. */
-int receive_owned_frames(FastPath *self, HttpClient *client);
+int receive_native_frames(FastPath *self, HttpClient *client);

@@ -5,7 +5,7 @@
 #include "../backend/requests.h"
 #include "../backend/responses.h"
 #include "../http1_syntax.h"
-#include "../owned/http_client.h"
+#include "../clients/http_client.h"
 #include "../plan/request.h"
 #include "../python_objects.h"
 #include "../sockets.h"

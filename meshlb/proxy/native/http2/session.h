@@ -6,7 +6,7 @@
 #pragma once
 
 #include "../in_flight.h"
-#include "../owned/http_client.h"
+#include "../clients/http_client.h"
 #include "../python_objects.h"
 #include "../span.h"
 #include "syntax.h"

@@ -2,7 +2,7 @@
 
 #include "../backend/requests.h"
 #include "../http1_syntax.h"
-#include "../owned/http_client.h"
+#include "../clients/http_client.h"
 #include "../python_objects.h"
 #include "answers.h"
 #include "decisions.h"

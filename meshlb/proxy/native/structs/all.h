@@ -23,8 +23,8 @@
     EACH(ConnectAttempt, "proxy.listeners.tcp_plan") \
     EACH(UdpPlan, "proxy.listeners.udp_plan") \
     EACH(FlowPlan, "proxy.listeners.udp_plan") \
-    EACH(TunnelPlan, "tunnel.owned_tunnels") \
-    EACH(OwnedTunnels, "tunnel.owned_tunnels") \
+    EACH(TunnelPlan, "tunnel.native_tunnels") \
+    EACH(OwnedTunnels, "tunnel.native_tunnels") \
     EACH(Paths, "proxy.routing.route_matching") \
     EACH(Plan, "proxy.plans.steps") \
     EACH(PreparedPicks, "proxy.decision_cache.prepared_picks") \

@@ -24,7 +24,7 @@ STRUCT(Decisions);
 STRUCT(DecisionCache);
 
 #define ListenerClients_FIELDS(F) \
-    F(object, owned) \
+    F(object, native) \
     F(object, opening_plan) \
     F(int, accept_credit) \
     F(int, last_fd) \

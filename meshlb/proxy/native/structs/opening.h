@@ -6,7 +6,7 @@
 
 #define HttpOpening_FIELDS(F) \
     F(object, context) \
-    F(object, owned) \
+    F(object, native) \
     F(object, scheduler) \
     F(object, overload_queue) \
     F(bool, has_tls) \

@@ -189,11 +189,11 @@ async def test_only_a_new_tcp_connection_delays_the_move(tmp_path):
 async def test_a_tcp_connection_is_reset_at_both_ends_only_with_its_own_address(tmp_path):
     async with tcp(tmp_path) as rig:
         client, backend = await tcp_tunnel(rig)
-        owned = rig.plane.tunnels.owned.count
+        native = rig.plane.tunnels.native.count
         assert await rig.plane.clients.count_long_lived(PATIENCE_S) == {"127.0.0.1": 1}
         await cut_addresses(rig.plane, ["127.0.0.2"], delivery_s=0)
         rig.plane.backend_closing.close(rig.backend(), 0, {b"another key"})
-        assert rig.plane.tunnels.owned.count == owned, "it keeps the fast path"
+        assert rig.plane.tunnels.native.count == native, "it keeps the fast path"
         assert await goes_on(client, backend)
         await cut_addresses(rig.plane, HERE, delivery_s=0)
         await client.broken()
@@ -243,13 +243,13 @@ async def test_a_udp_flow_is_found_by_the_address_that_its_client_sends_to(tmp_p
             await client.sendto(b"value", (host, rig.address.port))
             while not await backend.recv(99):
                 pass  # Probes are empty.
-            owned = rig.plane.listeners.current[0].clients.owned
-            owned_before = len(owned)
+            native = rig.plane.listeners.current[0].clients.native
+            native_before = len(native)
             assert await count_flows(rig.plane) == {host: 1}
             assert await rig.plane.clients.count_long_lived(0) == {}
             await cut_addresses(rig.plane, [host], delivery_s=0)
             await end_flows(rig.plane, ["127.0.0.3"])
             rig.plane.backend_closing.close(rig.backend(), 0, {b"another key"})
-            assert len(owned) == owned_before, "it keeps the fast path"
+            assert len(native) == native_before, "it keeps the fast path"
             await end_flows(rig.plane, [host])
             assert not rig.backend().connections

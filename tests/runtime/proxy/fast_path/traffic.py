@@ -65,7 +65,7 @@ async def exchange(
 
 
 def clients_in_c(rig: Rig) -> list:
-    return list(rig.plane.stream_listeners[0].clients.owned)
+    return list(rig.plane.stream_listeners[0].clients.native)
 
 
 def keep_slow_clients_in_c(rig: Rig) -> None:

@@ -33,8 +33,8 @@ def _without_internal_errors():
     assert [line for line in logs if "internal error" in line["event"]] == []
 
 
-def owned(rig: UdpRig) -> int:
-    return len(rig.plane.listeners.current[0].clients.owned)
+def native(rig: UdpRig) -> int:
+    return len(rig.plane.listeners.current[0].clients.native)
 
 
 @pytest.mark.parametrize("pool", ["", BY_ADDRESS, 'balance = "least-connections"'])
@@ -50,7 +50,7 @@ async def test_flows_are_counted_and_logged_without_objects(unhurried, tmp_path,
         counters = rig.plane.stats.counters.listeners["dns"]
         assert counters.outcomes == {"served/app/s1/": 4, "unanswered/app/s1/": 1}
         assert counters.tunnel_bytes == {"upstream/app/s1": 39, "downstream/app/s1": 48}
-        assert owned(rig) == rig.flows == counters.accepted == rig.backend("s1").connections == 5
+        assert native(rig) == rig.flows == counters.accepted == rig.backend("s1").connections == 5
         await leap(unhurried, 20)
         assert rig.flows == 0
     lines = [json.loads(line) for line in log.read_text().splitlines()]
@@ -78,7 +78,7 @@ async def test_a_flow_returns_to_the_c_code_after_an_upgrade(bind):
             await backend.answer(await backend.hear())
             assert (await client.hear(), client.peer[0]) == (b"question", host)
             sources.add(backend.peer)
-            assert owned(rig) == rig.flows == len(sources) == 1
+            assert native(rig) == rig.flows == len(sources) == 1
             listener.park()
             adopt_flows(rig.plane, release_flows(rig.plane))
             listener.unpark()
@@ -88,10 +88,10 @@ async def test_a_flow_returns_to_the_c_code_after_a_restart_of_its_backend():
     async with running(is_probed=False) as rig:
         await rig.exchange(client := rig.client(), "s1")
         await send_while_stopped(rig, client, b"line")
-        assert owned(rig) == 0
+        assert native(rig) == 0
         assert await start_again(rig).hear() == b"line"
         await rig.exchange(client, "s1")
-        assert owned(rig) == 1
+        assert native(rig) == 1
 
 
 async def test_prepared_choices_keep_the_order_and_follow_the_backends(unhurried):
@@ -125,9 +125,9 @@ async def test_a_flow_that_waits_for_a_claim_is_evicted_in_its_turn():
         rig.table.answers = trio.Event()
         await rig.send(rig.client("127.0.0.2"), b"waits")
         await rig.exchange(rig.client(), "s1")
-        assert (owned(rig), rig.dropped) == (1, {"flow-evicted": 2})
+        assert (native(rig), rig.dropped) == (1, {"flow-evicted": 2})
         await rig.exchange(rig.client(), "s1")
-        assert (owned(rig), rig.dropped) == (2, {"flow-evicted": 3, "waiting": 1})
+        assert (native(rig), rig.dropped) == (2, {"flow-evicted": 3, "waiting": 1})
 
 
 async def test_a_flow_that_gets_no_descriptor_is_dropped_and_counted():
@@ -184,7 +184,7 @@ async def test_a_flow_that_python_fails_to_take_over_leaves_nothing_behind(monke
         descriptors = open_descriptors()
         with capture_logs(), monkeypatch.context() as patch:
             patch.setattr(f"meshlb.proxy.listeners.{broken}", lambda *_: 1 / 0)
-            rig.plane.listeners.current[0].clients.owned[0].to_python()
+            rig.plane.listeners.current[0].clients.native[0].to_python()
         assert rig.flows == rig.backend("s1").connections == 0
         assert open_descriptors() < descriptors
         await rig.exchange(client, "s1")

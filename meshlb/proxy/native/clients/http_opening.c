@@ -82,7 +82,7 @@ static int
 await_turn(FastPath *self, HttpClient *client)
 {
     client->stage = AWAITS_TURN;
-    return unwatch(self, client->fd) < 0 ? -1 : check_owned_at(&client->owned, Py_HUGE_VAL);
+    return unwatch(self, client->fd) < 0 ? -1 : check_native_at(&client->native, Py_HUGE_VAL);
 }
 
 /* Lets a new client wait for its first turn, and returns 1; 0 if no ClientHello has arrived. */
@@ -128,9 +128,9 @@ continue_handshake(FastPath *self, HttpClient *client)
 /* The client ----------------------------------------------------------------------------------- */
 
 static int
-on_http_event(FastPath *self, Owned *owned, int fd, uint32_t mask)
+on_http_event(FastPath *self, Native *native, int fd, uint32_t mask)
 {
-    HttpClient *client = (HttpClient *)owned;
+    HttpClient *client = (HttpClient *)native;
     assert(exchange_at(self, fd) == NULL || client->session != NULL);
     if (fd != client->fd)
         return take_bare_event(self, exchange_at(self, client->fd), mask);
@@ -138,18 +138,18 @@ on_http_event(FastPath *self, Owned *owned, int fd, uint32_t mask)
     if ((mask & EPOLLIN) && is_in_handshake(client))
         return continue_handshake(self, client);
     if (mask & EPOLLIN)
-        done = client->session != NULL ? receive_owned_frames(self, client)
+        done = client->session != NULL ? receive_native_frames(self, client)
                                        : receive_request(self, fd, (PyObject *)client);
     /* The next batch has the event again. */
-    return done ? Py_MIN(done, 0) : http_client_to_python(self, owned);
+    return done ? Py_MIN(done, 0) : http_client_to_python(self, native);
 }
 
-static const OwnedKind HTTP_CLIENT = {.size_bytes = sizeof(HttpClient),
-                                      .on_event = on_http_event,
-                                      .on_due = http_client_is_due,
-                                      .to_python = http_client_to_python,
-                                      .abort = abort_http_client,
-                                      .clear = clear_http_client};
+static const NativeKind HTTP_CLIENT = {.size_bytes = sizeof(HttpClient),
+                                       .on_event = on_http_event,
+                                       .on_due = http_client_is_due,
+                                       .to_python = http_client_to_python,
+                                       .abort = abort_http_client,
+                                       .clear = clear_http_client};
 
 /* Returns whether an attribute is true; -1 with an exception. */
 static int
@@ -174,7 +174,7 @@ enter_http_client(FastPath *self, HttpClient *client)
     client->is_secure = (char)is_secure;
     /* In a crowd, the ClientHello is here already, and the reactor would only report that. */
     int waits = is_calm ? 0 : join_overload_queue(self, client);
-    return waits ? Py_MIN(waits, 0) : watch_owned(self, &client->owned, client->fd, EPOLLIN);
+    return waits ? Py_MIN(waits, 0) : watch_native(self, &client->native, client->fd, EPOLLIN);
 }
 
 int
@@ -185,7 +185,8 @@ begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer,
     if (clients->draining || clients->parking)
         return 0;
     double check_at = self->now_s + (opening->has_tls ? opening->brief_s : opening->recheck_s);
-    HttpClient *client = (HttpClient *)own((OwnedClients *)opening->owned, &HTTP_CLIENT, check_at);
+    HttpClient *client =
+        (HttpClient *)new_native((NativeClients *)opening->native, &HTTP_CLIENT, check_at);
     if (client == NULL) {
         close(fd);
         return -1;
@@ -215,17 +216,17 @@ end_wait(FastPath *self, HttpClient *client)
     client->stage = IN_HANDSHAKE;
     client->check_at += self->now_s - client->progress_at;
     client->progress_at = self->now_s;
-    return check_owned_at(&client->owned, client->check_at) < 0
+    return check_native_at(&client->native, client->check_at) < 0
                ? -1
-               : watch_owned(self, &client->owned, client->fd, EPOLLIN);
+               : watch_native(self, &client->native, client->fd, EPOLLIN);
 }
 
 static PyObject *
 HttpClient_take_turn(HttpClient *client, PyObject *Py_UNUSED(nothing))
 {
-    if (client->owned.successor != NULL)
-        return call_method(client->owned.successor, "take_turn", NULL);
-    FastPath *self = client->owned.among == NULL ? NULL : client->owned.among->fast_path;
+    if (client->native.successor != NULL)
+        return call_method(client->native.successor, "take_turn", NULL);
+    FastPath *self = client->native.among == NULL ? NULL : client->native.among->fast_path;
     if (self != NULL && ((client->stage == AWAITS_TURN && end_wait(self, client) < 0) ||
                          take_handshake_step(self, client) < 0))
         return NULL;
@@ -241,9 +242,9 @@ HttpClient_on_left(HttpClient *client, PyObject *Py_UNUSED(event))
 static PyObject *
 HttpClient_abort(HttpClient *client, PyObject *Py_UNUSED(nothing))
 {
-    return client->owned.successor != NULL
-               ? call_method(client->owned.successor, "abort", NULL)
-               : call_method((PyObject *)&Owned_Type, "abort", "O", client);
+    return client->native.successor != NULL
+               ? call_method(client->native.successor, "abort", NULL)
+               : call_method((PyObject *)&Native_Type, "abort", "O", client);
 }
 
 static PyObject *
@@ -256,7 +257,7 @@ HttpClient_shed(HttpClient *client, PyObject *nothing)
 static PyObject *
 HttpClient_is_idle(HttpClient *client, void *Py_UNUSED(closure))
 {
-    const OwnedClients *among = client->owned.among;
+    const NativeClients *among = client->native.among;
     return PyBool_FromLong(among != NULL && client->stage == SPEAKS_HTTP &&
                            client->kept_head == NULL &&
                            exchange_at(among->fast_path, client->fd) == NULL);
@@ -270,7 +271,7 @@ HttpClient_getattro(HttpClient *client, PyObject *name)
     if (found != NULL || PyUnicode_FindChar(name, '_', 0, 1, 1) == 0)
         return found;
     PyErr_Clear();
-    const OwnedClients *among = client->owned.among;
+    const NativeClients *among = client->native.among;
     PyObject *successor = as_python(among == NULL ? NULL : among->fast_path, (PyObject *)client);
     return successor == NULL ? NULL : PyObject_GetAttr(successor, name);
 }
@@ -295,7 +296,7 @@ static PyGetSetDef HttpClient_properties[] = {
 
 PyTypeObject HttpClient_Type = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "meshlb.proxy._fast_path.HttpClient",
-    .tp_base = &Owned_Type,
+    .tp_base = &Native_Type,
     .tp_basicsize = sizeof(HttpClient),
     .tp_getattro = (getattrofunc)HttpClient_getattro,
     .tp_methods = HttpClient_methods,

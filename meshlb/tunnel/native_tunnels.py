@@ -1,6 +1,6 @@
 """Keeps track of the tunnels that the C fast path relays ("owns") without Python objects.
 
-Such a tunnel is only a struct (`proxy/native/owned/relay.h`). Tunnels with the same backend and
+Such a tunnel is only a struct (`proxy/native/clients/relay.h`). Tunnels with the same backend and
 settings share a `TunnelPlan`, where the C code reads time-outs and adds up bytes. `sum_up` moves
 those sums to the metrics. Only when Python has to act on a tunnel does `adopt` build a `Tunnel`.
 
@@ -21,7 +21,7 @@ from meshlb.logs.bugs import report_bug
 from meshlb.model import SessionKey
 from meshlb.native import c_struct
 from meshlb.net.containment import end_failed
-from meshlb.net.owned_clients import OwnedClient
+from meshlb.net.native_clients import NativeClient
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.stream import READ_BYTES, ReactorStream
 from meshlb.outcomes import WAITED_S
@@ -70,7 +70,7 @@ class TunnelHistory(NamedTuple):
 
 
 class Registry(Protocol):
-    """The part of `Tunnels` that the owned tunnels use."""
+    """The part of `Tunnels` that the native tunnels use."""
 
     counters: ProxyCounters
     rooms: RoomRegister
@@ -118,7 +118,7 @@ class TunnelPlan:
     owner: "OwnedTunnels"
     host: TunnelHost
     backend: Backend
-    tunnels: Sequence[OwnedClient]
+    tunnels: Sequence[NativeClient]
     idle_s: float
     renew_every_s: float
     is_websocket: bool
@@ -165,7 +165,7 @@ class TunnelPlan:
         self.params = params
         self.backend = backend
         self.host = params.host
-        self.tunnels = owner.reactor.owned_clients()
+        self.tunnels = owner.reactor.native_clients()
         self.idle_s = params.idle_s
         self.renew_every_s = params.renew_every_s
         self.is_websocket = params.is_websocket
@@ -213,13 +213,13 @@ class TunnelPlan:
         """Keep the pins of a tunnel alive."""
         self.owner.registry.renew_pins(key, self.params.ttl_s)
 
-    def join_room(self, tunnel: OwnedClient) -> None:
+    def join_room(self, tunnel: NativeClient) -> None:
         """Enter a tunnel into the `RoomRegister`."""
         if (key := self.owner.key_of(tunnel)) is not None:
             room_backend = RoomBackend.at(self.backend, key, self.params.rule, self.params.ttl_s)
             self.owner.registry.rooms.join(tunnel, room_backend)
 
-    def leave_room(self, tunnel: OwnedClient) -> None:
+    def leave_room(self, tunnel: NativeClient) -> None:
         """Remove a tunnel from the register, because it ends or goes to Python."""
         self.owner.registry.rooms.leave(tunnel)
 
@@ -328,12 +328,12 @@ class OwnedTunnels:
         self.in_rooms = registry.rooms.backend_of
         self._plans_max = SPARE_PLANS_MAX
 
-    def where(self, applies: Callable[[TunnelParams], bool]) -> list[OwnedClient]:
+    def where(self, applies: Callable[[TunnelParams], bool]) -> list[NativeClient]:
         """Return the tunnels for whose settings `applies` is true, oldest first."""
         found = [each for plan in self.plans if applies(plan.params) for each in plan.tunnels]
         return sorted(found, key=attrgetter("began_at"))
 
-    def key_of(self, tunnel: OwnedClient) -> SessionKey | None:
+    def key_of(self, tunnel: NativeClient) -> SessionKey | None:
         """Return the session key of a tunnel; None without one, or if C no longer has it."""
         fast_path = self.reactor.fast_path
         return None if fast_path is None else fast_path.key_of(tunnel)

@@ -1,6 +1,6 @@
 """Python's handle on clients that the C fast path serves ("owns") as plain structs.
 
-Python can count them, or take them over. See `proxy/native/owned/clients.h` and decision 76.
+Python can count them, or take them over. See `proxy/native/clients/clients.h` and decision 76.
 """
 
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from meshlb.net.containment import Abortable
 
 
-class OwnedClient(Abortable, Protocol):
+class NativeClient(Abortable, Protocol):
     """A connection, UDP flow or tunnel in the C code. Its methods do nothing once it has ended."""
 
     @property
@@ -22,7 +22,7 @@ class OwnedClient(Abortable, Protocol):
         ...
 
 
-def take_from_c(clients: Sequence[OwnedClient]) -> None:
+def take_from_c(clients: Sequence[NativeClient]) -> None:
     """Move all `clients` from the C code to Python, which empties the sequence."""
     for client in list(clients):
         client.to_python()

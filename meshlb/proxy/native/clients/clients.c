@@ -5,7 +5,7 @@
 /* The heap ------------------------------------------------------------------------------------- */
 
 static void
-put_in_heap(OwnedClients *among, Py_ssize_t place, Owned *client)
+put_in_heap(NativeClients *among, Py_ssize_t place, Native *client)
 {
     among->heap[place] = client;
     client->place = place;
@@ -13,9 +13,9 @@ put_in_heap(OwnedClients *among, Py_ssize_t place, Owned *client)
 
 /* Puts `client` where its time belongs, beginning at the vacant `place`. */
 static void
-sift(OwnedClients *among, Py_ssize_t place, Owned *client)
+sift(NativeClients *among, Py_ssize_t place, Native *client)
 {
-    Owned **heap = among->heap;
+    Native **heap = among->heap;
     for (; place > 0 && heap[(place - 1) / 2]->due_at > client->due_at; place = (place - 1) / 2)
         put_in_heap(among, place, heap[(place - 1) / 2]);
     for (Py_ssize_t child; (child = 2 * place + 1) < among->count; place = child) {
@@ -29,7 +29,7 @@ sift(OwnedClients *among, Py_ssize_t place, Owned *client)
 
 /* Makes sure that the reactor's timer wheel calls by `due_at`. */
 static int
-schedule_by(OwnedClients *among, double due_at)
+schedule_by(NativeClients *among, double due_at)
 {
     if (due_at >= among->scheduled_at)
         return 0;
@@ -42,10 +42,10 @@ schedule_by(OwnedClients *among, double due_at)
 }
 
 int
-move_owned(Owned *client, OwnedClients *to, double due_at)
+move_native(Native *client, NativeClients *to, double due_at)
 {
     if (to->count == to->room) {
-        Owned **heap = PyMem_Realloc(to->heap, (2 * to->room + 16) * sizeof(*heap));
+        Native **heap = PyMem_Realloc(to->heap, (2 * to->room + 16) * sizeof(*heap));
         if (heap == NULL)
             return succeeded(PyErr_NoMemory());
         to->heap = heap;
@@ -54,34 +54,34 @@ move_owned(Owned *client, OwnedClients *to, double due_at)
     if (schedule_by(to, due_at) < 0)
         return -1;
     Py_INCREF(client);
-    disown(client);
-    client->among = (OwnedClients *)Py_NewRef(to);
+    release_native(client);
+    client->among = (NativeClients *)Py_NewRef(to);
     client->due_at = due_at;
     sift(to, to->count++, client);
     return 0;
 }
 
-Owned *
-own(OwnedClients *among, const OwnedKind *kind, double due_at)
+Native *
+new_native(NativeClients *among, const NativeKind *kind, double due_at)
 {
-    Owned *client = PyObject_Calloc(1, kind->size_bytes);
-    if (PyObject_Init((PyObject *)client, &Owned_Type) == NULL)
+    Native *client = PyObject_Calloc(1, kind->size_bytes);
+    if (PyObject_Init((PyObject *)client, &Native_Type) == NULL)
         return NULL;
     client->kind = kind;
     client->began_at = among->fast_path->now_s;
-    int failed = move_owned(client, among, due_at) < 0;
+    int failed = move_native(client, among, due_at) < 0;
     Py_DECREF(client);
     return failed ? NULL : client;
 }
 
 void
-disown(Owned *client)
+release_native(Native *client)
 {
-    OwnedClients *among = client->among;
+    NativeClients *among = client->among;
     if (among == NULL)
         return;
     assert(among->heap[client->place] == client);
-    Owned *last = among->heap[--among->count];
+    Native *last = among->heap[--among->count];
     if (last != client)
         sift(among, client->place, last);
     Py_CLEAR(client->among);
@@ -89,7 +89,7 @@ disown(Owned *client)
 }
 
 int
-check_owned_at(Owned *client, double due_at)
+check_native_at(Native *client, double due_at)
 {
     client->due_at = due_at;
     sift(client->among, client->place, client);
@@ -99,7 +99,7 @@ check_owned_at(Owned *client, double due_at)
 /* The reactor ---------------------------------------------------------------------------------- */
 
 int
-take_events(FastPath *self, Owned *client, int fd)
+take_events(FastPath *self, Native *client, int fd)
 {
     PyObject *key = PyLong_FromLong(fd);
     int result = key == NULL ? -1 : PyDict_SetItem(self->handlers, key, (PyObject *)client);
@@ -108,7 +108,7 @@ take_events(FastPath *self, Owned *client, int fd)
 }
 
 int
-watch_owned(FastPath *self, Owned *client, int fd, uint32_t interest)
+watch_native(FastPath *self, Native *client, int fd, uint32_t interest)
 {
     PyObject *key = PyLong_FromLong(fd);
     if (key == NULL)
@@ -170,7 +170,7 @@ report_failure(PyObject *subject)
 }
 
 int
-fail_disowned(FastPath *self, Owned *client, int (*clean_up)(FastPath *, Owned *))
+fail_after_release(FastPath *self, Native *client, int (*clean_up)(FastPath *, Native *))
 {
     PyObject *kind, *error, *traceback;
     PyErr_Fetch(&kind, &error, &traceback);
@@ -182,7 +182,7 @@ fail_disowned(FastPath *self, Owned *client, int (*clean_up)(FastPath *, Owned *
 /* One client, as Python sees it ---------------------------------------------------------------- */
 
 static PyObject *
-act_on_owned(Owned *client, int (*act)(FastPath *, Owned *))
+act_on_native(Native *client, int (*act)(FastPath *, Native *))
 {
     FastPath *self = client->among == NULL ? NULL : client->among->fast_path;
     if (self != NULL && (follow_reactor(self) < 0 || act(self, client) < 0))
@@ -191,22 +191,22 @@ act_on_owned(Owned *client, int (*act)(FastPath *, Owned *))
 }
 
 static PyObject *
-Owned_to_python(Owned *client, PyObject *Py_UNUSED(nothing))
+Native_to_python(Native *client, PyObject *Py_UNUSED(nothing))
 {
-    if (succeeded(act_on_owned(client, client->kind->to_python)) < 0 &&
+    if (succeeded(act_on_native(client, client->kind->to_python)) < 0 &&
         report_failure((PyObject *)client) < 0)
         return NULL;
     return Py_NewRef(or_none(client->successor));
 }
 
 static PyObject *
-Owned_abort(Owned *client, PyObject *Py_UNUSED(nothing))
+Native_abort(Native *client, PyObject *Py_UNUSED(nothing))
 {
-    return act_on_owned(client, client->kind->abort);
+    return act_on_native(client, client->kind->abort);
 }
 
 static void
-Owned_dealloc(Owned *client)
+Native_dealloc(Native *client)
 {
     assert(client->among == NULL);
     client->kind->clear(client);
@@ -214,31 +214,32 @@ Owned_dealloc(Owned *client)
     PyObject_Free(client);
 }
 
-static PyMethodDef Owned_methods[] = {
-    {"to_python", (PyCFunction)Owned_to_python, METH_NOARGS, NULL},
-    {"abort", (PyCFunction)Owned_abort, METH_NOARGS, NULL},
+static PyMethodDef Native_methods[] = {
+    {"to_python", (PyCFunction)Native_to_python, METH_NOARGS, NULL},
+    {"abort", (PyCFunction)Native_abort, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 
-static PyMemberDef Owned_members[] = {
-    {"began_at", T_DOUBLE, offsetof(Owned, began_at), READONLY, NULL},
+static PyMemberDef Native_members[] = {
+    {"began_at", T_DOUBLE, offsetof(Native, began_at), READONLY, NULL},
     {NULL, 0, 0, 0, NULL},
 };
 
-PyTypeObject Owned_Type = {
+PyTypeObject Native_Type = {
+    /* The name is the `kind` in the log of an internal error, so it stays as released. */
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "meshlb.proxy._fast_path.Owned",
-    .tp_basicsize = sizeof(Owned),
-    .tp_dealloc = (destructor)Owned_dealloc,
-    .tp_methods = Owned_methods,
-    .tp_members = Owned_members,
+    .tp_basicsize = sizeof(Native),
+    .tp_dealloc = (destructor)Native_dealloc,
+    .tp_methods = Native_methods,
+    .tp_members = Native_members,
 };
 
 /* A set of clients ----------------------------------------------------------------------------- */
 
 PyObject *
-make_owned_clients(FastPath *self, PyObject *Py_UNUSED(nothing))
+make_native_clients(FastPath *self, PyObject *Py_UNUSED(nothing))
 {
-    OwnedClients *among = (OwnedClients *)PyType_GenericAlloc(&OwnedClients_Type, 0);
+    NativeClients *among = (NativeClients *)PyType_GenericAlloc(&NativeClients_Type, 0);
     if (among != NULL) {
         among->fast_path = (FastPath *)Py_NewRef(self);
         among->scheduled_at = Py_HUGE_VAL;
@@ -247,7 +248,7 @@ make_owned_clients(FastPath *self, PyObject *Py_UNUSED(nothing))
 }
 
 static PyObject *
-OwnedClients_check_deadline(OwnedClients *among, PyObject *time)
+NativeClients_check_deadline(NativeClients *among, PyObject *time)
 {
     FastPath *self = among->fast_path;
     double now = PyFloat_AsDouble(time);
@@ -258,8 +259,8 @@ OwnedClients_check_deadline(OwnedClients *among, PyObject *time)
     for (long left = ASKED_MAX; among->count && among->heap[0]->due_at <= now; left--) {
         if (!left) /* The others follow after the next batch. */
             return call_method(self->reactor, "schedule_exactly", "Od", among, now + 1e-6);
-        Owned *client = (Owned *)Py_NewRef(among->heap[0]);
-        const OwnedKind *kind = client->kind;
+        Native *client = (Native *)Py_NewRef(among->heap[0]);
+        const NativeKind *kind = client->kind;
         int done = kind->on_due ? kind->on_due(self, client, now) : kind->to_python(self, client);
         int failed = done < 0 && report_failure((PyObject *)client) < 0;
         Py_DECREF(client);
@@ -272,13 +273,13 @@ OwnedClients_check_deadline(OwnedClients *among, PyObject *time)
 }
 
 static Py_ssize_t
-OwnedClients_length(OwnedClients *among)
+NativeClients_length(NativeClients *among)
 {
     return among->count;
 }
 
 static PyObject *
-OwnedClients_item(OwnedClients *among, Py_ssize_t place)
+NativeClients_item(NativeClients *among, Py_ssize_t place)
 {
     if (place < 0 || place >= among->count)
         return PyErr_Format(PyExc_IndexError, "there are only %zd clients", among->count);
@@ -286,14 +287,14 @@ OwnedClients_item(OwnedClients *among, Py_ssize_t place)
 }
 
 static int
-OwnedClients_traverse(OwnedClients *among, visitproc visit, void *arg)
+NativeClients_traverse(NativeClients *among, visitproc visit, void *arg)
 {
     Py_VISIT(among->fast_path);
     return 0;
 }
 
 static void
-OwnedClients_dealloc(OwnedClients *among)
+NativeClients_dealloc(NativeClients *among)
 {
     assert(among->count == 0); /* Each client has a reference to its set. */
     PyObject_GC_UnTrack(among);
@@ -302,18 +303,18 @@ OwnedClients_dealloc(OwnedClients *among)
     PyObject_GC_Del(among);
 }
 
-static PyMethodDef OwnedClients_methods[] = {
-    {"check_deadline", (PyCFunction)OwnedClients_check_deadline, METH_O, NULL},
+static PyMethodDef NativeClients_methods[] = {
+    {"check_deadline", (PyCFunction)NativeClients_check_deadline, METH_O, NULL},
     {NULL, NULL, 0, NULL},
 };
 
-PyTypeObject OwnedClients_Type = {
-    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "meshlb.proxy._fast_path.OwnedClients",
-    .tp_basicsize = sizeof(OwnedClients),
+PyTypeObject NativeClients_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "meshlb.proxy._fast_path.NativeClients",
+    .tp_basicsize = sizeof(NativeClients),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
-    .tp_dealloc = (destructor)OwnedClients_dealloc,
-    .tp_traverse = (traverseproc)OwnedClients_traverse,
-    .tp_as_sequence = &(PySequenceMethods){.sq_length = (lenfunc)OwnedClients_length,
-                                           .sq_item = (ssizeargfunc)OwnedClients_item},
-    .tp_methods = OwnedClients_methods,
+    .tp_dealloc = (destructor)NativeClients_dealloc,
+    .tp_traverse = (traverseproc)NativeClients_traverse,
+    .tp_as_sequence = &(PySequenceMethods){.sq_length = (lenfunc)NativeClients_length,
+                                           .sq_item = (ssizeargfunc)NativeClients_item},
+    .tp_methods = NativeClients_methods,
 };

@@ -20,7 +20,7 @@ typedef struct {
 } Envelope;
 
 typedef struct {
-    Owned owned;
+    Native native;
     FlowPlan *plan;
     PyObject *address_pair; /* Its key in `UdpPlan.flows`; see `pack_address_pair`. */
     PyObject *client;       /* The client's IP address if the flow has a session key; else None. */
@@ -36,7 +36,7 @@ typedef struct {
 /* The fields of `FlowState`, for `Py_BuildValue` and, with `&`, for `PyArg_ParseTuple`. */
 #define FLOW_STATE "(OOiddddddLLLLL)"
 #define FLOW_STATE_OF(flow) \
-    flow decision, flow latest, flow fd, flow owned.began_at, flow owned.due_at, flow progress_at, \
+    flow decision, flow latest, flow fd, flow native.began_at, flow native.due_at, flow progress_at, \
         flow asked_at, flow served_at, flow recheck_s, flow received, flow received_bytes, \
         flow sent, flow sent_bytes, flow unread
 
@@ -71,7 +71,7 @@ static int
 end_flow_by(FastPath *self, Flow *flow, int has_timed_out)
 {
     UdpPlan *udp = listener_of(flow->plan);
-    disown(&flow->owned);
+    release_native(&flow->native);
     flow->plan->flows--;
     int port = flow->received == 1 && flow->sent == 1 ? 0 : local_port(flow->fd);
     /* A spare socket must not bring drops into the count of its next flow. */
@@ -91,7 +91,7 @@ end_flow_by(FastPath *self, Flow *flow, int has_timed_out)
 }
 
 static int
-abort_flow(FastPath *self, Owned *client)
+abort_flow(FastPath *self, Native *client)
 {
     return end_flow_by(self, (Flow *)client, 0);
 }
@@ -102,7 +102,7 @@ give_up_flow(FastPath *self, Flow *flow, int error, Span unsent)
 {
     if (sync_reactor(self) < 0)
         return -1;
-    disown(&flow->owned);
+    release_native(&flow->native);
     flow->plan->flows--;
     int result = succeeded(call_method(flow->plan->listener, "adopt", "OO" FLOW_STATE "iy#",
                                        flow->plan, flow->address_pair, FLOW_STATE_OF(flow->), error,
@@ -110,17 +110,17 @@ give_up_flow(FastPath *self, Flow *flow, int error, Span unsent)
     if (result == 0)
         return 0;
     flow->plan->flows++; /* `adopt` raises only before it has taken the socket. */
-    return fail_disowned(self, &flow->owned, abort_flow);
+    return fail_after_release(self, &flow->native, abort_flow);
 }
 
 static int
-flow_to_python(FastPath *self, Owned *client)
+flow_to_python(FastPath *self, Native *client)
 {
     return give_up_flow(self, (Flow *)client, 0, (Span){0});
 }
 
 static void
-clear_flow(Owned *client)
+clear_flow(Native *client)
 {
     Flow *flow = (Flow *)client;
     Py_CLEAR(flow->plan);
@@ -145,7 +145,7 @@ may_need_renewal(FastPath *self, const Flow *flow)
 
 /* Does as `UdpFlow.check_deadline`. */
 static int
-flow_is_due(FastPath *self, Owned *client, double now)
+flow_is_due(FastPath *self, Native *client, double now)
 {
     Flow *flow = (Flow *)client;
     UdpPlan *udp = listener_of(flow->plan);
@@ -170,7 +170,7 @@ flow_is_due(FastPath *self, Owned *client, double now)
         Py_CLEAR(flow->envelope.address_pair);
     /* Flows that last are checked together at whole seconds, which saves wake-ups. */
     double due_at = Py_MIN(flow->progress_at + udp->idle_s, now + flow->recheck_s);
-    return check_owned_at(client, floor(due_at) > now + 1 ? floor(due_at) : due_at);
+    return check_native_at(client, floor(due_at) > now + 1 ? floor(due_at) : due_at);
 }
 
 /* Datagrams of a flow -------------------------------------------------------------------------- */
@@ -217,7 +217,7 @@ count_unread_replies(UdpPlan *udp, Flow *flow)
 
 /* Does as `UdpFlow._on_replies`. */
 static int
-receive_replies(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
+receive_replies(FastPath *self, Native *client, int fd, uint32_t Py_UNUSED(mask))
 {
     Flow *flow = (Flow *)client;
     FlowPlan *plan = flow->plan;
@@ -343,12 +343,12 @@ forward_datagram(FastPath *self, Flow *flow, Span datagram)
     return 0;
 }
 
-static const OwnedKind FLOW = {.size_bytes = sizeof(Flow),
-                               .on_event = receive_replies,
-                               .on_due = flow_is_due,
-                               .to_python = flow_to_python,
-                               .abort = abort_flow,
-                               .clear = clear_flow};
+static const NativeKind FLOW = {.size_bytes = sizeof(Flow),
+                                .on_event = receive_replies,
+                                .on_due = flow_is_due,
+                                .to_python = flow_to_python,
+                                .abort = abort_flow,
+                                .clear = clear_flow};
 
 /* New flows ------------------------------------------------------------------------------------ */
 
@@ -357,16 +357,16 @@ static Flow *
 enter_flow(Flow model)
 {
     UdpPlan *udp = listener_of(model.plan);
-    OwnedClients *among = (OwnedClients *)clients_of(udp->context)->owned;
-    Flow *flow = (Flow *)own(among, &FLOW, model.owned.due_at);
+    NativeClients *among = (NativeClients *)clients_of(udp->context)->native;
+    Flow *flow = (Flow *)new_native(among, &FLOW, model.native.due_at);
     if (flow == NULL)
         return NULL;
     if (PyObject_SetItem(udp->flows, model.address_pair, (PyObject *)flow) < 0) {
-        disown(&flow->owned);
+        release_native(&flow->native);
         return NULL;
     }
-    flow->owned.began_at = model.owned.began_at;
-    model.owned = flow->owned;
+    flow->native.began_at = model.native.began_at;
+    model.native = flow->native;
     *flow = model;
     Py_INCREF(flow->plan);
     Py_INCREF(flow->address_pair);
@@ -381,7 +381,7 @@ PyObject *
 FastPath_route_of(FastPath *Py_UNUSED(self), PyObject *client)
 {
     const Flow *flow = (Flow *)client;
-    if (!Py_IS_TYPE(client, &Owned_Type) || flow->owned.kind != &FLOW || !flow->owned.among)
+    if (!Py_IS_TYPE(client, &Native_Type) || flow->native.kind != &FLOW || !flow->native.among)
         return Py_NewRef(Py_None);
     return PyTuple_Pack(2, flow->plan->backend, flow->decision);
 }
@@ -393,7 +393,7 @@ FastPath_own_flow(FastPath *self, PyObject *args)
     if (!PyArg_ParseTuple(args, "O!SO" FLOW_STATE, FlowPlan_class, &model.plan, &model.address_pair,
                           &model.client, FLOW_STATE_OF(&model.)) ||
         follow_reactor(self) < 0 || (flow = enter_flow(model)) == NULL ||
-        take_events(self, &flow->owned, flow->fd) < 0)
+        take_events(self, &flow->native, flow->fd) < 0)
         return NULL;
     Py_RETURN_NONE;
 }
@@ -410,8 +410,8 @@ evict_flow(FastPath *self, UdpPlan *udp)
     if (flow == NULL)
         return PyErr_Occurred() ? -1 : 0;
     udp->evicted++;
-    int result = Py_IS_TYPE(flow, &Owned_Type) ? abort_flow(self, (Owned *)flow)
-                                               : call(self, flow, "abort", NULL);
+    int result = Py_IS_TYPE(flow, &Native_Type) ? abort_flow(self, (Native *)flow)
+                                                : call(self, flow, "abort", NULL);
     Py_DECREF(flow);
     return result;
 }
@@ -487,8 +487,8 @@ begin_flow(FastPath *self, UdpPlan *udp, PyObject *address_pair, size_t size)
     Flow *flow = NULL;
     if (choice != NULL && choice != Py_None)
         flow = enter_flow((Flow){
-            .owned.began_at = self->now_s,
-            .owned.due_at = self->now_s + Py_MIN(udp->recheck_s, SILENT_S),
+            .native.began_at = self->now_s,
+            .native.due_at = self->now_s + Py_MIN(udp->recheck_s, SILENT_S),
             .plan = AS(FlowPlan, PyTuple_GET_ITEM(choice, 0)),
             .decision = PyTuple_GET_ITEM(choice, 1),
             .client = PyTuple_GET_ITEM(choice, 2) == Py_True ? client : Py_None,
@@ -525,7 +525,7 @@ static int
 connect_flow(FastPath *self, UdpPlan *udp, Flow *flow)
 {
     for (long draws = 0;; draws++) {
-        if (open_socket(self, udp->spares, flow->plan->address, &flow->owned, &flow->fd) < 0)
+        if (open_socket(self, udp->spares, flow->plan->address, &flow->native, &flow->fd) < 0)
             return -1;
         int fd = flow->fd,
             is_in_cooldown = draws < PORT_DRAWS_MAX ? has_port_in_cooldown(udp, fd) : 0;
@@ -544,12 +544,12 @@ static int
 take_datagram(FastPath *self, UdpPlan *udp, PyObject *address_pair, Span datagram)
 {
     PyObject *found = PyDict_GetItem(udp->flows, address_pair);
-    if (found == NULL || !Py_IS_TYPE(found, &Owned_Type)) { /* Python expects it in `buffer`. */
+    if (found == NULL || !Py_IS_TYPE(found, &Native_Type)) { /* Python expects it in `buffer`. */
         Writer buffer = writer_of(
             (Buffer){PyByteArray_AS_STRING(udp->buffer), PyByteArray_GET_SIZE(udp->buffer)});
         append(&buffer, datagram);
     }
-    if (found != NULL && !Py_IS_TYPE(found, &Owned_Type))
+    if (found != NULL && !Py_IS_TYPE(found, &Native_Type))
         return sync_reactor(self) < 0 ? -1
                                       : succeeded(call_method((PyObject *)udp, "pass_on", "On",
                                                               address_pair, datagram.size));

@@ -23,4 +23,4 @@ int drop_socket(FastPath *self, int fd);
 
 /* Does as `open_udp`, for a packed `address`, and lets `flow` have the events. `fd` gets the
  * socket, or -1 if the kernel refuses. */
-int open_socket(FastPath *self, PyObject *spares, PyObject *address, Owned *flow, int *fd);
+int open_socket(FastPath *self, PyObject *spares, PyObject *address, Native *flow, int *fd);

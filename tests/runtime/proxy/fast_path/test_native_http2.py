@@ -47,8 +47,8 @@ class Visit:
         self.client.h2.increment_flow_control_window(1 << 24)
 
     @property
-    def is_owned(self) -> bool:
-        return len(self.rig.plane.stream_listeners[0].clients.owned) == 1
+    def is_native(self) -> bool:
+        return len(self.rig.plane.stream_listeners[0].clients.native) == 1
 
     async def ask(self, *fields: tuple[str, str]) -> tuple[int, Wire]:
         return await self.client.ask("GET", "/", *fields), await self.rig.accept_request()
@@ -80,7 +80,7 @@ async def visiting(folder, listener="", version=None, **settings) -> AsyncIterat
 async def visit(tmp_path) -> AsyncIterator[Visit]:
     async with visiting(tmp_path) as made:
         await made.exchange()
-        assert made.is_owned
+        assert made.is_native
         yield made
 
 
@@ -97,7 +97,7 @@ async def test_a_whole_visit_needs_no_object(tmp_path, version, sticky):
         for request in [await visit.ask(("user", "new")) for _ in range(3)]:
             await visit.answer(*request)
         assert client.h2.local_settings.max_concurrent_streams == 7, "expected the ACK"
-        assert visit.is_owned
+        assert visit.is_native
         client.h2.close_connection()
         await client.flush()
         await visit.wire.ended()
@@ -107,13 +107,13 @@ async def test_a_whole_visit_needs_no_object(tmp_path, version, sticky):
 async def test_a_client_that_waits_for_the_settings_gets_them(tmp_path):
     async with visiting(tmp_path) as visit:
         await visit.client.until(lambda: visit.client.h2.remote_settings.enable_connect_protocol)
-        assert visit.is_owned
+        assert visit.is_native
 
 
 @pytest.mark.parametrize("event", ["unusual", "cancel", "goaway", "drain", "reload"])
 async def test_requests_in_progress_outlive_the_struct(visit: Visit, event):
     requests = [await visit.ask() for _ in range(3)]
-    assert visit.is_owned
+    assert visit.is_native
     if event == "unusual":
         requests.append(await visit.ask(UNUSUAL))
     elif event == "cancel":
@@ -128,7 +128,7 @@ async def test_requests_in_progress_outlive_the_struct(visit: Visit, event):
         visit.rig.plane.stream_listeners[0].drain()
     else:
         await visit.rig.reload(("http2 =", 'timeouts.head = "7s"\nhttp2 ='))
-    await eventually(lambda: not visit.is_owned)
+    await eventually(lambda: not visit.is_native)
     for request in requests:
         await visit.answer(*request)
 
@@ -147,7 +147,7 @@ async def test_a_client_that_reads_late_gets_every_byte(visit: Visit):
     body = bytes(range(256)) * 24_000
     async with trio.open_nursery() as nursery:
         nursery.start_soon(backend.say, ok(body))
-        await eventually(lambda: not visit.is_owned)
+        await eventually(lambda: not visit.is_native)
         assert (await visit.client.answer(stream)).body == body
 
 
@@ -155,7 +155,7 @@ async def test_an_idle_client_learns_which_request_was_its_last(tmp_path, unhurr
     async with visiting(tmp_path, 'timeouts.idle = "20s"') as visit:
         await visit.exchange()
         await trio.sleep(15)
-        assert visit.is_owned
+        assert visit.is_native
         assert await visit.wire.rest() == b"\0\0\x08\7\0\0\0\0\0" + b"\0\0\0\1" + bytes(4)
 
 

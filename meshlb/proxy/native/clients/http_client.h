@@ -20,7 +20,7 @@ typedef enum {
 } HttpStage;
 
 typedef struct {
-    Owned owned;
+    Native native;
     HttpOpening *opening;
     PyObject *address;      /* See `ClientConnection.client`. */
     PyObject *address_pair; /* The addresses in its PROXY header, or None. */
@@ -42,12 +42,12 @@ typedef struct {
 static inline HttpClient *
 struct_in(PyObject **connection)
 {
-    if (Py_TYPE(*connection)->tp_base != &Owned_Type)
+    if (Py_TYPE(*connection)->tp_base != &Native_Type)
         return NULL;
     HttpClient *client = (HttpClient *)*connection;
-    if (client->owned.successor == NULL)
+    if (client->native.successor == NULL)
         return client;
-    *connection = client->owned.successor;
+    *connection = client->native.successor;
     return NULL;
 }
 
@@ -101,11 +101,11 @@ int close_http_client(FastPath *self, HttpClient *client, int with_reset);
 /* Does as `Http1Connection.end_after_response`. */
 int end_after_response(FastPath *self, PyObject *connection, int may_send_more);
 
-/* The functions of its `OwnedKind`. */
-int http_client_is_due(FastPath *self, Owned *owned, double now);
-int http_client_to_python(FastPath *self, Owned *owned);
-int abort_http_client(FastPath *self, Owned *owned);
-void clear_http_client(Owned *owned);
+/* The functions of its `NativeKind`. */
+int http_client_is_due(FastPath *self, Native *native, double now);
+int http_client_to_python(FastPath *self, Native *native);
+int abort_http_client(FastPath *self, Native *native);
+void clear_http_client(Native *native);
 
 /* Returns how many bytes the client has yet to acknowledge. */
 int bytes_owed_to(const HttpClient *client);

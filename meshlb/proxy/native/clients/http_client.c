@@ -9,9 +9,9 @@
 void
 spend_http_client(HttpClient *client)
 {
-    assert(client->owned.among != NULL);
+    assert(client->native.among != NULL);
     client->opening->handshakes -= is_in_handshake(client);
-    disown(&client->owned);
+    release_native(&client->native);
 }
 
 /* Returns the object that continues with `client`, which it has spent; NULL with an exception. */
@@ -22,7 +22,7 @@ make_successor(HttpClient *client)
     spend_http_client(client);
     if (client->session != NULL)
         return call_method(opening, "make_http2", "OOOOddd", channel, client->address,
-                           client->address_pair, client->session, client->owned.began_at,
+                           client->address_pair, client->session, client->native.began_at,
                            client->progress_at, client->check_at);
     if (!is_in_handshake(client))
         return call_method(opening, "make_connection", "iOOOddO", client->fd, channel,
@@ -40,9 +40,9 @@ pass_kept_head(FastPath *self, HttpClient *client)
 {
     PyObject *since = PyFloat_FromDouble(client->progress_at);
     int result =
-        since == NULL ? -1 : call(self, client->owned.successor, "received", client->kept_head);
+        since == NULL ? -1 : call(self, client->native.successor, "received", client->kept_head);
     if (result == 0)
-        SET(connection, _phase_since, client->owned.successor, since);
+        SET(connection, _phase_since, client->native.successor, since);
     Py_XDECREF(since);
     return result;
 }
@@ -60,26 +60,26 @@ drop_exchanges(FastPath *self, int fd)
 }
 
 int
-http_client_to_python(FastPath *self, Owned *owned)
+http_client_to_python(FastPath *self, Native *native)
 {
-    HttpClient *client = (HttpClient *)owned;
+    HttpClient *client = (HttpClient *)native;
     if (make_upstream(self, exchange_at(self, client->fd)) < 0 || sync_reactor(self) < 0)
         return -1;
-    if ((client->owned.successor = make_successor(client)) == NULL) {
+    if ((client->native.successor = make_successor(client)) == NULL) {
         drop_exchanges(self, client->fd);
         return -1;
     }
     for (Exchange *exchange = exchange_at(self, client->fd); exchange != NULL;
          exchange = exchange->next) {
         if (client->session == NULL)
-            SET(connection, phase, client->owned.successor, FAST_OBJECT);
-        Py_SETREF(exchange->connection, Py_NewRef(client->owned.successor));
+            SET(connection, phase, client->native.successor, FAST_OBJECT);
+        Py_SETREF(exchange->connection, Py_NewRef(client->native.successor));
         if (is_stalled(exchange) && watch_stalled_client(self, exchange) < 0)
             return -1;
     }
     if (client->kept_head != NULL)
         return pass_kept_head(self, client);
-    return client->stage == IS_PARTING ? call(self, client->owned.successor, "linger", NULL) : 0;
+    return client->stage == IS_PARTING ? call(self, client->native.successor, "linger", NULL) : 0;
 }
 
 PyObject *
@@ -88,10 +88,10 @@ as_python(FastPath *self, PyObject *connection)
     HttpClient *client = struct_in(&connection);
     if (client == NULL)
         return connection;
-    if (client->owned.among == NULL)
+    if (client->native.among == NULL)
         return PyErr_Format(PyExc_AttributeError, "the client's connection is closed");
     Py_INCREF(client); /* If the caller has no reference, an exchange keeps the successor alive. */
-    connection = http_client_to_python(self, &client->owned) < 0 ? NULL : client->owned.successor;
+    connection = http_client_to_python(self, &client->native) < 0 ? NULL : client->native.successor;
     Py_DECREF(client);
     return connection;
 }
@@ -113,20 +113,20 @@ close_http_client(FastPath *self, HttpClient *client, int with_reset)
 }
 
 int
-abort_http_client(FastPath *self, Owned *owned)
+abort_http_client(FastPath *self, Native *native)
 {
-    HttpClient *client = (HttpClient *)owned;
+    HttpClient *client = (HttpClient *)native;
     if (exchange_at(self, client->fd) == NULL && client->stage != AWAITS_TURN)
         return close_http_client(self, client, 1);
-    return http_client_to_python(self, owned) < 0
+    return http_client_to_python(self, native) < 0
                ? -1
-               : call(self, client->owned.successor, "abort", NULL);
+               : call(self, client->native.successor, "abort", NULL);
 }
 
 void
-clear_http_client(Owned *owned)
+clear_http_client(Native *native)
 {
-    HttpClient *client = (HttpClient *)owned;
+    HttpClient *client = (HttpClient *)native;
     Py_CLEAR(client->opening);
     Py_CLEAR(client->address);
     Py_CLEAR(client->address_pair);
@@ -161,7 +161,7 @@ int
 check_http_client_by(HttpClient *client, double at)
 {
     client->check_at = Py_MIN(client->check_at, at);
-    return at < client->owned.due_at ? check_owned_at(&client->owned, at) : 0;
+    return at < client->native.due_at ? check_native_at(&client->native, at) : 0;
 }
 
 /* Checks `client` again by `check_at`. That is at a whole second if possible, so that the node
@@ -170,7 +170,7 @@ static int
 check_with_others(HttpClient *client, double now)
 {
     double second = (double)(long long)client->check_at;
-    return check_owned_at(&client->owned, second > now ? second : client->check_at);
+    return check_native_at(&client->native, second > now ? second : client->check_at);
 }
 
 static int
@@ -181,7 +181,7 @@ check_requests_of(FastPath *self, HttpClient *client, double now)
     if (check_exchanges(self, client->fd, now, &next_at) < 0)
         return -1;
     client->check_at = next_at;
-    return client->owned.among == NULL ? 0 : check_with_others(client, now);
+    return client->native.among == NULL ? 0 : check_with_others(client, now);
 }
 
 /* Does as `GracefulClose` for a client of HTTP/2 that has been idle for too long. */
@@ -189,7 +189,7 @@ static int
 dismiss_idle(FastPath *self, HttpClient *client, double now)
 {
     if (now < client->progress_at + QUIET_S)
-        return check_owned_at(&client->owned, client->progress_at + QUIET_S);
+        return check_native_at(&client->native, client->progress_at + QUIET_S);
     char frame[GOAWAY_ROOM];
     Writer goaway = ARRAY_WRITER(frame);
     write_goaway(&goaway, (uint32_t)client->session->_latest);
@@ -200,9 +200,9 @@ dismiss_idle(FastPath *self, HttpClient *client, double now)
 }
 
 int
-http_client_is_due(FastPath *self, Owned *owned, double now)
+http_client_is_due(FastPath *self, Native *native, double now)
 {
-    HttpClient *client = (HttpClient *)owned;
+    HttpClient *client = (HttpClient *)native;
     if (make_upstream(self, exchange_at(self, client->fd)) < 0)
         return -1;
     if (exchange_at(self, client->fd) != NULL)
@@ -210,9 +210,9 @@ http_client_is_due(FastPath *self, Owned *owned, double now)
     if (now < client->check_at)
         return check_with_others(client, now);
     if (client->stage != SPEAKS_HTTP || client->kept_head != NULL || bytes_owed_to(client))
-        return http_client_to_python(self, owned);
+        return http_client_to_python(self, native);
     double idle_at = client->progress_at + client->opening->idle_s;
     if (now >= idle_at && client->session != NULL)
         return dismiss_idle(self, client, now);
-    return now < idle_at ? check_owned_at(owned, idle_at) : close_http_client(self, client, 0);
+    return now < idle_at ? check_native_at(native, idle_at) : close_http_client(self, client, 0);
 }

@@ -6,7 +6,7 @@
 #include <sys/socket.h>
 
 typedef struct {
-    Owned owned;
+    Native native;
     int fd, family;
 } SpareSocket;
 
@@ -37,38 +37,38 @@ drop_socket(FastPath *self, int fd)
 }
 
 static int
-drop_spare(FastPath *self, Owned *spare)
+drop_spare(FastPath *self, Native *spare)
 {
     int fd = ((SpareSocket *)spare)->fd;
-    disown(spare);
+    release_native(spare);
     return drop_socket(self, fd);
 }
 
 static int
-spare_event(FastPath *self, Owned *spare, int Py_UNUSED(fd), uint32_t Py_UNUSED(mask))
+spare_event(FastPath *self, Native *spare, int Py_UNUSED(fd), uint32_t Py_UNUSED(mask))
 {
     return drop_spare(self, spare);
 }
 
 static void
-clear_spare(Owned *Py_UNUSED(spare))
+clear_spare(Native *Py_UNUSED(spare))
 {
 }
 
-static const OwnedKind SPARE_SOCKET = {.size_bytes = sizeof(SpareSocket),
-                                       .on_event = spare_event,
-                                       .to_python = drop_spare,
-                                       .abort = drop_spare,
-                                       .clear = clear_spare};
+static const NativeKind SPARE_SOCKET = {.size_bytes = sizeof(SpareSocket),
+                                        .on_event = spare_event,
+                                        .to_python = drop_spare,
+                                        .abort = drop_spare,
+                                        .clear = clear_spare};
 
 int
 keep_socket(FastPath *self, PyObject *spares, int fd)
 {
     PeerAddress local = {.six.sin6_family = AF_UNSPEC};
-    Owned *spare = NULL;
+    Native *spare = NULL;
     if (connect(fd, &local.any, sizeof(local)) == 0 &&
         getsockname(fd, &local.any, &(socklen_t){sizeof(local)}) == 0 && !local.four.sin_port)
-        spare = own((OwnedClients *)spares, &SPARE_SOCKET, self->now_s + SPARE_SOCKET_S);
+        spare = new_native((NativeClients *)spares, &SPARE_SOCKET, self->now_s + SPARE_SOCKET_S);
     if (spare == NULL)
         return drop_socket(self, fd) < 0 || PyErr_Occurred() ? -1 : 0;
     ((SpareSocket *)spare)->fd = fd;
@@ -77,11 +77,11 @@ keep_socket(FastPath *self, PyObject *spares, int fd)
 }
 
 int
-open_socket(FastPath *self, PyObject *spares, PyObject *address, Owned *flow, int *fd)
+open_socket(FastPath *self, PyObject *spares, PyObject *address, Native *flow, int *fd)
 {
     const struct sockaddr *to = (void *)PyBytes_AS_STRING(address);
     socklen_t size = (socklen_t)PyBytes_GET_SIZE(address);
-    const OwnedClients *among = (OwnedClients *)spares;
+    const NativeClients *among = (NativeClients *)spares;
     if (among->count) {
         SpareSocket *spare = (SpareSocket *)among->heap[among->count - 1];
         /* A reply or an error for the earlier flow may have come just before its port was closed.
@@ -89,15 +89,15 @@ open_socket(FastPath *self, PyObject *spares, PyObject *address, Owned *flow, in
         if (spare->family == to->sa_family && recv(spare->fd, &(char){0}, 1, 0) < 0 &&
             errno == EAGAIN && connect(spare->fd, to, size) == 0) {
             *fd = spare->fd;
-            disown(&spare->owned);
+            release_native(&spare->native);
             return take_events(self, flow, *fd);
         }
-        if (drop_spare(self, &spare->owned) < 0)
+        if (drop_spare(self, &spare->native) < 0)
             return -1;
     }
     *fd = socket(to->sa_family, SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
     if (*fd >= 0 && connect(*fd, to, size) == 0)
-        return watch_owned(self, flow, *fd, EPOLLIN);
+        return watch_native(self, flow, *fd, EPOLLIN);
     if (*fd >= 0)
         close(*fd);
     *fd = -1;

@@ -82,7 +82,7 @@ count_evidence(FastPath *self, Relay *relay)
     if (relay->is_judged)
         return 0;
     relay->is_judged = 1;
-    int is_brief = self->now_s - relay->owned.began_at - relay->wait_s < WAITED_S;
+    int is_brief = self->now_s - relay->native.began_at - relay->wait_s < WAITED_S;
     PyObject *seen = PyLong_FromLong(relay->seen | is_brief * WAS_BRIEF);
     if (seen == NULL)
         return -1;
@@ -122,9 +122,10 @@ judge_end(Relay *relay, int side)
 static PyObject *
 history_of(const Relay *relay)
 {
-    return Py_BuildValue("OOOddLLi", relay->key, relay->origin, relay->tally, relay->owned.began_at,
-                         (double)relay->wait_s, relay->ends[CLIENT_END].read_bytes,
-                         relay->ends[BACKEND_END].read_bytes, relay->seen);
+    return Py_BuildValue("OOOddLLi", relay->key, relay->origin, relay->tally,
+                         relay->native.began_at, (double)relay->wait_s,
+                         relay->ends[CLIENT_END].read_bytes, relay->ends[BACKEND_END].read_bytes,
+                         relay->seen);
 }
 
 static int
@@ -153,7 +154,7 @@ leave_room(FastPath *self, Relay *relay)
 static int
 end_relay(FastPath *self, Relay *relay, int resets)
 {
-    disown(&relay->owned);
+    release_native(&relay->native);
     count_open(relay->plan, -1);
     if (close_end(self, &relay->ends[CLIENT_END], resets) < 0 ||
         close_end(self, &relay->ends[BACKEND_END], resets) < 0 || leave_room(self, relay) < 0 ||
@@ -165,7 +166,7 @@ end_relay(FastPath *self, Relay *relay, int resets)
 }
 
 static int
-abort_relay(FastPath *self, Owned *client)
+abort_relay(FastPath *self, Native *client)
 {
     return end_relay(self, (Relay *)client, 1);
 }
@@ -182,13 +183,13 @@ give_up_relay(FastPath *self, Relay *relay, int side, PyObject *pending)
         return -1;
     }
     keep_backend_alive(relay);
-    disown(&relay->owned);
+    release_native(&relay->native);
     count_open(relay->plan, -1);
-    relay->owned.successor = call_method(
+    relay->native.successor = call_method(
         (PyObject *)relay->plan, "adopt", "N(NO)(NO)ddOiN", history_of(relay), give_socket(down),
         boolean(down->has_ended), give_socket(up), boolean(up->has_ended), relay->progress_at,
         relay->renew_at, boolean(relay->is_judged), side, pending);
-    if (relay->owned.successor != NULL)
+    if (relay->native.successor != NULL)
         return 0;
     unwatch(self, fds[CLIENT_END]);
     unwatch(self, fds[BACKEND_END]);
@@ -196,13 +197,13 @@ give_up_relay(FastPath *self, Relay *relay, int side, PyObject *pending)
 }
 
 static int
-relay_to_python(FastPath *self, Owned *client)
+relay_to_python(FastPath *self, Native *client)
 {
     return give_up_relay(self, (Relay *)client, CLIENT_END, Py_NewRef(Py_None));
 }
 
 void
-clear_relay(Owned *client)
+clear_relay(Native *client)
 {
     Relay *relay = (Relay *)client;
     Py_CLEAR(relay->plan);
@@ -246,7 +247,7 @@ pass_fin_on(FastPath *self, Relay *relay, int side)
         shutdown(to->fd, SHUT_WR);
     from->has_ended = 1;
     relay->seen |= side == CLIENT_END ? CLIENT_ENDED : BACKEND_ENDED;
-    return watch_owned(self, &relay->owned, from->fd, 0);
+    return watch_native(self, &relay->native, from->fd, 0);
 }
 
 /* Handles a failed read. A reset must not overtake bytes: Python waits for those still owed. */
@@ -265,7 +266,7 @@ pass_reset_on(FastPath *self, Relay *relay, int side)
 }
 
 static int
-relay_event(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
+relay_event(FastPath *self, Native *client, int fd, uint32_t Py_UNUSED(mask))
 {
     Relay *relay = (Relay *)client;
     int side = fd == relay->ends[BACKEND_END].fd;
@@ -318,7 +319,7 @@ next_check_of(const Relay *relay)
 }
 
 static int
-check_relay(FastPath *self, Owned *client, double now)
+check_relay(FastPath *self, Native *client, double now)
 {
     Relay *relay = (Relay *)client;
     if (count_evidence(self, relay) < 0)
@@ -329,22 +330,22 @@ check_relay(FastPath *self, Owned *client, double now)
     int renews = renews_pin(relay) && now >= relay->renew_at;
     if (renews)
         relay->renew_at = now + relay->plan->renew_every_s;
-    if (check_owned_at(client, next_check_of(relay)) < 0)
+    if (check_native_at(client, next_check_of(relay)) < 0)
         return -1;
     return renews ? call(self, (PyObject *)relay->plan, "renew", relay->key) : 0;
 }
 
-const OwnedKind RELAY = {sizeof(Relay),   relay_event, check_relay,
-                         relay_to_python, abort_relay, clear_relay};
+const NativeKind RELAY = {sizeof(Relay),   relay_event, check_relay,
+                          relay_to_python, abort_relay, clear_relay};
 
 /* The start ------------------------------------------------------------------------------------ */
 
 Relay *
-make_relay(PyObject *among, const OwnedKind *kind, PyObject *plan, PyObject *key, PyObject *origin,
+make_relay(PyObject *among, const NativeKind *kind, PyObject *plan, PyObject *key, PyObject *origin,
            PyObject *tally)
 {
-    assert(Py_IS_TYPE(among, &OwnedClients_Type));
-    Relay *relay = (Relay *)own((OwnedClients *)among, kind, Py_HUGE_VAL);
+    assert(Py_IS_TYPE(among, &NativeClients_Type));
+    Relay *relay = (Relay *)new_native((NativeClients *)among, kind, Py_HUGE_VAL);
     if (relay == NULL)
         return NULL;
     relay->plan = AS(TunnelPlan, Py_NewRef(plan));
@@ -359,13 +360,13 @@ int
 start_relay(FastPath *self, Relay *relay)
 {
     TunnelPlan *plan = relay->plan;
-    relay->owned.kind = &RELAY;
+    relay->native.kind = &RELAY;
     count_open(plan, 1);
-    relay->wait_s = (float)(self->now_s - relay->owned.began_at);
+    relay->wait_s = (float)(self->now_s - relay->native.began_at);
     relay->progress_at = self->now_s;
     relay->renew_at = self->now_s + plan->renew_every_s;
     double due_at = Py_MIN(next_check_of(relay), self->now_s + SILENT_S);
-    if (move_owned(&relay->owned, (OwnedClients *)plan->tunnels, due_at) < 0 ||
+    if (move_native(&relay->native, (NativeClients *)plan->tunnels, due_at) < 0 ||
         PyDict_SetItem(AS(OwnedTunnels, plan->owner)->plans, (PyObject *)plan, Py_None) < 0 ||
         (plan->is_shared && call(self, (PyObject *)plan, "join_room", (PyObject *)relay) < 0))
         return -1;
@@ -390,7 +391,7 @@ FastPath_relay(FastPath *self, PyObject *args)
     int failed = start_relay(self, relay) < 0;
     for (int side = CLIENT_END; side <= BACKEND_END && !failed; side++)
         failed = take_socket(&relay->ends[side], socks[side]) < 0 ||
-                 take_events(self, &relay->owned, relay->ends[side].fd) < 0;
+                 take_events(self, &relay->native, relay->ends[side].fd) < 0;
     failed = failed && report_failure((PyObject *)relay) < 0;
     Py_DECREF(relay);
     return failed ? NULL : Py_NewRef(Py_None);
@@ -399,8 +400,8 @@ FastPath_relay(FastPath *self, PyObject *args)
 static int
 is_open_relay(PyObject *tunnel)
 {
-    const Owned *client = (Owned *)tunnel;
-    return Py_IS_TYPE(tunnel, &Owned_Type) && client->kind == &RELAY && client->among;
+    const Native *client = (Native *)tunnel;
+    return Py_IS_TYPE(tunnel, &Native_Type) && client->kind == &RELAY && client->among;
 }
 
 PyObject *

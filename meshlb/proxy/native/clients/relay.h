@@ -1,4 +1,5 @@
-/* A tunnel that the C code owns: it copies bytes and passes ends on; see `tunnel/owned_tunnels.py`.
+/* A tunnel that the C code owns: it copies bytes and passes ends on; see
+ * `tunnel/native_tunnels.py`.
  *
  * Python gets the tunnel at a backlog or the idle time-out, and when splicing would cost less.
  */
@@ -18,7 +19,7 @@ typedef struct {
 } RelayEnd;
 
 typedef struct {
-    Owned owned;
+    Native native;
     TunnelPlan *plan;
     PyObject *key, *origin, *tally; /* See `TunnelPlan.adopt`; each may be None. */
     PyObject *attempt;              /* Only while `tcp.c` connects to the backend. */
@@ -30,10 +31,10 @@ typedef struct {
     uint8_t is_judged : 1, lacks_keep_alive : 1;
 } Relay;
 
-extern const OwnedKind RELAY;
+extern const NativeKind RELAY;
 
 /* Returns a struct without sockets, which counts as one of `among`; NULL with an exception. */
-Relay *make_relay(PyObject *among, const OwnedKind *kind, PyObject *plan, PyObject *key,
+Relay *make_relay(PyObject *among, const NativeKind *kind, PyObject *plan, PyObject *key,
                   PyObject *origin, PyObject *tally);
 
 /* Begins the tunnel. The caller has filled in `ends`, has entered the backend, and has both sockets
@@ -52,7 +53,7 @@ PyObject *give_socket(RelayEnd *end);
 /* Closes the socket of `end`, if it has one. */
 int close_end(FastPath *self, RelayEnd *end, int resets);
 
-void clear_relay(Owned *client);
+void clear_relay(Native *client);
 
 /* Methods of `FastPath`; see `net/reactor.py`. */
 PyObject *FastPath_client_fd_of(FastPath *self, PyObject *tunnel);

@@ -10,10 +10,10 @@ import trio
 from structlog.testing import capture_logs
 
 from meshlb.native import is_compiled
-from meshlb.net.owned_clients import take_from_c
+from meshlb.net.native_clients import take_from_c
 from meshlb.proxy.listeners.acceptor import CREDIT_MAX
 from meshlb.proxy.listeners.tcp_plan import TcpTunnelPlan
-from meshlb.tunnel.owned_tunnels import SPLICED_FROM_BYTES, UNLOGGED_MAX
+from meshlb.tunnel.native_tunnels import SPLICED_FROM_BYTES, UNLOGGED_MAX
 from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, running, tcp
 from tests.runtime.proxy.tunnels.opening import tcp_tunnel
 from tests.runtime.proxy.upstream.two_addresses import two_healthy_addresses
@@ -40,8 +40,8 @@ async def test_metrics_count_connections_without_making_their_objects(tmp_path, 
         assert (rig.tally.accepted, rig.plane.stats.counters.relayed_up_bytes) == (4, 8)
         assert tunnels.counts(rig.plane.pools.values()) == {"app/s1": 4}
         assert sum(tunnels.streams_at.values()) == rig.backend().connections == 4
-        assert tunnels.owned.count == len(tunnels) == 4
-        assert [type(plan) for plan in tunnels.owned.plans] == [TcpTunnelPlan]
+        assert tunnels.native.count == len(tunnels) == 4
+        assert [type(plan) for plan in tunnels.native.plans] == [TcpTunnelPlan]
         for pair in pairs:
             await part(*pair)
         await rig.settled()
@@ -84,9 +84,9 @@ async def test_a_review_knows_the_address_that_a_proxy_header_gave(tmp_path):
         client = await rig.exchange(b"PROXY TCP4 192.0.2.7 192.0.2.1 5000 80\r\nhi")
         backend = await rig.accept()
         await backend.hear(b"hi")
-        assert rig.plane.tunnels.owned.count == 1
+        assert rig.plane.tunnels.native.count == 1
         rig.plane.access_review.review_clients(["web"])
-        assert (rig.plane.tunnels.owned.count, len(rig.plane.tunnels)) == (0, 1)
+        assert (rig.plane.tunnels.native.count, len(rig.plane.tunnels)) == (0, 1)
         await part(client, backend)
     assert log_lines(tmp_path)[0]["client"] == "192.0.2.7"
 
@@ -97,9 +97,9 @@ async def test_a_reset_does_not_overtake_bytes_that_the_kernel_has_taken(tmp_pat
         backend = await rig.accept()
         await backend.say(bytes(10_000))
         await eventually(lambda: rig.plane.stats.counters.relayed_down_bytes == 10_000)
-        assert rig.plane.tunnels.owned.count == 1
+        assert rig.plane.tunnels.native.count == 1
         backend.reset()
-        await eventually(lambda: not rig.plane.tunnels.owned.count)
+        await eventually(lambda: not rig.plane.tunnels.native.count)
         assert len(await client.broken()) == 10_000
 
 
@@ -112,18 +112,18 @@ async def test_a_remembered_session_follows_its_pin(tmp_path):
         await (await rig.accept("s2")).hear(b"again")
 
 
-async def test_an_owned_tunnel_keeps_its_pin_alive(tmp_path):
+async def test_a_native_tunnel_keeps_its_pin_alive(tmp_path):
     async with tcp(tmp_path, sticky='sticky = [{ by = "source-ip", ttl = "2s" }]') as rig:
         await tcp_tunnel(rig)
         await eventually(lambda: len(rig.table.touched) >= 2)
-        assert rig.plane.tunnels.owned.count == 1
+        assert rig.plane.tunnels.native.count == 1
 
 
 async def test_only_a_long_transfer_is_left_to_python_for_splicing(tmp_path):
     async with tcp(tmp_path) as rig:
         client, backend = await tcp_tunnel(rig)
         sent_bytes, piece = 0, bytes(40_000)
-        while rig.plane.tunnels.owned.count:
+        while rig.plane.tunnels.native.count:
             await backend.pass_to(client, piece)
             sent_bytes += len(piece)
         assert sent_bytes >= SPLICED_FROM_BYTES
@@ -133,23 +133,23 @@ async def test_only_a_long_transfer_is_left_to_python_for_splicing(tmp_path):
 @pytest.mark.parametrize("is_taken", [False, True])
 async def test_a_backend_that_does_not_answer_is_replaced(tmp_path, is_taken):
     async with tcp(tmp_path, "s1", "s2", pool='connect_timeout = "1s"') as rig:
-        owned = rig.plane.stream_listeners[0].clients.owned
+        native = rig.plane.stream_listeners[0].clients.native
         with rig.swallowing():
             await rig.exchange(b"hi")
-            await eventually(lambda: len(owned) == rig.tally.connections == 1)
+            await eventually(lambda: len(native) == rig.tally.connections == 1)
             if is_taken:
-                take_from_c(owned)
+                take_from_c(native)
             await (await rig.accept("s2")).hear(b"hi")
 
 
-async def test_a_backend_that_accepts_late_gets_an_owned_tunnel(tmp_path):
+async def test_a_backend_that_accepts_late_gets_a_native_tunnel(tmp_path):
     async with tcp(tmp_path, pool='connect_timeout = "1m"') as rig:
         with rig.swallowing():
             await rig.exchange(b"hi")
-            await eventually(lambda: len(rig.plane.stream_listeners[0].clients.owned) == 1)
+            await eventually(lambda: len(rig.plane.stream_listeners[0].clients.native) == 1)
         rig.origins["s1"].open()
         await (await rig.accept()).hear(b"hi")
-        assert rig.plane.tunnels.owned.count == 1
+        assert rig.plane.tunnels.native.count == 1
 
 
 async def test_python_may_take_a_tunnel_at_any_moment(tmp_path):
@@ -167,7 +167,7 @@ async def test_python_may_take_a_tunnel_at_any_moment(tmp_path):
                 sent[side] += len(piece)
                 ended += [] if piece else [side]
             expected.append((*sent, ("client", "backend")[ended[0]]))
-            assert len(rig.plane.tunnels.owned.unlogged) < UNLOGGED_MAX
+            assert len(rig.plane.tunnels.native.unlogged) < UNLOGGED_MAX
         await rig.settled()
         assert rig.plane.stats.counters.relayed_up_bytes == sum(each[0] for each in expected)
     logged = [
@@ -180,7 +180,7 @@ async def test_a_pause_of_the_node_does_not_use_up_the_time_of_a_backend(tmp_pat
     async with tcp(tmp_path, pool='connect_timeout = "1s"') as rig:
         with rig.swallowing():
             await rig.exchange(b"hi")
-            await eventually(lambda: len(rig.plane.stream_listeners[0].clients.owned) == 1)
+            await eventually(lambda: len(rig.plane.stream_listeners[0].clients.native) == 1)
         time.sleep(1.3)  # noqa: ASYNC251  # The second SYN is refused meanwhile.
         rig.origins["s1"].open()
         await eventually(lambda: len(rig.plane.tunnels) or rig.tally.unserved)
@@ -192,7 +192,7 @@ async def test_a_short_timeout_is_not_divided_between_two_attempts(tmp_path):
         with rig.swallowing():
             client = await rig.exchange(b"hi")
             await eventually(lambda: rig.backend().connections or rig.tally.unserved)
-            assert not rig.plane.stream_listeners[0].clients.owned
+            assert not rig.plane.stream_listeners[0].clients.native
             await client.broken()
 
 
@@ -228,7 +228,7 @@ async def test_a_node_may_stop_without_a_drain_while_it_connects(tmp_path):
             rig.origins = {"s1": origin}
             with rig.swallowing():
                 client = await rig.exchange(b"hi")
-                await eventually(lambda: len(rig.plane.stream_listeners[0].clients.owned) == 1)
+                await eventually(lambda: len(rig.plane.stream_listeners[0].clients.native) == 1)
     client.reset()
     assert not [each for each in logs if each["log_level"] == "error"]
 
@@ -237,7 +237,7 @@ async def test_a_node_may_stop_without_a_drain_while_it_connects(tmp_path):
 async def test_a_bug_after_a_failed_connect_closes_the_client(tmp_path, monkeypatch):
     async with tcp(tmp_path) as rig:
         pair = await tcp_tunnel(rig)
-        (plan,) = rig.plane.tunnels.owned.plans
+        (plan,) = rig.plane.tunnels.native.plans
         plan.short_of_ports_until = float("inf")
         backend = rig.backend()
         backend.failures = 1  # This makes the C code call `leave`.
@@ -253,13 +253,13 @@ async def test_a_bug_after_a_failed_connect_closes_the_client(tmp_path, monkeypa
 async def test_a_bug_at_the_end_of_a_tunnel_still_frees_its_backend(tmp_path, monkeypatch):
     async with tcp(tmp_path) as rig:
         pair = await tcp_tunnel(rig)
-        owned = rig.plane.tunnels.owned
-        (tunnel,) = owned.where(bool)
+        native = rig.plane.tunnels.native
+        (tunnel,) = native.where(bool)
         with capture_logs(), monkeypatch.context() as patch:
-            patch.setitem(owned.in_rooms, tunnel, None)
+            patch.setitem(native.in_rooms, tunnel, None)
             patch.setattr(TcpTunnelPlan, "leave_room", lambda *_: 1 / 0)
             await part(*pair)
-            await eventually(lambda: not owned.count)
+            await eventually(lambda: not native.count)
         assert rig.backend().connections == 0
 
 
@@ -267,7 +267,7 @@ async def test_a_bug_at_the_end_of_a_tunnel_still_frees_its_backend(tmp_path, mo
 async def test_a_tunnel_that_python_fails_to_take_over_is_reset(tmp_path, monkeypatch):
     async with tcp(tmp_path) as rig:
         pair = await tcp_tunnel(rig)
-        (tunnel,) = rig.plane.tunnels.owned.where(bool)
+        (tunnel,) = rig.plane.tunnels.native.where(bool)
         with capture_logs(), monkeypatch.context() as patch:
             patch.setattr(TcpTunnelPlan, "describe", lambda *_: 1 / 0)
             tunnel.to_python()
@@ -280,7 +280,7 @@ async def test_a_tunnel_that_python_fails_to_take_over_is_reset(tmp_path, monkey
 async def test_a_client_that_python_fails_to_retry_is_reset(tmp_path, monkeypatch):
     async with tcp(tmp_path) as rig:
         pair = await tcp_tunnel(rig)
-        (plan,) = rig.plane.tunnels.owned.plans
+        (plan,) = rig.plane.tunnels.native.plans
         plan.short_of_ports_until = float("inf")
         with capture_logs(), monkeypatch.context() as patch:
             patch.setattr("meshlb.proxy.listeners.tcp_plan.FailedAttempt", lambda *_: 1 / 0)

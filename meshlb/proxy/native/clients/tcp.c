@@ -21,23 +21,23 @@ has_accepted(int fd)
 static int
 stop_connecting(FastPath *self, Relay *relay)
 {
-    disown(&relay->owned);
+    release_native(&relay->native);
     return close_end(self, &relay->ends[BACKEND_END], 0) < 0
                ? leave_backend_after_error(self, relay->plan->backend)
                : leave_backend(self, relay->plan->backend, 0);
 }
 
 static int
-reset_client(FastPath *self, Owned *client)
+reset_client(FastPath *self, Native *client)
 {
     return close_end(self, &((Relay *)client)->ends[CLIENT_END], 1);
 }
 
 static int
-abort_connecting(FastPath *self, Owned *client)
+abort_connecting(FastPath *self, Native *client)
 {
     if (stop_connecting(self, (Relay *)client) < 0)
-        return fail_disowned(self, client, reset_client);
+        return fail_after_release(self, client, reset_client);
     return reset_client(self, client);
 }
 
@@ -46,22 +46,22 @@ give_up_connecting(FastPath *self, Relay *relay)
 {
     RelayEnd *down = &relay->ends[CLIENT_END];
     if (stop_connecting(self, relay) < 0 || unwatch(self, down->fd) < 0 || sync_reactor(self) < 0)
-        return fail_disowned(self, &relay->owned, reset_client);
+        return fail_after_release(self, &relay->native, reset_client);
     return succeeded(PyObject_CallFunction(relay->plan->take_back, "NOOdd", give_socket(down),
-                                           relay->origin, relay->attempt, relay->owned.began_at,
+                                           relay->origin, relay->attempt, relay->native.began_at,
                                            self->now_s - relay->progress_at));
 }
 
 static int
-connecting_event(FastPath *self, Owned *client, int fd, uint32_t mask)
+connecting_event(FastPath *self, Native *client, int fd, uint32_t mask)
 {
     Relay *relay = (Relay *)client;
     if (fd != relay->ends[BACKEND_END].fd || mask != EPOLLOUT)
         return give_up_connecting(self, relay);
     relay->plan->connects++;
     relay->lacks_keep_alive = 1;
-    if (watch_owned(self, client, fd, EPOLLIN) < 0 ||
-        watch_owned(self, client, relay->ends[CLIENT_END].fd, EPOLLIN) < 0 ||
+    if (watch_native(self, client, fd, EPOLLIN) < 0 ||
+        watch_native(self, client, relay->ends[CLIENT_END].fd, EPOLLIN) < 0 ||
         start_relay(self, relay) < 0)
         return -1;
     int result = 0;
@@ -77,7 +77,7 @@ connecting_event(FastPath *self, Owned *client, int fd, uint32_t mask)
 
 /* A connection that the backend has accepted by now is kept, and Python gets its tunnel. */
 static int
-connecting_to_python(FastPath *self, Owned *client)
+connecting_to_python(FastPath *self, Native *client)
 {
     int fd = ((Relay *)client)->ends[BACKEND_END].fd;
     if (connecting_event(self, client, fd, has_accepted(fd) ? EPOLLOUT : 0) < 0)
@@ -85,8 +85,8 @@ connecting_to_python(FastPath *self, Owned *client)
     return client->among == NULL ? 0 : RELAY.to_python(self, client);
 }
 
-static const OwnedKind CONNECTING = {sizeof(Relay),        connecting_event, NULL,
-                                     connecting_to_python, abort_connecting, clear_relay};
+static const NativeKind CONNECTING = {sizeof(Relay),        connecting_event, NULL,
+                                      connecting_to_python, abort_connecting, clear_relay};
 
 int
 connect_by_plan(FastPath *self, TunnelPlan *plan)
@@ -114,7 +114,7 @@ static int
 try_backend(FastPath *self, Relay *relay)
 {
     TunnelPlan *plan = relay->plan;
-    Owned *client = &relay->owned;
+    Native *client = &relay->native;
     int may_enter = has_room(self, GET(backend, configured_backend, plan->backend));
     if (count_use(plan->backend, 1) < 0 || PyErr_Occurred())
         return -1;
@@ -125,10 +125,10 @@ try_backend(FastPath *self, Relay *relay)
      */
     if (has_accepted(fd))
         return connecting_event(self, client, fd, EPOLLOUT);
-    if (watch_owned(self, client, fd, EPOLLOUT) < 0 ||
-        watch_owned(self, client, relay->ends[CLIENT_END].fd, 0) < 0)
+    if (watch_native(self, client, fd, EPOLLOUT) < 0 ||
+        watch_native(self, client, relay->ends[CLIENT_END].fd, 0) < 0)
         return -1;
-    return check_owned_at(client, self->now_s + plan->connect_s);
+    return check_native_at(client, self->now_s + plan->connect_s);
 }
 
 /* Takes the socket of `down` in any case. */
@@ -136,7 +136,7 @@ static int
 connect_client(FastPath *self, PyObject *plan, RelayEnd down, PyObject *key, PyObject *origin,
                PyObject *attempt, double began_at)
 {
-    PyObject *among = AS(ListenerClients, AS(TunnelPlan, plan)->host)->owned;
+    PyObject *among = AS(ListenerClients, AS(TunnelPlan, plan)->host)->native;
     Relay *relay = make_relay(among, &CONNECTING, plan, key, origin, Py_None);
     if (relay == NULL) {
         if (down.channel == NULL)
@@ -147,7 +147,7 @@ connect_client(FastPath *self, PyObject *plan, RelayEnd down, PyObject *key, PyO
     Py_INCREF(relay);
     relay->ends[CLIENT_END] = down;
     relay->attempt = Py_NewRef(attempt);
-    relay->owned.began_at = began_at;
+    relay->native.began_at = began_at;
     relay->progress_at = self->now_s;
     int failed = try_backend(self, relay) < 0 && report_failure((PyObject *)relay) < 0;
     Py_DECREF(relay);

@@ -11,7 +11,7 @@ static const double WINDOW_S = 0.1;
 static const double TIMER_LIFE_S = 5.0;
 
 typedef struct {
-    Owned owned;
+    Native native;
     UdpPlan *udp;
     ReadDatagrams receive;
     int fd, is_paused;
@@ -36,33 +36,33 @@ set_pause(FastPath *self, ReadTimer *timer, double pause_s)
 }
 
 static int
-read_after_pause(FastPath *self, Owned *owned, int Py_UNUSED(fd), uint32_t Py_UNUSED(mask))
+read_after_pause(FastPath *self, Native *native, int Py_UNUSED(fd), uint32_t Py_UNUSED(mask))
 {
-    const ReadTimer *timer = (ReadTimer *)owned;
+    const ReadTimer *timer = (ReadTimer *)native;
     return timer->receive(self, (PyObject *)timer->udp);
 }
 
 static int
-close_timer(FastPath *self, Owned *owned)
+close_timer(FastPath *self, Native *native)
 {
-    ReadTimer *timer = (ReadTimer *)owned;
+    ReadTimer *timer = (ReadTimer *)native;
     int fd = timer->fd;
     set_pause(self, timer, 0);
-    disown(owned);
+    release_native(native);
     return drop_socket(self, fd);
 }
 
 static void
-clear_timer(Owned *timer)
+clear_timer(Native *timer)
 {
     Py_CLEAR(((ReadTimer *)timer)->udp);
 }
 
-static const OwnedKind READ_TIMER = {.size_bytes = sizeof(ReadTimer),
-                                     .on_event = read_after_pause,
-                                     .to_python = close_timer,
-                                     .abort = close_timer,
-                                     .clear = clear_timer};
+static const NativeKind READ_TIMER = {.size_bytes = sizeof(ReadTimer),
+                                      .on_event = read_after_pause,
+                                      .to_python = close_timer,
+                                      .abort = close_timer,
+                                      .clear = clear_timer};
 
 /* Gives the listener a timer, unless the kernel refuses. */
 static int
@@ -71,8 +71,8 @@ open_timer(FastPath *self, UdpPlan *udp, ReadDatagrams receive)
     int fd = timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC);
     if (fd < 0)
         return 0;
-    ReadTimer *timer =
-        (ReadTimer *)own((OwnedClients *)udp->timers, &READ_TIMER, self->now_s + TIMER_LIFE_S);
+    ReadTimer *timer = (ReadTimer *)new_native((NativeClients *)udp->timers, &READ_TIMER,
+                                               self->now_s + TIMER_LIFE_S);
     if (timer == NULL) {
         close(fd);
         return -1;
@@ -81,9 +81,9 @@ open_timer(FastPath *self, UdpPlan *udp, ReadDatagrams receive)
     timer->udp = udp;
     timer->receive = receive;
     timer->fd = fd;
-    if (watch_owned(self, &timer->owned, fd, EPOLLIN) == 0)
+    if (watch_native(self, &timer->native, fd, EPOLLIN) == 0)
         return 0;
-    disown(&timer->owned);
+    release_native(&timer->native);
     close(fd);
     return -1;
 }
@@ -110,7 +110,7 @@ next_pause_s(UdpPlan *udp, long reads, double now_s)
 int
 coalesce_reads(FastPath *self, UdpPlan *udp, long reads, ReadDatagrams receive)
 {
-    const OwnedClients *timers = (OwnedClients *)udp->timers;
+    const NativeClients *timers = (NativeClients *)udp->timers;
     double pause_s = next_pause_s(udp, reads, self->now_s);
     if (pause_s > 0 && !timers->count && open_timer(self, udp, receive) < 0)
         return -1;
