@@ -199,7 +199,7 @@ def record_rows(source: Source) -> Iterator[Row]:
 
 
 def class_rows(source: Source) -> Iterator[Row]:
-    """Yield the members of enums, and the classes that `report_bug` and `end_failed` name."""
+    """Yield the members of enums, and the classes that `report_bug` and `abort_after_bug` name."""
     abortable = {cls.name for _, cls in source.classes if has_abort(cls)}
     for file, cls in source.classes:
         bases = [last_name(base) for base in cls.bases]

@@ -2,15 +2,15 @@
 
 All nodes run the same code on the same input, so a bug that ends one node ends them all.
 
-    the owner is                 use                what the exception ends
-    a connection or a request    `end_failed`       that object, by its `abort`
-    the task of a connection     `run_for`          that connection, by its `abort`
-    a callback of the reactor    `end_owner`        the object of that method, if it can be aborted
-    one of several subscribers   `call_each`        that call
-    a block, such as one round   `Contained`        the block
-    a task that does one job     `run_once`         the task
-    a task that lasts: a part    `keep_running`     the task, which starts again after a pause
-    a step that must be done     `call_until_done`  that call, which a task then repeats
+    the owner is                 use                     what the exception ends
+    a connection or a request    `abort_after_bug`       that object, by its `abort`
+    the task of a connection     `run_or_abort`          that connection, by its `abort`
+    a callback of the reactor    `abort_callback_owner`  the object of that method, if abortable
+    one of several subscribers   `call_each`             that call
+    a block, such as one round   `Contained`             the block
+    a task that does one job     `run_once`              the task
+    a task that lasts: a part    `keep_running`          the task, which restarts after a pause
+    a step that must be done     `call_until_done`       that call, which a task then repeats
 
 Code that runs often uses `except Exception: report_bug(part)` for a block, which costs nothing.
 
@@ -73,7 +73,7 @@ class Abortable(Protocol):
         ...
 
 
-def end_failed(subject: Abortable) -> None:
+def abort_after_bug(subject: Abortable) -> None:
     """Report the exception that is being handled, and end `subject`."""
     kind = type(subject).__name__
     report_bug("connections", "internal error on a connection; closing it", kind=kind)
@@ -83,13 +83,13 @@ def end_failed(subject: Abortable) -> None:
         report_bug("connections", "could not close a failed connection", kind=kind)
 
 
-def end_owner(callback: object) -> None:
+def abort_callback_owner(callback: object) -> None:
     """Report the exception that `callback` has just raised, and end its object if it can be."""
     while isinstance(callback, partial):
         callback = callback.func
     owner = getattr(callback, "__self__", callback)
     if hasattr(owner, "abort"):
-        end_failed(owner)
+        abort_after_bug(owner)
     else:
         report_bug("callbacks")
 
@@ -135,14 +135,14 @@ async def run_once(part: str, job: Callable[..., Awaitable[object]], *arguments:
         await job(*arguments)
 
 
-async def run_for(
+async def run_or_abort(
     owner: Abortable, job: Callable[[*Ts], Awaitable[object]], *arguments: *Ts
 ) -> None:
     """Await `job`; its exception is reported as a bug, and ends `owner`."""
     try:
         await job(*arguments)
     except Exception:
-        end_failed(owner)
+        abort_after_bug(owner)
 
 
 async def keep_running(

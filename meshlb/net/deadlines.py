@@ -13,7 +13,7 @@ what it should answer. The wheel then grants `GRACE_S`. Tasks use `own_time` for
 import math
 from typing import Final, Protocol
 
-from meshlb.net.containment import Abortable, end_failed
+from meshlb.net.containment import Abortable, abort_after_bug
 
 TICK_S = 0.1
 """The width of a bucket: a time-out may be late by this much."""
@@ -113,7 +113,7 @@ class Deadlines:
                 try:
                     again_at = subject.check_deadline(now)
                 except Exception:
-                    end_failed(subject)
+                    abort_after_bug(subject)
                     continue
                 if again_at is not None:
                     self.add(subject, max(again_at, now))

@@ -37,7 +37,7 @@ from typing import Any, Final, Protocol, TypeVar
 import trio
 
 from meshlb.model import SessionKey
-from meshlb.net.containment import Abortable, end_failed, end_owner
+from meshlb.net.containment import Abortable, abort_after_bug, abort_callback_owner
 from meshlb.net.deadlines import Deadlines, Expiring
 from meshlb.net.direct_poll import DirectPoll, clock_offset_s
 from meshlb.net.native_clients import NativeClient
@@ -317,7 +317,7 @@ class Reactor:
             try:
                 act(subject)
             except Exception:
-                end_failed(subject)
+                abort_after_bug(subject)
 
         def take_turn() -> None:
             act_on_next()
@@ -426,7 +426,7 @@ class Reactor:
             try:
                 callback()
             except Exception:
-                end_owner(callback)
+                abort_callback_owner(callback)
         if self.now >= self.deadlines.next_at:
             read_until = self._all_read_until(count, ends)
             if read_until >= self.deadlines.next_at:
@@ -474,7 +474,7 @@ class Reactor:
                 return fast_path.serve(until)
             except Exception:
                 assert fast_path.failed is not None
-                self._end_failed(*fast_path.failed)
+                self._abort_after_bug(*fast_path.failed)
                 until = -math.inf
 
     def _handle(self, events: list[tuple[int, int]]) -> int:
@@ -498,7 +498,7 @@ class Reactor:
             try:
                 handler(event)
             except Exception:
-                self._end_failed(fd, handler)
+                self._abort_after_bug(fd, handler)
         return ENDS_MAX - ends_left
 
     def _call_after_batch(self) -> int:
@@ -508,7 +508,7 @@ class Reactor:
             try:
                 callback()
             except Exception:
-                end_owner(callback)
+                abort_callback_owner(callback)
         return len(callbacks)
 
     async def _sleep(self) -> None:
@@ -517,9 +517,9 @@ class Reactor:
             await trio.lowlevel.wait_readable(self._epoll.fileno())
         self._asleep = None
 
-    def _end_failed(self, fd: int, handler: Handler) -> None:
+    def _abort_after_bug(self, fd: int, handler: Handler) -> None:
         self.unregister(fd)
-        end_owner(handler)
+        abort_callback_owner(handler)
 
 
 def _with_ends(interest: int) -> int:

@@ -18,7 +18,7 @@ from typing import Final, Protocol, TypeVar, cast
 import trio
 
 from meshlb.net import own_time
-from meshlb.net.containment import end_owner, fatal
+from meshlb.net.containment import abort_callback_owner, fatal
 
 ROUND_S_MIN: Final = 0.001
 ROUND_S_MAX: Final = 0.01
@@ -204,7 +204,7 @@ class Scheduler:
         try:
             step()
         except Exception:
-            end_owner(step)
+            abort_callback_owner(step)
         return True
 
     def _handle_hang_ups(self) -> None:
@@ -215,7 +215,7 @@ class Scheduler:
                     handler(event)
             except Exception:
                 self.forget_hang_up(fd)
-                end_owner(handler)
+                abort_callback_owner(handler)
 
 
 class _Call:

@@ -7,7 +7,7 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from meshlb.net.containment import end_owner, run_once
+from meshlb.net.containment import abort_callback_owner, run_once
 from meshlb.net.descriptors import left_to_requests
 from meshlb.net.job_thread import TRY_AGAIN_S, JobThread
 from meshlb.net.reactor import Reactor
@@ -101,7 +101,7 @@ class JobThreadPool:
         try:
             take(result)
         except Exception:
-            end_owner(take)
+            abort_callback_owner(take)
 
 
 def _result_or_error(job: Callable[[], T]) -> T | Exception:

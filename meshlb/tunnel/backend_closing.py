@@ -19,7 +19,7 @@ import trio
 
 from meshlb.core.protocols.http.websocket import CloseCode
 from meshlb.model import POSITIONS, SessionKey, position_of
-from meshlb.net.containment import end_failed
+from meshlb.net.containment import abort_after_bug
 from meshlb.net.native_clients import NativeClient
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_pair_of
@@ -136,7 +136,7 @@ class BackendClosing:
                 elif self._closing.may_ask(tunnel):
                     self._close_websocket(tunnel, times)
             except Exception:
-                end_failed(tunnel)
+                abort_after_bug(tunnel)
 
     def _cut(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
         """Let the bytes that are on their way arrive first, because a reset discards them."""

@@ -20,7 +20,7 @@ from meshlb.counters import ProxyCounters
 from meshlb.logs.bugs import report_bug
 from meshlb.model import SessionKey
 from meshlb.native import c_struct
-from meshlb.net.containment import end_failed
+from meshlb.net.containment import abort_after_bug
 from meshlb.net.native_clients import NativeClient
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.stream import READ_BYTES, ReactorStream
@@ -287,7 +287,7 @@ class TunnelPlan:
             else:
                 tunnel.rest_soon()
         except Exception:
-            end_failed(tunnel)
+            abort_after_bug(tunnel)
         return tunnel
 
 

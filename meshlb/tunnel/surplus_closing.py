@@ -21,7 +21,7 @@ import trio
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.core.protocols.http.websocket import CloseCode
-from meshlb.net.containment import end_failed
+from meshlb.net.containment import abort_after_bug
 from meshlb.net.reactor import Reactor
 from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.tunnel import Tunnel
@@ -131,7 +131,7 @@ class SurplusClosing:
                 else:
                     busy.append(tunnel)
             except Exception:
-                end_failed(tunnel)
+                abort_after_bug(tunnel)
         self._candidates = chain(self._candidates, busy)
 
     def _may_ask(self, tunnel: Tunnel) -> bool:

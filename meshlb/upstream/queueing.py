@@ -39,7 +39,7 @@ from meshlb.counters import QueueCounters
 from meshlb.errors import UpstreamError
 from meshlb.model import BackendName
 from meshlb.native import c_struct
-from meshlb.net.containment import Abortable, end_failed
+from meshlb.net.containment import Abortable, abort_after_bug
 from meshlb.net.deadlines import LATE_S
 from meshlb.net.reactor import Reactor
 from meshlb.outcomes import Reason
@@ -169,7 +169,7 @@ class QueuedRequest:
         try:
             self.on_end(self)
         except Exception:
-            end_failed(self)
+            abort_after_bug(self)
 
     def _take_out(self) -> None:
         del self.capacity.waiting[self]

@@ -30,7 +30,7 @@ from meshlb.core.protocols.http.soap import soap_scanner
 from meshlb.errors import NoQuorumError, UpstreamError
 from meshlb.logs.throttle import LogThrottle
 from meshlb.model import PoolName
-from meshlb.net.containment import end_failed
+from meshlb.net.containment import abort_after_bug
 from meshlb.net.reactor import Reactor
 from meshlb.outcomes import Reason
 from meshlb.upstream.backend import Backend
@@ -172,7 +172,7 @@ class SessionLearner:
                         self._report_duplicate(new_ids, backend)
                     claimant.claimed()
                 except Exception:
-                    end_failed(claimant)
+                    abort_after_bug(claimant)
 
         for proposal in proposals:
             self._table.claim_soon(proposal, on_decided)

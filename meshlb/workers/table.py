@@ -26,7 +26,7 @@ from meshlb.counters import WorkerCounters
 from meshlb.errors import NoQuorumError, WorkerError
 from meshlb.model import NodeName, SessionKey
 from meshlb.net.callbacks import answer_of
-from meshlb.net.containment import end_owner
+from meshlb.net.containment import abort_callback_owner
 from meshlb.wire.messages import Rank
 from meshlb.workers.messages import (
     Claim,
@@ -138,7 +138,7 @@ class WorkerTable:
                 finally:  # The client has its answer, even if the store cannot be read.
                     on_done(answer.pin)
         except Exception:
-            end_owner(on_done)
+            abort_callback_owner(on_done)
 
     def _note_local_pin(self, key: SessionKey, pin: Pin) -> None:
         """Keep a pin that the main process does not store, to avoid asking with each request."""

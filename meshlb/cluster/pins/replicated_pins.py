@@ -64,7 +64,7 @@ from meshlb.core.pins.pin import (
 from meshlb.core.pins.quota import TRIAL_S
 from meshlb.logs.bugs import report_bug
 from meshlb.model import BackendName, BootId, NodeName, SessionKey
-from meshlb.net.containment import Contained, end_owner
+from meshlb.net.containment import Contained, abort_callback_owner
 from meshlb.wire.messages import (
     BucketHashes,
     BucketKeys,
@@ -540,7 +540,7 @@ class ReplicatedPins(Machine[Effect]):
             try:
                 on_done(done.pin)
             except Exception:
-                end_owner(on_done)
+                abort_callback_owner(on_done)
 
     def end_round(self, now: float) -> None:
         """Report it if this round has completed the table of a peer."""

@@ -21,7 +21,7 @@ import trio
 from meshlb.core.clock.ticks import TICK_S, next_tick
 from meshlb.errors import SealError, WireError
 from meshlb.model import Address, NodeName
-from meshlb.net.containment import end_failed
+from meshlb.net.containment import abort_after_bug
 from meshlb.net.deadlines import GRACE_S, LATE_S
 from meshlb.net.reactor import READ, WRITE, Reactor
 from meshlb.net.sockets.tcp import write_some
@@ -139,7 +139,7 @@ class Link:
                 if type(message) in self._kinds:
                     self.enqueue(encode_message(message))
         except Exception:  # A stream must not go on without one of its messages.
-            end_failed(self)
+            abort_after_bug(self)
 
     def enqueue(self, encoded: bytes) -> None:
         """Queue an encoded message until `flush`, after all earlier ones."""
@@ -177,7 +177,7 @@ class Link:
             while self._outbox and not self._unwritten:
                 self._write_frame(join(self._next_batch()))
         except Exception:
-            end_failed(self)
+            abort_after_bug(self)
 
     def close(self, reason: CloseReason) -> None:
         """Close the link; only the first reason is kept."""

@@ -41,7 +41,7 @@ from meshlb.errors import WireError
 from meshlb.logs.throttle import LogThrottle
 from meshlb.model import Address, NodeName
 from meshlb.net import own_time
-from meshlb.net.containment import end_failed, keep_running, run_once
+from meshlb.net.containment import abort_after_bug, keep_running, run_once
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.accepting import accept_streams
 from meshlb.net.sockets.strangers import Strangers
@@ -502,7 +502,7 @@ class LinkStreams:
             try:
                 known = self._encoded[id(message)] = encode_message(message), message
             except Exception:
-                end_failed(link)
+                abort_after_bug(link)
                 return
         self._waiting.setdefault(link, []).append(known[0])
 
@@ -525,7 +525,7 @@ class LinkStreams:
                 try:
                     link.send_encoded(waiting[link])
                 except Exception:
-                    end_failed(link)
+                    abort_after_bug(link)
 
 
 RENEW_S: Final = 0.5

@@ -85,7 +85,7 @@ from meshlb.errors import (
 from meshlb.logs.bugs import report_bug
 from meshlb.model import NodeName
 from meshlb.net.callbacks import answer_of
-from meshlb.net.containment import Contained, end_owner
+from meshlb.net.containment import Contained, abort_callback_owner
 from meshlb.net.job_thread import JobThread
 from meshlb.records import dataclass
 from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX
@@ -959,7 +959,7 @@ class _Command(ChangeAsked):
             finally:
                 self._take(answer)
         except Exception:
-            end_owner(self._take)
+            abort_callback_owner(self._take)
 
     def _count(self, answer: object) -> None:
         counters = self._values.counters

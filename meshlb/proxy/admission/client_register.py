@@ -20,7 +20,7 @@ import trio
 from meshlb.core.affinity.address_pins import FORWARD
 from meshlb.counters import ListenerCounters
 from meshlb.native import c_struct
-from meshlb.net.containment import Abortable, end_failed
+from meshlb.net.containment import Abortable, abort_after_bug
 from meshlb.net.native_clients import NativeClient, take_from_c
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.scheduler import Stage
@@ -387,7 +387,7 @@ class ClientRegister:
             try:
                 act(client)
             except Exception:
-                end_failed(client)
+                abort_after_bug(client)
             if number % ENDS_MAX == 0:
                 await trio.lowlevel.checkpoint()
 

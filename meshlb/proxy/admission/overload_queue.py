@@ -13,7 +13,7 @@ from typing import Protocol
 
 from meshlb.core.load.adaptive_queue import LONG_S, AdaptiveQueue
 from meshlb.counters import ListenerCounters
-from meshlb.net.containment import Abortable, end_failed
+from meshlb.net.containment import Abortable, abort_after_bug
 from meshlb.net.reactor import Reactor
 from meshlb.net.scheduler import Stage
 from meshlb.outcomes import WAITED_S, Reason
@@ -127,7 +127,7 @@ class OverloadQueue:
             try:
                 client.take_turn()
             except Exception:
-                end_failed(client)
+                abort_after_bug(client)
         self._is_enqueued = False
         if self._queue.size:
             self._ask_for_turn()

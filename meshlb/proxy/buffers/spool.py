@@ -17,7 +17,7 @@ from typing import IO, Final, Protocol, TypeVar, TypeVarTuple
 
 import trio
 
-from meshlb.net.containment import end_failed, run_for
+from meshlb.net.containment import abort_after_bug, run_or_abort
 from meshlb.net.reactor import Reactor
 from meshlb.net.stream import READ_BYTES
 from meshlb.proxy.buffers.memory_and_disk_limits import (
@@ -168,7 +168,7 @@ class Spool:
     def _wake(self) -> None:
         if self._has_work is None:
             self._has_work = trio.Event()
-            self._nursery.start_soon(run_for, self, self._keep_file)
+            self._nursery.start_soon(run_or_abort, self, self._keep_file)
         self._has_work.set()
 
     async def _keep_file(self) -> None:
@@ -197,7 +197,7 @@ class Spool:
             try:
                 callback()
             except Exception:
-                end_failed(self._owner)
+                abort_after_bug(self._owner)
 
     async def _read_ahead(self) -> None:
         assert self._file is not None

@@ -10,7 +10,7 @@ from functools import partial
 import structlog
 
 from meshlb.model import BackendName, PoolName
-from meshlb.net.containment import end_failed
+from meshlb.net.containment import abort_after_bug
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.admission.client_register import ClientRegister
 from meshlb.records import dataclass
@@ -105,7 +105,7 @@ class CutOffs:
                 if leads_to(tunnel, server.ips):
                     tunnel.abort()
             except Exception:
-                end_failed(tunnel)
+                abort_after_bug(tunnel)
         for client in clients:
             try:
                 for exchange in getattr(client, "exchanges", ()):  # Only clients of HTTP have any.
@@ -114,4 +114,4 @@ class CutOffs:
                 if hasattr(client, "cut_off"):  # A UDP flow has its own socket to the backend.
                     client.cut_off(server)
             except Exception:
-                end_failed(client)
+                abort_after_bug(client)

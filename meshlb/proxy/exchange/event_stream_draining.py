@@ -6,7 +6,7 @@ Only a stream that answers a GET is ended: no client repeats a POST, and its str
 from collections.abc import Iterable
 
 from meshlb.model import BackendState
-from meshlb.net.containment import Abortable, end_failed
+from meshlb.net.containment import Abortable, abort_after_bug
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.tunnel.backend_closing import IsLeaving
 from meshlb.upstream.backend import Backend
@@ -21,7 +21,7 @@ def end_event_streams(
             for exchange in getattr(client, "exchanges", ()):  # Only clients of HTTP have any.
                 _end(exchange, backend, is_leaving)
         except Exception:
-            end_failed(client)
+            abort_after_bug(client)
 
 
 def _end(exchange: Exchange, backend: Backend, is_leaving: IsLeaving) -> None:

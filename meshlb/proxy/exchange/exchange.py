@@ -70,7 +70,7 @@ from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.core.protocols.http.websocket import agreed_protocols
 from meshlb.errors import Cause, DownstreamError, UpstreamError
 from meshlb.logs.bugs import report_bug
-from meshlb.net.containment import run_for
+from meshlb.net.containment import run_or_abort
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import Decisions, KnownSession
@@ -820,7 +820,7 @@ class Exchange(ResponseReceiver):
         """Let a task continue with the request, and pause reading from the client meanwhile."""
         self.state.enter_waiting(phase)
         self.connection.watch_reading(False)
-        self.context.nursery.start_soon(run_for, self, self._run, work)
+        self.context.nursery.start_soon(run_or_abort, self, self._run, work)
 
     async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
         scope = self._scope = trio.CancelScope()

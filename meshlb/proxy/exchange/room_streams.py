@@ -17,7 +17,7 @@ from typing import Final, Protocol
 from meshlb.core.pins.quota import TRIAL_S
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import UpstreamError
-from meshlb.net.containment import Abortable, run_for
+from meshlb.net.containment import Abortable, run_or_abort
 from meshlb.outcomes import Reason
 from meshlb.proxy.buffers.never_buffered import is_conversation
 from meshlb.proxy.exchange import reporting
@@ -146,7 +146,7 @@ def _end_unanswered(exchange: RoomExchange, upstream: Upstream, request: Request
         return
     elif context.table.is_paused or state.current_route(request).is_outdated:
         context.nursery.start_soon(
-            run_for, exchange, _follow_with_old_settings, exchange, state.forwarded_at
+            run_or_abort, exchange, _follow_with_old_settings, exchange, state.forwarded_at
         )
     else:
         _start_over(exchange, upstream, request)

@@ -24,7 +24,7 @@ from typing import Protocol
 from meshlb.core.load.adaptive_queue import LONG_S
 from meshlb.errors import ListenError
 from meshlb.native import c_struct
-from meshlb.net.containment import end_failed, keep_running
+from meshlb.net.containment import abort_after_bug, keep_running
 from meshlb.net.descriptors import left_to_clients
 from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import (
@@ -189,7 +189,7 @@ class Acceptor:
             try:
                 self._reactor.register(self.sock.fileno(), self._on_new_clients, interest)
             except Exception:
-                end_failed(self)
+                abort_after_bug(self)
 
     def release_socket(self, *, close: bool) -> None:
         """Stop accepting on the current socket; connected clients stay.
@@ -219,7 +219,7 @@ class Acceptor:
             while self._accepting and left > 0 and self._accept(self._accepts_max):
                 left -= self._accepts_max
         except Exception:
-            end_failed(self)
+            abort_after_bug(self)
 
     def _on_new_clients(self, event: int) -> None:
         turn = self._turn

@@ -38,7 +38,7 @@ from meshlb.core.protocols.tls.names_and_tickets import (
 )
 from meshlb.errors import DownstreamError
 from meshlb.logs.bugs import report_bug
-from meshlb.net.containment import end_failed
+from meshlb.net.containment import abort_after_bug
 from meshlb.net.deadlines import TICK_S
 from meshlb.net.reactor import BROKEN, READ, WRITE
 from meshlb.net.scheduler import Stage
@@ -200,7 +200,7 @@ class WaitingClient(ReactorStream):
             context.overload_queue.join(self, resumes=self._has_session())
             context.clients.enter(self)
         except Exception:
-            end_failed(self)
+            abort_after_bug(self)
 
     def _has_session(self) -> bool:
         """Return whether the request has a sticky rule's cookie. This is a hint, not a check."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from meshlb.config.schema import ListenerSettings
-from meshlb.net.containment import end_failed
+from meshlb.net.containment import abort_after_bug
 from meshlb.net.native_clients import NativeClient, take_from_c
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.admission.access_policy import AccessPolicy, ClosedPolicy
@@ -108,7 +108,7 @@ class StreamListener:
                 try:
                     self._review_client(access_policy, client)
                 except Exception:
-                    end_failed(client)
+                    abort_after_bug(client)
         self._reactor.in_turns(tunnels, self._review_tunnel)
 
     def _review_client(

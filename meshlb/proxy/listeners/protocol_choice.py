@@ -13,7 +13,7 @@ from meshlb.config.schema import ListenerSettings
 from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
-from meshlb.net.containment import end_failed
+from meshlb.net.containment import abort_after_bug
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel, openssl_of_python
 from meshlb.net.tls.to_clients import ServerTls
@@ -315,4 +315,4 @@ class ProtocolChoice:
             elif clients.parking:
                 stream.park()
         except Exception:
-            end_failed(stream)
+            abort_after_bug(stream)

@@ -22,7 +22,7 @@ from meshlb.core.affinity.split import Split
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import Cause
-from meshlb.net.containment import end_failed, run_for
+from meshlb.net.containment import abort_after_bug, run_or_abort
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import identify_client
@@ -109,7 +109,7 @@ class TcpClient(ReactorStream):
             try:
                 self._decide_at_once()
             except Exception:
-                end_failed(self)
+                abort_after_bug(self)
 
     def _decide_at_once(self) -> None:
         context = self._context
@@ -169,7 +169,7 @@ class TcpClient(ReactorStream):
         self.open(0)  # Nothing is read yet, so any event means a disconnect.
         self._scope = trio.CancelScope()
         with suppress(RuntimeError):  # The tasks have ended, and the node cuts its clients next.
-            self._context.nursery.start_soon(run_for, self, self._decide, self._scope)
+            self._context.nursery.start_soon(run_or_abort, self, self._decide, self._scope)
 
     async def _decide(self, scope: trio.CancelScope) -> None:
         with scope:

@@ -26,7 +26,7 @@ import trio
 from meshlb.config.schema import ListenerSettings
 from meshlb.logs.bugs import report_bug
 from meshlb.model import Address
-from meshlb.net.containment import Contained, end_failed, keep_running
+from meshlb.net.containment import Contained, abort_after_bug, keep_running
 from meshlb.net.native_clients import NativeClient, take_from_c
 from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import address_of, is_silent
@@ -191,7 +191,7 @@ class UdpListener:
             try:
                 self._watch()
             except Exception:
-                end_failed(self)
+                abort_after_bug(self)
 
     def _watch(self) -> None:
         self._is_reopening = False
@@ -216,7 +216,7 @@ class UdpListener:
             try:
                 flow.adopt(state, sock)
             except Exception:
-                end_failed(flow)
+                abort_after_bug(flow)
 
     def set_socket(self, sock: socket.socket) -> None:
         """Own `sock`, which may be the current socket."""
@@ -322,7 +322,7 @@ class UdpListener:
         try:
             flow.forward(self.buffer[:size])
         except Exception:
-            end_failed(flow)
+            abort_after_bug(flow)
             self.count_dropped("unsent")
 
     def admit(self, key: object, client: str) -> bool:

@@ -18,7 +18,7 @@ from typing import Final, Protocol
 
 import trio
 
-from meshlb.net.containment import end_failed, keep_running
+from meshlb.net.containment import abort_after_bug, keep_running
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.upstream.backend import Backend
 
@@ -146,4 +146,4 @@ class BacklogPacer:
                     sent += 1
                     turns[flow] = None
             except Exception:
-                end_failed(flow)
+                abort_after_bug(flow)

@@ -47,7 +47,7 @@ from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import AT_LISTENER, ListenerCounters, ProxyCounters
 from meshlb.errors import UpstreamError
 from meshlb.model import BackendName, PoolName
-from meshlb.net.containment import Contained, run_for
+from meshlb.net.containment import Contained, run_or_abort
 from meshlb.net.reactor import READ, Reactor
 from meshlb.net.sockets.tcp import is_ip
 from meshlb.net.sockets.transparent import Envelope, send_in_envelope
@@ -461,7 +461,9 @@ class UdpFlow:
         self._target = self._listener.pools.target
         pool = pool_at_once(context, self._target, self._client, failed_pools)
         if pool is None:
-            context.nursery.start_soon(run_for, self, self._agree_on_pool, self._ensure_dispatch())
+            context.nursery.start_soon(
+                run_or_abort, self, self._agree_on_pool, self._ensure_dispatch()
+            )
         else:
             self._route(pool)
 
@@ -551,7 +553,7 @@ class UdpFlow:
             except UpstreamError as error:
                 self._give_up(error.outcome)
         else:
-            self._listener.context.nursery.start_soon(run_for, self, self._look_up, backend)
+            self._listener.context.nursery.start_soon(run_or_abort, self, self._look_up, backend)
 
     async def _look_up(self, backend: Backend) -> None:
         try:

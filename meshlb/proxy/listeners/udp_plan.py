@@ -20,7 +20,7 @@ from meshlb.core.load.rate_limits import Limit
 from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.native import c_struct
 from meshlb.net.connection_rate import key_of_address
-from meshlb.net.containment import end_failed
+from meshlb.net.containment import abort_after_bug
 from meshlb.net.native_clients import NativeClient
 from meshlb.net.sockets.connecting import known_sockaddr, pack_sockaddr
 from meshlb.net.sockets.udp import pack_address_pair, unpack_address_pair
@@ -363,7 +363,7 @@ class UdpPlan:
         try:
             flow.forward(self.buffer[:size], choice)
         except Exception:
-            end_failed(flow)
+            abort_after_bug(flow)
             listener.count_dropped("unsent")
         return None
 
@@ -405,7 +405,7 @@ class UdpPlan:
             flow.forward(self.buffer[:size])
             flow.leave_to_c()
         except Exception:
-            end_failed(flow)
+            abort_after_bug(flow)
             self._listener.count_dropped("unsent")
 
     def adopt(
@@ -432,7 +432,7 @@ class UdpPlan:
             elif unsent is not None:
                 flow.forward(bytearray(unsent))
         except Exception:
-            end_failed(flow)
+            abort_after_bug(flow)
 
     def envelope_for(
         self, address_pair: bytes, backend: bytes

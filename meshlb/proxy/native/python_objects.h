@@ -150,7 +150,7 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(NO_IDENTITY, "core.protocols.tls.client_identity") \
     OBJECT(IS_FULL, "upstream.queueing") \
     OBJECT(ROOM, "upstream.queueing") \
-    OBJECT(end_failed, "net.containment") \
+    OBJECT(abort_after_bug, "net.containment") \
     OBJECT(BackendOutcome, "upstream.outcome") \
     OBJECT(BUCKETS_S, "counters") \
     OBJECT(GRPC_ERRORS, "proxy.logs.reasons") \

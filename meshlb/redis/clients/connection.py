@@ -41,7 +41,7 @@ from meshlb.core.consensus.value import ASKER
 from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.counters import RedisCounters
 from meshlb.errors import Cause, ValuesError
-from meshlb.net.containment import end_failed
+from meshlb.net.containment import abort_after_bug
 from meshlb.net.reactor import READ, Reactor
 from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import disconnect, local_host, unacked_bytes
@@ -727,7 +727,7 @@ class Connection:
             else:
                 self.advance_soon()
         except Exception:  # The caller has other clients to answer.
-            end_failed(self)
+            abort_after_bug(self)
 
     def _set_replies(
         self, batch: Sequence[PendingReply], outcome: KeyOutcome | NeedsTask | Exception

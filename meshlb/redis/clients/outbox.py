@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
-from meshlb.net.containment import Abortable, end_failed
+from meshlb.net.containment import Abortable, abort_after_bug
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import write_some
 from meshlb.redis.clients.client import ClientState
@@ -134,7 +134,7 @@ class Outbox:
             elif self.on_sent is not None:
                 self.on_sent()
         except Exception:
-            end_failed(self._owner)
+            abort_after_bug(self._owner)
 
     def abort(self) -> None:
         """End the connection. The reactor calls this if its call of `_flush` raises."""

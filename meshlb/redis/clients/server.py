@@ -28,7 +28,7 @@ from meshlb.core.consensus.value import SharedValues
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import RedisCounters
 from meshlb.logs.bugs import report_bug
-from meshlb.net.containment import Contained, end_failed, keep_running, run_once
+from meshlb.net.containment import Contained, abort_after_bug, keep_running, run_once
 from meshlb.net.descriptors import left_to_clients
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.accepting import accept_streams
@@ -309,7 +309,7 @@ class RedisServer:
                         if passed_s >= grace_s:
                             each.drain.go_at_pause()
                     except Exception:
-                        end_failed(each)
+                        abort_after_bug(each)
                     if number % GO_AT_A_TIME == 0:
                         await trio.lowlevel.checkpoint()
                 await trio.sleep(POLL_CLIENTS_S)
@@ -419,7 +419,7 @@ class RedisServer:
                 if each.tls is not None and not self._admits(each.tls, is_review=True):
                     each.cut()
             except Exception:
-                end_failed(each)
+                abort_after_bug(each)
 
     def _admits(self, stream: "RedisTlsStream | None", *, is_review: bool = False) -> bool:
         """Return whether the TLS settings admit a client now; None stands for one without TLS."""
@@ -439,7 +439,7 @@ class RedisServer:
                 if not self._has_place_for(each.address):
                     each.cut()
             except Exception:
-                end_failed(each)
+                abort_after_bug(each)
 
     def _has_place_for(self, address: str) -> bool:
         return self._gate is None or self._gate.has_place_for(address)

@@ -63,7 +63,7 @@ from meshlb.errors import NoQuorumError, UpstreamError
 from meshlb.logs.throttle import LogThrottle
 from meshlb.model import BackendName, PoolName
 from meshlb.net import own_time
-from meshlb.net.containment import Abortable, end_failed
+from meshlb.net.containment import Abortable, abort_after_bug
 from meshlb.net.descriptors import left_to_requests
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.connecting import begin_connecting
@@ -279,7 +279,7 @@ class Connector:
             self._apply(decision, outcome, ())
             claimant.claimed()
         except Exception:
-            end_failed(claimant)
+            abort_after_bug(claimant)
 
     def _apply(
         self,

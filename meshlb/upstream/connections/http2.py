@@ -54,7 +54,7 @@ from meshlb.core.protocols.http2.translation import (
 )
 from meshlb.errors import UpstreamError
 from meshlb.native import c_struct
-from meshlb.net.containment import end_failed
+from meshlb.net.containment import abort_after_bug
 from meshlb.net.reactor import BROKEN, READ, WRITE, Reactor
 from meshlb.net.sockets.local_ports import skip_time_wait
 from meshlb.net.sockets.tcp import describe, unacked_bytes
@@ -208,7 +208,7 @@ class Http2Upstream(Upstream):
                 unanswered = stream.is_lost and self._is_unanswered()
                 self.client.upstream_failed(self, stream.fault, unanswered=unanswered)
         except Exception:
-            end_failed(self)
+            abort_after_bug(self)
 
     @property
     def states_idle(self) -> bool:

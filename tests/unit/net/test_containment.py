@@ -18,8 +18,8 @@ from meshlb.net.containment import (
     call_until_done,
     fatal,
     keep_running,
-    run_for,
     run_once,
+    run_or_abort,
 )
 
 pytestmark = pytest.mark.plants_bug
@@ -103,9 +103,9 @@ async def test_nothing_contains_a_fatal_function():
 async def test_only_a_task_that_fails_ends_its_owner():
     ended = trio.Event()
     owner = SimpleNamespace(abort=ended.set)
-    await run_for(owner, trio.sleep, 0)
+    await run_or_abort(owner, trio.sleep, 0)
     assert not ended.is_set()
-    await run_for(owner, trio.sleep, -1)
+    await run_or_abort(owner, trio.sleep, -1)
     assert ended.is_set()
 
 

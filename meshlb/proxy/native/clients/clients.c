@@ -163,7 +163,7 @@ report_failure(PyObject *subject)
     if (traceback != NULL)
         PyException_SetTraceback(error, traceback);
     PyErr_SetExcInfo(kind, error, traceback);
-    int result = succeeded(PyObject_CallOneArg(end_failed_OBJECT, subject));
+    int result = succeeded(PyObject_CallOneArg(abort_after_bug_OBJECT, subject));
     PyErr_SetHandledException(outer);
     Py_XDECREF(outer);
     return result;

@@ -76,7 +76,7 @@ int unwatch(FastPath *self, int fd);
 /* Brings the time of `self` up to the reactor's, at the start of a call from Python. */
 int follow_reactor(FastPath *self);
 
-/* Logs and clears the current exception, and aborts `subject`, by `end_failed`. */
+/* Logs and clears the current exception, and aborts `subject`, by `abort_after_bug`. */
 int report_failure(PyObject *subject);
 
 /* Calls `clean_up` after an exception, which it keeps, and returns -1. A client that has been

@@ -129,7 +129,7 @@ async def test_requests_wait_in_c_and_in_python_in_one_order(tmp_path):
         await queued(rig, 2)
         third = await join(session, session.asks(b"/3"))
         tasks = rig.plane.stream_listeners[0].context.nursery.child_tasks
-        assert not [task for task in tasks if task.name.endswith(".run_for")]
+        assert not [task for task in tasks if task.name.endswith(".run_or_abort")]
         await session.answered()
         for number, client, in_c in ((1, first, 2), (2, second, 1), (3, third, 1)):
             assert (await backend.message()).line == b"GET /%d HTTP/1.1" % number
