@@ -1,4 +1,4 @@
-"""The native part of the fast path; see `fast_path`."""
+"""Type stubs for the C extension of the fast path; see the package `fast_path`."""
 
 from collections.abc import Callable
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 from meshlb.net.reactor import FastPath as _FastPath
 
 class FastPath(_FastPath):
-    """Handles the events of one reactor."""
+    """The C event loop of one reactor; `net.reactor.FastPath` describes the members."""
 
     ends: int
     failed: Any
@@ -25,7 +25,7 @@ class FastPath(_FastPath):
     def relay(self, *arguments: Any) -> None: ...
 
 class TlsRecords:
-    """A `RecordLayer` for `tls`, an object of `_ssl` that has to outlive it."""
+    """A `RecordLayer` that calls OpenSSL directly; the `_ssl` object `tls` has to outlive it."""
 
     def __init__(self, tls: object, fd: int, /) -> None: ...
     @property
@@ -39,4 +39,4 @@ def use_openssl(address_of: Callable[[str], int], /) -> None:
     """Look up the functions of OpenSSL that `TlsRecords` needs."""
 
 def tls_callbacks() -> tuple[int, int]:
-    """The fields of `openssl.Callbacks`; call `use_openssl` first."""
+    """Return the values for the fields of `openssl.Callbacks`; call `use_openssl` first."""

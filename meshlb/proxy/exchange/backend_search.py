@@ -1,7 +1,10 @@
 """Finds the pool and the backend of a request that has missed the decision cache.
 
-The request may have to wait for the cluster: to *claim* a pin for a new session key, or to
-*inquire* about a session id that this node does not know. A *version* is one pool of a split.
+The request may have to wait for the cluster, for one of two reasons. A new session needs a claim,
+in which the nodes agree on its pin (its entry in the stick table). A session id that this node does
+not know needs an inquiry, because another node may have pinned it a moment ago.
+
+If the route has a split, which divides its sessions among several pools, the pool is chosen first.
 """
 
 from collections.abc import Collection
@@ -36,7 +39,10 @@ from meshlb.upstream.waits import Wait
 
 
 class BackendSearch:
-    """Phase 5 of a request (see `exchange`); it ends with `find_connection` or a refusal."""
+    """The choice of one request's backend; it ends with `find_connection` or a refusal.
+
+    This is phase 5 in the table of the module `exchange`.
+    """
 
     __slots__ = ("_client", "_context", "_exchange", "_request", "_state")
 
@@ -48,23 +54,30 @@ class BackendSearch:
         self._request = request
         self._client = client
 
-    # The pool, if the route splits
+    # The pool, if the route has a split
 
     def choose_pool(self, split: Split[Pool]) -> None:
         """Let `split` choose the pool, at once unless the cluster has to be asked."""
         context = self._context
         choice = None
+        # During a hot upgrade the stick table is paused, and only a task can fetch pins.
         if not context.table.is_paused and split.inquiry(self._request, context.table_now) is None:
             choice = pool, proposal = self._choose_version(split, context.table_now)
-            if proposal is None:
+            if proposal is None:  # No claim is needed.
                 self._use_version(pool)
                 return
         self._exchange.wait_in_task(AWAITING_PIN, partial(self._ask_version, split, choice))
 
     def _choose_version(self, split: Split[Pool], now: float) -> tuple[Pool, Proposal | None]:
-        near = None if self._exchange.kept is None else self._exchange.kept.pool_among(split.pools)
-        failed = () if self._state.dispatch is None else self._state.dispatch.failed_pools
-        return split.choose(self._request, self._client, now, near=near, failed=failed)
+        """Return the pool that `split` picks, and the pin to claim for it, if any."""
+        # Prefer the pool in which the client has an authenticated backend connection.
+        preferred_pool = (
+            None if self._exchange.kept is None else self._exchange.kept.pool_among(split.pools)
+        )
+        failed_pools = () if self._state.dispatch is None else self._state.dispatch.failed_pools
+        return split.choose(
+            self._request, self._client, now, near=preferred_pool, failed=failed_pools
+        )
 
     async def _ask_version(
         self,
@@ -78,7 +91,8 @@ class BackendSearch:
             None if choice is None else await confirm_pool(self._context, split, choice, dispatch)
         )
         if self._exchange.closed:
-            self._state.dispatch = None  # It may have closed before this task began.
+            # The exchange may have closed before this task began, and created the dispatch.
+            self._state.dispatch = None
         elif pool is None:
             self._exchange.leave_pool(dispatch, self._request)
         else:
@@ -87,6 +101,11 @@ class BackendSearch:
     async def _choose_after_inquiry(
         self, split: Split[Pool], dispatch: Dispatch[Pool, Backend]
     ) -> tuple[Pool, Proposal | None] | None:
+        """Ask the cluster about unknown session ids, and then pick a pool.
+
+        Return None if a reload has changed the route meanwhile; `dispatch.step` then says what
+        follows.
+        """
         await self._inquire(split, split.pools[0])
         if not dispatch.recheck():
             return None
@@ -100,7 +119,12 @@ class BackendSearch:
     # The backend
 
     def choose_backend(self, pool: Pool, *, has_inquired: bool) -> None:
-        """Choose a backend in `pool` for a request that has missed the decision cache."""
+        """Choose a backend in `pool`, at once unless the cluster has to be asked.
+
+        Args:
+            has_inquired: the cluster has already been asked about the request's unknown session
+                ids.
+        """
         context = self._context
         self._state.connector = pool.connector
         if not context.table.is_paused:
@@ -108,6 +132,8 @@ class BackendSearch:
                 self._follow(self._route(pool, context.table_now))
             else:
                 self._exchange.wait_in_task(AWAITING_PIN, partial(self._route_after_inquiry, pool))
+        # The stick table is paused for a hot upgrade. A client with an authenticated backend
+        # connection can stay at that backend without a look-up.
         elif (
             self._exchange.kept is not None
             and (decision := self._exchange.kept.decide_as_before(pool)) is not None
@@ -117,18 +143,21 @@ class BackendSearch:
             self._exchange.wait_in_task(AWAITING_PIN, partial(self._route_in_upgrade, pool))
 
     async def _inquire(self, chooser: Split[Pool] | BackendChooser[Backend], pool: Pool) -> bool:
-        """Ask the cluster about each unknown id in the request; return whether it may go on."""
-        asked: list[SessionKey] = []
-        next_inquiry = partial(chooser.inquiry, self._request, asked=asked)
+        """Ask the cluster about each unknown session id in the request.
+
+        Return False if the request has been refused, or its client has left.
+        """
+        inquired_keys: list[SessionKey] = []
+        next_inquiry = partial(chooser.inquiry, self._request, asked=inquired_keys)
         while (inquiry := await self._context.table.decide(next_inquiry)) is not None:
-            asked.append(inquiry.key)
+            inquired_keys.append(inquiry.key)
             error = await pool.connector.learner.inquire(inquiry)
             if error is not None and not self._exchange.closed:
                 self._context.reactor.update_time()
                 reporting.log_failure(self._state, error)
                 self._exchange.refuse(error.status)
                 return False
-        self._context.reactor.update_time()
+        self._context.reactor.update_time()  # The cached clock is stale after an await.
         return not self._exchange.closed
 
     async def _route_after_inquiry(self, pool: Pool) -> None:
@@ -136,15 +165,22 @@ class BackendSearch:
             self._exchange.await_pin(self._request, has_inquired=True)
 
     def _route(self, pool: Pool, now: float) -> Decision[Backend]:
-        kept = self._exchange.kept
-        if kept is not None and (endpoint := kept.login_endpoint) is not None:
+        """Ask the pool's chooser; prefer the backend at which the client is logged in, if any."""
+        private_connection = self._exchange.kept
+        if (
+            private_connection is not None
+            and (endpoint := private_connection.login_endpoint) is not None
+        ):
             return pool.chooser.route_favouring(
                 endpoint.configured_backend, self._request, self._client, now
             )
         return pool.chooser.route(self._request, self._client, now)
 
     async def _route_in_upgrade(self, pool: Pool) -> None:
-        """Choose a backend, asking the node's new process for pins; see `PinsDuringUpgrade`."""
+        """Choose a backend during a hot upgrade, when pins come from the node's new process.
+
+        See `PinsDuringUpgrade`.
+        """
         if not await self._inquire(pool.chooser, pool):
             return
         decision = await self._context.table.decide(partial(self._route, pool))
@@ -153,6 +189,7 @@ class BackendSearch:
             self._follow(decision)
 
     def _follow(self, decision: Decision[Backend]) -> None:
+        """Connect to the backend of `decision`, or first claim its pin, which calls `claimed`."""
         self._state.note_decision(decision)
         if decision.proposal is None:
             find_connection(self._exchange, decision, self._request)
@@ -165,14 +202,15 @@ class BackendSearch:
         if self._exchange.connection.uploading:
             self._exchange.connection.watch_reading(False)
         self._state.enter(AWAITING_PIN)
+        # Time the wait from when the fast path began it.
         self._state.wait_for(None).change_to(Wait.PIN, claim.began_at)
-        claim.successor = self
+        claim.successor = self  # The claim now calls `claimed` here, instead of the C code.
 
     def claimed(self) -> None:
         """Continue with the backend on which the cluster has agreed."""
         decision = self._state.decision
         if self._exchange.closed or decision is None:
-            return
+            return  # The client has left, or the request was released for a hot upgrade.
         dispatch = self._state.dispatch_for(decision)
         if dispatch.has_pool:
             find_connection(self._exchange, decision, self._request)
@@ -190,7 +228,11 @@ async def confirm_pool(
     choice: tuple[Pool, Proposal | None],
     dispatch: Dispatch[Pool, Backend],
 ) -> Pool | None:
-    """Return the pool on which the cluster agrees; None: `dispatch.step` says what follows."""
+    """Claim the pool in `choice`, and return the pool on which the cluster agrees.
+
+    Return None if the claim has failed or the route has changed; `dispatch.step` then says what
+    follows.
+    """
     try:
         pool = await _claim_pool(context, split, choice, dispatch.failed_pools)
     except UpstreamError as error:
@@ -216,14 +258,19 @@ async def _claim_pool(
             return pool
         pin = await context.table.claim(proposal)
         if proposal.moved_from and not proposal.is_shared and pool.has_rooms:
-            # An override has moved a room without asking, but its old server still has to save.
-            waiting = replace(proposal, moved_from=NO_BACKEND, by_hash=NO_BACKEND, is_shared=True)
-            pin = await context.table.claim(waiting)
+            # An operator's override has moved a room (a session that many clients share). Its old
+            # backend still has to save the room's state, so claim again as a shared key, which
+            # waits for that.
+            shared_proposal = replace(
+                proposal, moved_from=NO_BACKEND, by_hash=NO_BACKEND, is_shared=True
+            )
+            pin = await context.table.claim(shared_proposal)
     except NoQuorumError as error:
         raise UpstreamError(503, str(error), outcome=Reason.NO_QUORUM) from error
     finally:
         context.reactor.update_time()
     pool = split.agreed(pin, pool, failed)
+    # All clients of a shared key must meet in the pool of its pin, so no other pool will do.
     if proposal.is_shared and pool.name != (pool_named_by(pin.backend) or pin.pool):
         raise SharedKeyError("the pool of this shared key cannot be used")
     return pool

@@ -43,10 +43,10 @@ class RequestOwner(Protocol):
 
 
 class BufferedRequest:
-    """One request whose body is buffered.
+    """One request whose body is collected in a `Spool`: in memory, or in a file if it is large.
 
     Attributes:
-        trailers: the lines that followed the body, which only a backend of HTTP/2 can get.
+        trailers: the trailer lines that followed the body, which only an HTTP/2 backend can get.
         is_sent: whether the latest backend connection has been given the whole body.
     """
 
@@ -66,6 +66,7 @@ class BufferedRequest:
         self._connection = connection
         self._owner = owner
         settings = context.buffers.settings
+        # Take the lower of two limits, with the name of its option for the error message.
         self._bytes_max, self._limit = min(
             (max_body_bytes, "max_body")
             if max_body_bytes
@@ -80,21 +81,28 @@ class BufferedRequest:
             self._chunks = ChunkedReader(decode=True, allows=owner.takes_trailer)
         self._is_receiving = True
         self._upstream: Upstream | None = None
+        """The backend connection to which the body is being sent, if any."""
 
     # From the client
 
     def begin(self) -> None:
-        """Ask the client for the body, unless its stated length is too much."""
+        """Begin to read the body from the client, unless its Content-Length is too large."""
         if self._request.body.length > self._bytes_max:
             self._refuse_size()
             return
+        # No backend has the request yet, so this node answers the expectation itself.
         if self._request.expect_continue:
-            go_on = self._context.heads.response_parser.parse(_GO_ON, method=self._request.method)
-            self._connection.write_interim(go_on)
+            continue_response = self._context.heads.response_parser.parse(
+                _GO_ON, method=self._request.method
+            )
+            self._connection.write_interim(continue_response)
         self._read_on()
 
     def take(self, piece: bytes) -> bool:
-        """Store a piece, which the connection has checked. Return False to pause the client."""
+        """Store a piece of the body. Return False to pause the client.
+
+        The connection has already checked the piece's chunked framing, which is removed here.
+        """
         if self._chunks is not None:
             self._chunks.feed(piece)
             piece = self._chunks.payload()
@@ -106,7 +114,7 @@ class BufferedRequest:
         return self._spool.has_room or not self._is_receiving
 
     def look_for_end(self) -> None:
-        """Pass the request on if the client has ended it."""
+        """Pass the request on to its owner if the body is complete, but only once."""
         if not self._is_receiving or self._connection.uploading:
             return
         self._is_receiving = False
@@ -122,12 +130,13 @@ class BufferedRequest:
             self.look_for_end()
 
     def _refuse_size(self) -> None:
-        most = show_size(self._bytes_max)
-        reason = f"expected a body of at most {most}, found a larger one: see `{self._limit}`"
+        limit_text = show_size(self._bytes_max)
+        reason = f"expected a body of at most {limit_text}, found a larger one: see `{self._limit}`"
         self._refuse(BODY_LIMIT, DownstreamError(413, reason))
 
-    def _refuse(self, why: str, error: DownstreamError) -> None:
-        self._context.buffers.counters.refused[why] += 1
+    def _refuse(self, label: str, error: DownstreamError) -> None:
+        """Count a refusal under the label `label`, and end the exchange with `error`."""
+        self._context.buffers.counters.refused[label] += 1
         self._owner.buffer_failed(error)
 
     # To a backend
@@ -145,14 +154,14 @@ class BufferedRequest:
         self.send_on()
 
     def send_on(self) -> None:
-        """Send more of the body, until the backend is full or the disk has to be read."""
+        """Send more of the body, until the backend's socket is full or the disk has to be read."""
         while (upstream := self._upstream) is not None:
-            if self._spool.is_read:
+            if self._spool.is_read:  # Everything has been sent.
                 self._upstream = None
                 self.is_sent = True
                 self._owner.resume_upload()
             elif upstream.backlog or not (piece := self._spool.read()):
-                return
+                return  # `resume_upload` of the exchange, or `on_spool_ready`, continues.
             else:
                 upstream.progress_at = self._context.reactor.now
                 upstream.send(piece)
@@ -165,7 +174,7 @@ class BufferedRequest:
     # The spool
 
     def on_spool_ready(self) -> None:
-        """Continue to send, or to receive if there is room for more."""
+        """Continue after disk I/O: send the body if it is complete, or else receive more."""
         if not self._is_receiving:
             self.send_on()
         elif (overflow := self._spool.overflow) is not None:
@@ -190,12 +199,12 @@ class BufferedRequest:
 
 def _with_length(request: RequestHead, size_bytes: int) -> RequestHead:
     """Return a copy of `request` with a fixed body length of `size_bytes`, and no `Expect`."""
-    whole = copy(request)
-    whole.body = Body(LENGTH, size_bytes) if size_bytes else NO_BODY
-    whole.expect_continue = False
+    with_length = copy(request)
+    with_length.body = Body(LENGTH, size_bytes) if size_bytes else NO_BODY
+    with_length.expect_continue = False
     if request.body.kind is CHUNKED:
         length_line = b"Content-Length: %d\r\n" % size_bytes
-        whole.forward = without_fields(request.forward, _OF_CHUNKS) + length_line
+        with_length.forward = without_fields(request.forward, _OF_CHUNKS) + length_line
     elif request.expect_continue:
-        whole.forward = without_fields(request.forward, (b"expect",))
-    return whole
+        with_length.forward = without_fields(request.forward, (b"expect",))
+    return with_length

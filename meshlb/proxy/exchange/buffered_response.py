@@ -1,8 +1,8 @@
-"""Takes the body of a response from its backend faster than the client reads it.
+"""Buffers the body of a response, so that a slow client does not occupy the backend.
 
-Nothing is held back: a piece is stored only while the client has not taken the one before it. If
-there is no room for more, the backend is paused until the client has caught up, and the rest of the
-response streams.
+Nothing is held back: a piece is stored only while the client has not taken the one before it. The
+pieces go to a `Spool`, which keeps them in memory or in a file. If that overflows, the backend is
+paused until the client has caught up, and the rest of the response is streamed without a buffer.
 """
 
 from collections.abc import Callable
@@ -20,8 +20,8 @@ from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.upstream.connections.http1 import Upstream
 
 EXTRA_READS_MAX: Final = 15
-"""The most extra reads from a backend after one epoll event. With one read per batch, the backend
-would be read no faster than each of its hundreds of clients is served.
+"""The most extra reads from a backend after one epoll event. With only one read in each pass of the
+event loop, the backend would be read no faster than each of its hundreds of clients is served.
 """
 
 EXTRA_BYTES_MAX: Final = 786_432
@@ -47,18 +47,23 @@ class BufferedResponse:
         *,
         is_flowing: bool,
     ) -> None:
-        """Continue the response from `upstream`, whose head `connection` has been given.
+        """Continue the response from `upstream`, whose head has already gone to `connection`.
 
-        `is_flowing`: the connection takes more at once.
+        Args:
+            is_flowing: whether the client can take more bytes right now.
         """
         self.backend = upstream.backend
         self._context = context
         self._connection = connection
         self._state = state
         self._upstream: Upstream | None = upstream
+        """The backend connection; None once it has sent everything that it will."""
         self._spool: Spool | None = None
+        """The bytes that wait for the client; None while there are none."""
         self._is_client_full = not is_flowing
-        self._streams = self._will_read = False
+        self._streams = False
+        """Whether a spool has overflowed, so that no new one is made."""
+        self._will_read = False
         self._on_end: Callable[[], None] | None = None
 
     @property
@@ -70,6 +75,8 @@ class BufferedResponse:
         """Forward `piece`, or store it. Return False to pause the backend."""
         if self._spool is None:
             if self._streams or not self._is_client_full:
+                # A full client pauses the backend only if buffering has been given up. Otherwise
+                # the next piece is stored.
                 return self._deliver(piece) or not self._streams
             context = self._context
             file_bytes_max = context.buffers.settings.body_disk_bytes
@@ -80,6 +87,7 @@ class BufferedResponse:
                 self,
                 file_bytes_max=file_bytes_max,
             )
+
         self._spool.append(piece)
         if not self._will_read:
             self._will_read = True
@@ -87,16 +95,17 @@ class BufferedResponse:
         return self._spool.has_room
 
     def _read_on(self) -> None:
-        """Take what else the backend has written, as far as there is room."""
-        left_bytes = EXTRA_BYTES_MAX
+        """Read what else the backend has sent, as far as the spool has space for it."""
+        budget_bytes = EXTRA_BYTES_MAX
         for _ in range(EXTRA_READS_MAX):
             spool = self._spool
             upstream = self._upstream
             if spool is None or upstream is None or not spool.has_room:
                 break
+            # This passes the bytes to `send`, by way of the exchange.
             read_bytes = upstream.read(max(READ_BYTES, min(spool.room_bytes, LARGE_READ_BYTES)))
-            left_bytes -= read_bytes
-            if not read_bytes or left_bytes <= 0:
+            budget_bytes -= read_bytes
+            if not read_bytes or budget_bytes <= 0:
                 break
         self._will_read = False
 
@@ -108,44 +117,54 @@ class BufferedResponse:
     def drained(self) -> None:
         """Send more, because the client has taken everything."""
         self._is_client_full = False
-        # An HTTP/2 stream calls this while it is writing, when it cannot accept more.
+        # Defer that: an HTTP/2 stream calls this while it is writing, and cannot accept more.
         self._context.reactor.call_after_batch(self._send_on)
 
     def _send_on(self) -> None:
-        """Send as much as the client takes, and resume the backend if there is room."""
+        """Send as much as the client takes, and resume the backend if there is space again.
+
+        If the backend has finished and everything has been sent, call the callback of `end_with`.
+        """
         while (spool := self._spool) is not None:
-            if spool.is_read:
+            if spool.is_read:  # The client has caught up.
                 self._spool = None
                 spool.close()
             elif self._is_client_full or not (piece := spool.read()):
                 break
             else:
                 self._deliver(piece)
-        has_room = not (self._streams and self._is_client_full) if spool is None else spool.has_room
-        if self._upstream is not None and has_room:
+
+        if spool is None:
+            can_take_more = not (self._streams and self._is_client_full)
+        else:
+            can_take_more = spool.has_room
+        if self._upstream is not None and can_take_more:
             self._upstream.watch_reading(True)
         elif spool is None and (on_end := self._on_end) is not None:
             self._on_end = None
             on_end()
 
     def _deliver(self, piece: bytes) -> bool:
+        """Send `piece` to the client; return whether the client can take more."""
         self._state.sent_bytes += len(piece)
         self._is_client_full = not self._connection.send(piece)
         return not self._is_client_full
 
     def on_spool_ready(self) -> None:
-        """Continue to send, and to receive if there is room for more."""
+        """Continue after disk I/O, which may have freed space, read bytes, or hit a limit."""
         assert self._spool is not None
         if self._spool.overflow is not None and not self._streams:
             self._stream_after(self._spool.overflow)
         self._send_on()
 
     def _stream_after(self, overflow: Overflow) -> None:
+        """Give up buffering for the rest of the response, and count why."""
         self._streams = True
-        space = self._context.buffers
-        space.counters.streamed[overflow.why] += 1
+        buffers = self._context.buffers
+        buffers.counters.streamed[overflow.why] += 1
+        # A body that is merely too large is not logged, unlike a full or failing disk.
         if overflow.why != BODY_LIMIT:
-            space.log_streaming(overflow.reason, now=self._context.reactor.now)
+            buffers.log_streaming(overflow.reason, now=self._context.reactor.now)
 
     def on_spool_lost(self, reason: str) -> None:
         """Break the response off, because a part of it is gone."""

@@ -1,7 +1,8 @@
-"""Waits for the cluster on behalf of an exchange that the C code carries.
+"""Waits for the cluster on behalf of an exchange that the C fast path is serving.
 
-A request with a new session key waits for its pin, and so does a response that begins a session.
-If Python takes the exchange over in the meantime, the same claim goes on there.
+A claim asks the cluster to agree on a session's pin, its entry in the stick table. A request with a
+new session key waits for that, and so does a response that begins a session. If Python takes the
+exchange over in the meantime, it continues to wait for the same claim.
 """
 
 from collections.abc import Callable
@@ -12,18 +13,23 @@ from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.upstream.claimant import Claimant
 
 ClaimResult = KnownSession | bytes | None
-"""The session of a request, or the bytes of a response; None: Python has to continue."""
+"""What the C code needs to go on: the session for a waiting request, or the bytes to send for a
+waiting response. None means that Python has to take the exchange over.
+"""
 
 AfterClaim = Callable[[int, "AwaitedClaim", ClaimResult], None]
 """A callback that resumes an exchange in C, given the client's descriptor, claim and result."""
 
 
 class AwaitedClaim:
-    """The wait of one exchange; implements `Claimant`.
+    """One exchange's wait for a claim; implements `Claimant`.
 
     Attributes:
-        response: returns the head and the start of the body that wait; None: the request waits.
-        successor: continues in place of the C code, once Python has taken the exchange over.
+        began_at: when the wait began, on the reactor's clock.
+        response: a function that returns the head and the start of the body of the response that
+            waits. It is None if a request waits.
+        successor: the Python object to notify in place of the C code, once it has taken the
+            exchange over.
     """
 
     __slots__ = ("_after", "_fd", "_reactor", "_result", "began_at", "response", "successor")
@@ -31,7 +37,12 @@ class AwaitedClaim:
     def __init__(
         self, reactor: Reactor, fd: int, after: AfterClaim, result: Callable[[], ClaimResult]
     ) -> None:
-        """Call `after` with the `result` for the client at `fd`, once the cluster has agreed."""
+        """Prepare to resume the exchange of the client at `fd`, once the cluster has agreed.
+
+        Args:
+            after: resumes the exchange in C.
+            result: computes the value that `after` gets.
+        """
         self._reactor = reactor
         self._fd = fd
         self._after = after
@@ -41,7 +52,7 @@ class AwaitedClaim:
         self.successor: Claimant | None = None
 
     def claimed(self) -> None:
-        """Continue after this batch, because the C code may be using its buffers now."""
+        """Continue after the current batch of events, as the C code may be using its buffers."""
         self._reactor.call_after_batch(self._continue)
 
     def _continue(self) -> None:
@@ -52,6 +63,7 @@ class AwaitedClaim:
 
     def abort(self) -> None:
         """End the exchange after an internal error."""
+        # None has the C code hand the exchange to Python, which sets `successor`.
         if self.successor is None:
             self._after(self._fd, self, None)
         if self.successor is not None:

@@ -25,7 +25,7 @@ class ClientConnection(Protocol):
 
     Attributes:
         client: the client's address as text.
-        address_pair: the addresses from a PROXY header; None: those of this connection.
+        address_pair: the source and destination in the client's PROXY header, if it sent one.
         proxy_header_upstreams: idle backend connections whose PROXY header has named this client.
         secure: the client speaks TLS, with this node or with the proxy in front of it.
         backlog: bytes that the client has not taken yet.
@@ -45,16 +45,22 @@ class ClientConnection(Protocol):
     uploading: bool
 
     def check_by(self, at: float) -> None:
-        """Have the time-outs checked, and `timeouts.keep_up` called, by `at`."""
+        """Schedule a check of the time-outs, with a call of `timeouts.keep_up`, by time `at`."""
 
     def owes_body(self) -> bool:
-        """Return whether the client owes more of the body, without waiting for a 100 Continue."""
+        """Return whether more of the body is due from the client.
+
+        Nothing is due while the client may be waiting for a 100 Continue.
+        """
 
     def read_body(self) -> None:
         """Pass the body to `Exchange.on_request_body` as it arrives: a backend has the head."""
 
     def trailers_after_length(self) -> bytes | None:
-        """Return the trailers behind a body with a stated length; None until the request ends."""
+        """Return the trailer lines that follow a request body with a Content-Length.
+
+        HTTP/2 allows such trailers. None means that the request has not ended yet.
+        """
         return b""
 
     def watch_reading(self, wanted: bool) -> None:
@@ -66,8 +72,11 @@ class ClientConnection(Protocol):
     def write_interim(self, response: ResponseHead) -> None:
         """Forward a 1xx response."""
 
-    def write_head(self, response: ResponseHead, added: bytes, body: bytes) -> bool:
-        """Begin the response, with `added` fields and the first part of its body; see `send`."""
+    def write_head(self, response: ResponseHead, added_lines: bytes, body: bytes) -> bool:
+        """Send the head with the `added_lines` field lines, and the first part of the body.
+
+        Return False to pause the backend.
+        """
 
     def send(self, chunk: bytes) -> bool:
         """Forward a piece of the response's body. Return False to pause the backend."""
@@ -78,11 +87,11 @@ class ClientConnection(Protocol):
     def end_response(self) -> None:
         """Finish the response, which is complete."""
 
-    def write_answer(self, status: int, say: RenderAnswer, *, goes_on: bool) -> None:
-        """Send a complete response of this node's own.
+    def write_answer(self, status: int, render: RenderAnswer, *, goes_on: bool) -> None:
+        """Send a complete response that this node has made itself, such as an error page.
 
         Args:
-            say: renders the response as HTTP/1.1.
+            render: renders the response as HTTP/1.1.
             goes_on: further requests may follow on this connection; otherwise it ends.
         """
 
@@ -90,9 +99,13 @@ class ClientConnection(Protocol):
         """Note that the backend authenticates the connection, which takes several requests."""
 
     def switch_protocols(
-        self, response: ResponseHead, added: bytes, protocol: bytes, early: bytes
+        self, response: ResponseHead, added_lines: bytes, protocol: bytes, backend_bytes: bytes
     ) -> bytes:
-        """Tell the client that HTTP ends here, and forward what the backend has sent since.
+        """Tell the client that HTTP ends here, and that `protocol` begins.
+
+        Args:
+            added_lines: further field lines for the response.
+            backend_bytes: the bytes that the backend has already sent in the new protocol.
 
         Returns:
             The bytes that the client has already sent in the new protocol.

@@ -1,7 +1,9 @@
 """Gets a request a connection to the backend that has been chosen for it.
 
 Most requests get an idle or new connection from the pool's `Connector` at once. If the backend is
-full, the request waits in its queue. If connecting needs a handshake or a retry, a task does it.
+at `max_connections`, the request waits in its queue. If connecting needs a handshake or a retry, a
+trio task does it. After a wait or a failure, the request's `Dispatch` (the state machine for
+failover) says whether it can go on in its pool.
 """
 
 from copy import copy
@@ -57,15 +59,19 @@ class ConnectingExchange(RunningExchange, Protocol):
 def find_connection(
     exchange: ConnectingExchange, decision: Decision[Backend], request: RequestHead
 ) -> None:
-    """Begin phase 6. Most requests can take any connection at once, and need no search."""
+    """Get a connection to the backend of `decision`, and have the exchange send the request.
+
+    Most requests can use any connection at once. The special cases go to a `ConnectionSearch`.
+    """
     backend = decision.backend
     if (
         backend is None
+        # Testing `capacity` first spares the call for a backend without `max_connections`.
         or (backend.configured_backend.capacity is not None and backend.is_full)
-        or backend.endpoints
-        or request.upgrade
-        or exchange.kept is not None
-        or exchange.state.connector.names_hosts
+        or backend.endpoints  # One of several IP addresses has to be chosen.
+        or request.upgrade  # It gets a new connection.
+        or exchange.kept is not None  # The client has an authenticated backend connection.
+        or exchange.state.connector.names_hosts  # The TLS server name depends on the request.
     ):
         ConnectionSearch(exchange).begin(decision, request)
     elif (upstream := _take(exchange, backend, request)) is None:
@@ -75,11 +81,12 @@ def find_connection(
 
 
 def _take(exchange: RunningExchange, backend: Backend, request: RequestHead) -> Upstream | None:
+    """Return an idle or newly opened connection to `backend`; None: a task has to connect."""
     state = exchange.state
     return state.connector.take(
         backend,
         exchange.connection,
-        _client_key(exchange, request) if request.minor > 1 else None,
+        _client_key(exchange, request) if request.minor > 1 else None,  # 2 stands for HTTP/2.
         is_repeatable=request.is_repeatable,
         is_in_pieces=request.body.kind is not NONE,
         has_waited=state.phase is not IDLE,
@@ -87,14 +94,20 @@ def _take(exchange: RunningExchange, backend: Backend, request: RequestHead) -> 
 
 
 def _client_key(exchange: RunningExchange, request: RequestHead) -> ClientKey:
-    """Return the key that limits which requests may share a backend connection; see `reuse`."""
+    """Return the key of an HTTP/2 client, whose requests may share a backend connection.
+
+    It is None for HTTP/1. See the module `reuse`.
+    """
     if request.minor <= 1:
         return None
     return exchange.connection.fd, exchange.state.client_of(request).address
 
 
 class ConnectionSearch:
-    """Phase 6 of a request (see `exchange`); it ends with `await_response` or `leave_pool`."""
+    """One request's search for a connection; it ends with `await_response` or `leave_pool`.
+
+    This is phase 6 in the table of the module `exchange`.
+    """
 
     __slots__ = ("_context", "_exchange", "_state")
 
@@ -104,9 +117,10 @@ class ConnectionSearch:
         self._state = exchange.state
 
     def begin(self, decision: Decision[Backend], request: RequestHead) -> None:
-        """Wait for room at the backend if necessary, and then find a connection."""
+        """Wait in the backend's queue if it is full, and then find a connection."""
         backend = decision.backend
         if backend is None and decision.proposal is None:
+            # The pool has no backend for the request, and no claim of a pin is due to yield one.
             self._exchange.leave_pool(self._state.dispatch_for(decision), request)
         elif backend is None or self._exchange.kept is not None or not backend.is_full:
             self._connect(decision, request, None)
@@ -116,7 +130,7 @@ class ConnectionSearch:
             self._state.queue_entry = queue_entry
             self._state.enter(AWAITING_CONNECTION)
             self._state.wait_for(Wait.QUEUE)
-        else:
+        else:  # The backend is full, and its queue is full too, or turned off.
             assert backend.capacity is not None
             dispatch = self._state.dispatch_for(decision)
             if dispatch.has_pool:
@@ -126,7 +140,7 @@ class ConnectionSearch:
     def resume(
         self, request: RequestHead, upstream: Upstream | None, queue_entry: QueuedRequest | None
     ) -> None:
-        """Continue a wait of the fast path: for `upstream` to connect, or else in the queue."""
+        """Take over a wait of the fast path: for `upstream` to connect, or else in the queue."""
         if self._exchange.connection.uploading:
             self._exchange.connection.watch_reading(False)
         if upstream is not None:
@@ -138,36 +152,46 @@ class ConnectionSearch:
         self._state.queue_entry = queue_entry
         self._state.enter(AWAITING_CONNECTION)
         self._state.wait_for(Wait.QUEUE)
-        if queue_entry.result is not None:
+        if queue_entry.result is not None:  # The wait has ended just before the handoff.
             self._after_queue(queue_entry)
 
     def _after_queue(self, queue_entry: QueuedRequest) -> None:
-        """Continue with a request that has left the queue of its backend."""
+        """Continue with a request that has left the queue of its backend.
+
+        `queue_entry.result` says why: the backend has a free slot, the request should go elsewhere,
+        or it has waited too long. A request that does not use the slot calls `wake_next`, so that
+        the next one in the queue can.
+        """
         state = self._state
         self._state.queue_entry = None
         decision = state.decision
         request = state.request
         assert decision is not None
         assert request is not None
+
         if self._context.reactor.now >= self._state.timeout_at():
             queue_entry.capacity.wake_next()
             self._refuse_as_late(Reason.QUEUE_TIMEOUT)
             return
+
         if queue_entry.result is ELSEWHERE:
-            state.decision = decision = copy(decision)  # Known sessions may share it.
+            # The dispatch changes the decision in place, but the decision cache may share it.
+            state.decision = decision = copy(decision)
         dispatch = state.dispatch_for(decision)
+        # The route, the backend or the session's pin may have changed during the wait.
         if dispatch.has_pool and dispatch.recheck(decision.backend, self._context.table_now):
             if queue_entry.result is ELSEWHERE:
-                dispatch.turned_away()
-            elif queue_entry.result is not ROOM:
+                dispatch.turned_away()  # This chooses another backend.
+            elif queue_entry.result is not ROOM:  # The wait has timed out.
                 dispatch.fail(queue_entry.capacity.refusal(has_waited=True))
+
         if not dispatch.has_pool:
             queue_entry.capacity.wake_next()
             self._exchange.leave_pool(dispatch, request)
         elif queue_entry.result is ROOM:
             self._connect(decision, request, queue_entry)
         elif decision.backend is None or decision.backend.is_full:
-            # It limits moves.
+            # The request has to wait again. The task limits how often it changes queues.
             self.connect_in_task(fresh=bool(request.upgrade), queue_entry=queue_entry)
         else:
             queue_entry.capacity.wake_next()
@@ -185,14 +209,20 @@ class ConnectionSearch:
         needs_task = False
         if backend is not None and backend.endpoints:
             backend = self._endpoint(decision, backend)
+
         if self._state.connector.names_hosts and backend is not None:
+            # The TLS server name is the request's host, so not every idle connection will do.
             upstream = self._take_named(backend, request)
         elif backend is not None:  # Otherwise the cluster has yet to agree on one.
             if self._exchange.kept is not None:
-                kept = self._exchange.kept.upstream
+                # Try the connection on which this client is logged in (NTLM, Negotiate).
+                private_upstream = self._exchange.kept.upstream
                 self._exchange.kept = None
                 now = self._context.reactor.now
-                upstream = take_kept(kept, backend, now, is_repeatable=request.is_repeatable)
+                upstream = take_kept(
+                    private_upstream, backend, now, is_repeatable=request.is_repeatable
+                )
+                # This client has bypassed the queue, but has to queue for another connection.
                 needs_task = backend.is_full
             if upstream is None and not needs_task and request.upgrade:
                 upstream = self._state.connector.open_for_upgrade(
@@ -200,28 +230,41 @@ class ConnectionSearch:
                 )
             elif upstream is None and not needs_task:
                 upstream = _take(self._exchange, backend, request)
+
         if upstream is None:
             self.connect_in_task(fresh=bool(request.upgrade), queue_entry=queue_entry)
         else:
             self._exchange.await_response(upstream, request)
 
     def _take_named(self, backend: Backend, request: RequestHead) -> Upstream | None:
-        """Return an open connection whose server name is the host of `request`, if there is one."""
-        name = self._state.backend_host(request)
+        """Return an idle connection whose TLS server name is the request's host, if there is one.
+
+        The client's own authenticated connection is tried first, and closed if it has another name.
+        """
+        server_name = self._state.backend_host(request)
         now = self._context.reactor.now
-        kept = self._exchange.kept
+        private_connection = self._exchange.kept
         self._exchange.kept = None
         upstream = None
-        if kept is not None and server_name_of(kept.upstream) == name:
-            upstream = take_kept(kept.upstream, backend, now, is_repeatable=request.is_repeatable)
-        elif kept is not None:
-            kept.upstream.close()
+        if (
+            private_connection is not None
+            and server_name_of(private_connection.upstream) == server_name
+        ):
+            upstream = take_kept(
+                private_connection.upstream, backend, now, is_repeatable=request.is_repeatable
+            )
+        elif private_connection is not None:
+            private_connection.upstream.close()
+        # An upgrade needs a new connection, and a full backend a wait in its queue.
         if upstream is not None or request.upgrade or backend.is_full:
             return upstream
-        return take_named(backend, name, now, is_repeatable=request.is_repeatable)
+        return take_named(backend, server_name, now, is_repeatable=request.is_repeatable)
 
     def _endpoint(self, decision: Decision[Backend], backend: Backend) -> Backend | None:
-        """Return the address of `backend` to use, or None if the cluster has to agree on one."""
+        """Return the endpoint (IP address) of `backend` to use; None: the cluster has to agree.
+
+        A client that is logged in at one of the endpoints stays there.
+        """
         if (
             self._exchange.kept is not None
             and (endpoint := self._exchange.kept.login_endpoint) in backend.endpoints
@@ -237,30 +280,33 @@ class ConnectionSearch:
         queue_entry: QueuedRequest | None = None,
         delay_s: float = 0.0,
     ) -> None:
-        """Obtain a backend connection, for as long as the route's `timeout` allows.
+        """Start a task that obtains a backend connection, within the route's `timeout`.
 
         Args:
-            fresh: use a new connection.
-            waited_s, queue_entry: see `Connector.obtain`.
-            delay_s: wait this long first.
+            fresh: open a new connection even if there is an idle one.
+            waited_s: how much of the connect time-out an earlier attempt has used up.
+            queue_entry: the request's entry in the backend's queue, if it has waited there.
+            delay_s: how long to wait before connecting.
         """
         state = self._state
-        ends_at = self._state.timeout_at()
-        decision = state.decision = copy(state.decision)  # Known sessions may share it.
+        deadline = self._state.timeout_at()
+        # The task changes the decision in place, but the decision cache may share it.
+        decision = state.decision = copy(state.decision)
         if queue_entry is not None and queue_entry.result is ROOM:
-            queue_entry.hold_place()
+            queue_entry.hold_place()  # Reserve the free slot, because the task runs later.
 
         async def obtain() -> None:
             if queue_entry is not None:
                 queue_entry.capacity.wake_next()
             try:
-                with trio.move_on_at(ends_at) as scope:
+                with trio.move_on_at(deadline) as scope:
                     if delay_s:
                         await trio.sleep(delay_s)
                     await self._obtain(fresh=fresh, waited_s=waited_s, queue_entry=queue_entry)
             finally:
                 if queue_entry is not None:
                     queue_entry.leave()
+            # Another decision means that the request has gone on without this task.
             if scope.cancelled_caught and state.decision is decision and not self._exchange.closed:
                 self._refuse_as_late(Reason.CONNECT_TIMEOUT)
 
@@ -274,6 +320,7 @@ class ConnectionSearch:
     async def _obtain(
         self, *, fresh: bool, waited_s: float, queue_entry: QueuedRequest | None
     ) -> None:
+        """Connect, with failover within the pool, and pass the result to the exchange."""
         if not await self._exchange.may_connect():
             return
         state = self._state
@@ -282,6 +329,7 @@ class ConnectionSearch:
         request = state.request
         if decision is None or request is None or self._exchange.closed:
             return  # The client has left, or `give_back` has taken the request away.
+
         dispatch = state.dispatch_for(decision)
         upstream = await state.connector.obtain(
             dispatch,
@@ -295,7 +343,9 @@ class ConnectionSearch:
             waits=state.waits,
             host=state.backend_host(request) if state.connector.names_hosts else "",
         )
+
         if state.decision is not decision or self._exchange.closed:
+            # The request has gone meanwhile, but another one can use the connection.
             if upstream is not None:
                 release(upstream, UNUSED, reusable=True)
         elif upstream is None:

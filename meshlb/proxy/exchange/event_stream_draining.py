@@ -1,6 +1,7 @@
 """Ends the streams of Server-Sent Events of a drained backend, so that clients reopen them.
 
-Only a stream that answers a GET is ended: no client repeats a POST, and its stream has an end.
+Only a stream that answers a GET is ended. Clients do not repeat a POST, and the stream that answers
+one ends by itself.
 """
 
 from collections.abc import Iterable
@@ -15,7 +16,7 @@ from meshlb.upstream.backend import Backend
 def end_event_streams(
     clients: Iterable[Abortable], backend: Backend, is_leaving: IsLeaving
 ) -> None:
-    """End the streams from `backend` that `BackendClosing.close` has selected."""
+    """End those event streams from `backend` that `is_leaving` selects; see `BackendClosing`."""
     for client in clients:
         try:
             for exchange in getattr(client, "exchanges", ()):  # Only clients of HTTP have any.
@@ -25,15 +26,25 @@ def end_event_streams(
 
 
 def _end(exchange: Exchange, backend: Backend, is_leaving: IsLeaving) -> None:
+    """End the exchange's response if it is an event stream that has to leave `backend`."""
     upstream = exchange.upstream
     decision = exchange.state.decision
     if upstream is None or exchange.method != b"GET":
         return
-    own = upstream.backend.configured_backend
-    is_replaced = own.is_retired and (own.name, own.address) == (backend.name, backend.address)
+
+    stream_backend = upstream.backend.configured_backend
+    # A reload may have replaced the stream's backend with a new object for the same server.
+    is_replaced = stream_backend.is_retired and (stream_backend.name, stream_backend.address) == (
+        backend.name,
+        backend.address,
+    )
     key = None if decision is None else decision.key
     if decision is not None and backend.admin_state is BackendState.UP:
-        # In a rebalance, an issued id stays although the cookie next to it moves.
-        key = next((it for rule, it in decision.other_keys if not rule.kind.yields_to_ids), key)
-    if (own is backend or is_replaced) and is_leaving(key, exchange):
+        # The backend is not drained, so this is a rebalance. That moves a cookie's session, but
+        # not a session id that the backend has issued. So if the stream has such an id, it decides.
+        key = next(
+            (other_key for rule, other_key in decision.other_keys if not rule.kind.yields_to_ids),
+            key,
+        )
+    if (stream_backend is backend or is_replaced) and is_leaving(key, exchange):
         upstream.end_events()

@@ -1,4 +1,6 @@
-"""Serves one request after another, in phases that are named after what the request awaits.
+"""Proxies a client's HTTP requests, one after another, from the head to the response's end.
+
+A request passes through phases, which are named after what it awaits:
 
     phase          awaits                                        carried out by
     1. arrival     nothing: finds the route
@@ -6,47 +8,50 @@
     3. file        whether the route has a file for the request  `RequestAdmission`
     4. body        the whole body, if a filter asks for it       `BufferedRequest`
     5. pin         the cluster's decision on a new session       `BackendSearch`
-    6. connection  a backend with room that accepts it           `ConnectionSearch`
+    6. connection  a backend that has capacity, and accepts it   `ConnectionSearch`
     7. response    the backend; a second attempt goes back to 6  `Upstream`, `ExpectContinue`
     8. upload      the rest of a body whose response is complete
-    9. download    the client, which takes what was read ahead   `BufferedResponse`
+    9. download    the client, which reads a buffered response   `BufferedResponse`
 
 A request begins with `serve`, and a phase ends by calling the method that begins the next one, such
-as `await_pin`. The object of a phase exists only while a request needs it: one with a known cookie
-goes from 1 to 7 without any. A task is needed only in phases 2 and 3, in 5 for an unknown session
-id or a split's claim, in 6 for a handshake or failure, and for a buffer's file. `timeouts` watches
-all phases. After a wait or a failure before phase 7, a `Dispatch` decides how the request goes on.
+as `await_pin`. The object of a phase exists only while a request needs it: a request with a known
+cookie goes from 1 to 7 without any. Most of this runs in callbacks. A trio task is needed only in
+phases 2 and 3; in phase 5, to look up an unknown session id or to agree on a pool; in phase 6, for
+a handshake or after a failure; and for a buffer's file. The module `timeouts` watches all phases.
+After a wait or a failure before phase 7, a `Dispatch` (the state machine for failover) decides how
+the request goes on.
 
 An `Exchange` belongs to one client connection, which reuses it for each request. The connection
 owns the client's wire protocol; the exchange only uses the interface `ClientConnection`. The facts
 about the current request, and its phase, are in its `RequestState`. The client's connection and the
-backend's report what they receive mostly through the methods `on_…`, and a failure of the
-backend's through `upstream_failed`.
+backend's report what they receive mostly through the methods `on_…`, and a failure of the backend's
+through `upstream_failed`.
 
 Three attributes can hold a backend connection. This table shows who has to release or close it:
 
-    when                                   owner           `unreleased`  `upstream`  `kept`
-    idle, for any client                   its `Backend`
-    phase 6: it is being opened            the task or `PendingConnection` that opens it
-    just taken over from the fast path     the exchange    set
-    phases 7 and 8                         the exchange    set           set
-    the response has ended or failed       the exchange    set
-    idle, and its client is logged in      the exchange                              set
-    idle, after its PROXY header           the client's `proxy_header_upstreams`
-    after an upgrade                       the tunnel
+    when                                owner           attributes that hold it
+    idle, for any client                its `Backend`
+    phase 6: it is being opened         the task or `PendingConnection` that opens it
+    just taken over from the fast path  the exchange    `unreleased`
+    phases 7 and 8                      the exchange    `unreleased`, `upstream`
+    the response has ended or failed    the exchange    `unreleased`
+    idle, and its client is logged in   the exchange    `kept`
+    idle, after its PROXY header        the client's `proxy_header_upstreams`
+    after an upgrade                    the tunnel
 
 So `upstream` says where the request is, and `unreleased` says what `close` must release, even if a
-bug has interrupted a step. `_release` ends that duty. It calls `reuse.release`, which closes the
-connection, gives it to its backend, or returns it through `on_private_upstream_idle`.
+bug has interrupted a step. `_release` clears the latter, and calls `reuse.release`. That closes the
+connection, gives it to its backend, or returns it through `on_private_upstream_idle`. A client is
+"logged in" on a backend connection if it has authenticated that connection by NTLM or Negotiate,
+which reserves the connection for this client.
 
-The *fast path* is the C code that serves ordinary requests alone; `fast_path_handoff` takes one
-over from it midway. A *split* divides a route's sessions among pools. A *room* is all clients of
-one shared session key. To *learn* is to pin a session id that a backend issues in a response. A
-client *logs in* on a backend connection by NTLM or Negotiate, which reserves that connection for
-it.
+A pin is the stick table's entry for a session, and a claim asks the cluster to agree on one. A
+session id that a backend issues in a response is pinned too, which is called learning. A split
+divides a route's sessions among several pools. A room is a session whose key many clients share.
 
-A backend with several IP addresses has an endpoint for each; `backend.configured_backend` is always
-the backend that pins refer to.
+The C fast path serves ordinary requests without this module; `fast_path_handoff` takes a request
+over from it midway. A backend with several IP addresses has an endpoint for each;
+`backend.configured_backend` is always the backend that pins refer to.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -114,15 +119,18 @@ RETRY_AFTER_S: Final = 1
 
 
 class Exchange(ResponseReceiver):
-    """The current request of one client.
+    """The handler of one client's current request, and the receiver of the backend's response.
 
     Attributes:
-        accepts_chunked: the client speaks HTTP/1.1.
-        upstream, unreleased, kept: backend connections; see the table in the module's docstring.
+        accepts_chunked: whether the client speaks HTTP/1.1, and so can read a chunked body.
+        upstream: the backend connection that has the request; None outside phases 7 and 8.
+        unreleased: the backend connection that this exchange still has to release.
+        kept: the idle backend connection on which the client is logged in (NTLM, Negotiate).
         decision_cache: the cache that gets the request's routing decision; None: it is not cached.
-        changed_body: changes the body of the response, as by compressing it; None: it is unchanged.
-        download: the response, if it is read ahead of the client.
-        is_in_room: whether it is in the `RoomRegister`; see `room_streams`.
+        changed_body: transforms the response's body, as by compressing it; None: it is unchanged.
+        download: the buffer of a response that is read faster than the client takes it, if any.
+        is_in_room: whether the request is in the `RoomRegister`, which lets the node end it when
+            its shared session moves to another backend; see `room_streams`.
     """
 
     kept: PrivateBackendConnection | None
@@ -164,7 +172,7 @@ class Exchange(ResponseReceiver):
         self.decision_cache: Decisions | None = None
         self._session_key = b""
         """The key for this request in `decision_cache`."""
-        # Set while a task waits.
+        # Set while the request waits in a task, or for a connection; cancelling it ends the wait.
         self._scope: trio.CancelScope | PendingConnection | None = None
         # Used in the phases 7 and 8.
         self.upstream: Upstream | None = None
@@ -176,6 +184,7 @@ class Exchange(ResponseReceiver):
         # Kept for the next request.
         self.kept = None
         self._sent_head = b""
+        """The request head as it was last rendered for a backend."""
         self._sent_request: RequestHead | None = None
         """The request for which `_sent_head` may be sent again, without being rendered again."""
 
@@ -190,12 +199,15 @@ class Exchange(ResponseReceiver):
         self.method = request.method
         self.accepts_chunked = request.minor == 1
         if request.is_final_recipient:  # `Max-Forwards: 0`, so this proxy has to answer.
-            state.route = context.routes.nowhere
+            state.route = context.routes.nowhere  # The route for unmatched requests.
             self.refuse(200)
             return
-        # A decision made under one configuration is not carried out under another.
+
+        # The route is found again for each request, so that a decision made under one
+        # configuration is not carried out under another.
         route = state.route = state.find_route(request)
         filters = route.filters
+        # Each attribute of `filters` lists the route's filters that implement that hook.
         if filters.admit or filters.collect_body or route.files is not None:
             RequestAdmission(self, receiver=self).admit(iter(filters.admit), request)
         else:
@@ -214,7 +226,9 @@ class Exchange(ResponseReceiver):
     # 5. Awaiting the pin
 
     def await_pin(self, request: RequestHead, *, has_inquired: bool = False) -> None:
-        """Let the backend chooser choose a backend, and claim a pin if the session is new.
+        """Find the request's backend, in the decision cache or else by a `BackendSearch`.
+
+        For a new session, the search waits until the cluster has agreed on a pin.
 
         Args:
             has_inquired: the cluster has already been asked for the pin of an unknown session id.
@@ -222,27 +236,35 @@ class Exchange(ResponseReceiver):
         context = self.context
         state = self.state
         route = state.route
-        if not route.pools:
+        if not route.pools:  # The route has a fixed response, such as a redirect.
             answer_by_route(context, self.connection, state, request)
             return
-        client = state.client_of(request).address if request.forwarded else self.connection.client
+
+        client_ip = (
+            state.client_of(request).address if request.forwarded else self.connection.client
+        )
         self.decision_cache = None
-        if route.pools[0].rules and (known := self._recall(route, request, client)) is not None:
+        # The cache is consulted only if the pool has sticky rules.
+        if (
+            route.pools[0].rules
+            and (session := self._recall(route, request, client_ip)) is not None
+        ):
             context.counters.pins_hit += 1
-            known.meter.known += 1
+            session.meter.known += 1
             if route.split is not None:
-                state.route = route.versions[known.connector]
-            state.connector = known.connector
-            state.decision = known.decision
-            state.pinned_to = known.backend.configured_backend.name
-            find_connection(self, known.decision, request)
+                # Continue on the variant of the route that leads to the session's pool.
+                state.route = route.versions[session.connector]
+            state.connector = session.connector
+            state.decision = session.decision
+            state.pinned_to = session.backend.configured_backend.name
+            find_connection(self, session.decision, request)
         # A request that is not `IDLE` has waited, and a reload may have changed its route.
         elif state.phase is not IDLE and not (dispatch := state.ensure_dispatch()).recheck():
             self.leave_pool(dispatch, request)
         elif route.split is not None:
-            BackendSearch(self, request, client).choose_pool(route.split)
+            BackendSearch(self, request, client_ip).choose_pool(route.split)
         else:
-            search = BackendSearch(self, request, client)
+            search = BackendSearch(self, request, client_ip)
             search.choose_backend(route.pools[0], has_inquired=has_inquired)
 
     def start_over(self, request: RequestHead) -> None:
@@ -252,9 +274,10 @@ class Exchange(ResponseReceiver):
 
     def _recall(self, route: Route, request: RequestHead, client: bytes) -> KnownSession | None:
         """Return the request's cached session. On a miss, note the key for caching it later."""
-        decisions = self.context.cache.decisions
-        key = decisions.facts[route.split or route.pools[0]].key_of(request, client)
-        if not key or request.upgrade or self.kept:
+        cache = self.context.cache.decisions
+        cache_key = cache.facts[route.split or route.pools[0]].key_of(request, client)
+        # An upgrade request, and a client with a reserved backend connection, bypass the cache.
+        if not cache_key or request.upgrade or self.kept:
             return None
         if self.state.dispatch is not None and self.state.dispatch.failed_pools:
             return None  # The cached session may be in a pool that has just failed this request.
@@ -262,20 +285,27 @@ class Exchange(ResponseReceiver):
         # tests are shortcuts: a remembered result for this head, and a quick search.
         if not (request.is_without_id or rule_out_id(request)) and _has_issued_id(route, request):
             return None
-        if session := decisions.recall(key, self.context.reactor.now):
+        if session := cache.recall(cache_key, self.context.reactor.now):
             return session
-        self.decision_cache = decisions
-        self._session_key = key
+        self.decision_cache = cache
+        self._session_key = cache_key
         return None
 
     # 6. Awaiting a connection
 
     async def may_connect(self) -> bool:
-        """Return whether a task may connect now. A subclass can prepare that, or refuse it."""
+        """Return whether the task may go on to connect to the backend.
+
+        This is a hook: a subclass can prepare for the connection, or refuse the request.
+        """
         return True
 
     def leave_pool(self, dispatch: Dispatch[Pool, Backend], request: RequestHead) -> None:
-        """Carry out the step of `dispatch` for a request that cannot go on in its pool."""
+        """Continue with a request that its pool cannot serve, or that a reload has moved.
+
+        `dispatch.step` says whether to route it again, to try another pool of the split, or to
+        refuse it.
+        """
         if dispatch.step is START_OVER:
             self.start_over(request)
         elif dispatch.step is CHOOSE:
@@ -284,6 +314,7 @@ class Exchange(ResponseReceiver):
             self.fail_unserved(dispatch.error, request)
 
     def _choose_other_pool(self, request: RequestHead) -> None:
+        """Let the route's split choose another pool, because the first has failed the request."""
         state = self.state
         route = state.find_route(request)
         assert route.split is not None
@@ -291,7 +322,9 @@ class Exchange(ResponseReceiver):
             state.route = route
             state.decision = self.decision_cache = None
             BackendSearch(self, request, state.client_of(request).address).choose_pool(route.split)
-        else:  # A change of sites keeps the pools, but may have added a login.
+        else:
+            # An update of Ingress routes keeps the pools, but may have added a filter such as a
+            # login, so the request has to be admitted again.
             RequestAdmission(self, receiver=self).change_route(route, request)
 
     def fail_unserved(self, error: UpstreamError, request: RequestHead) -> None:
@@ -301,7 +334,11 @@ class Exchange(ResponseReceiver):
         self.refuse((pool.settings.refusal_status if pool else None) or error.status)
 
     def give_back(self) -> bool:
-        """Drop a waiting request if a new process can start it over; return whether it can."""
+        """Stop handling a request that only waits for a backend connection, during a hot upgrade.
+
+        Return whether that was possible. If so, the caller passes the request's bytes to the new
+        process, which starts over with them.
+        """
         state = self.state
         is_waiting = self._scope is not None or state.queue_entry is not None
         decision = state.decision
@@ -309,8 +346,8 @@ class Exchange(ResponseReceiver):
             return False  # The cluster is deciding, or a part of the body has been read.
         if state.buffered is not None:
             return False  # The body is in this process's buffer.
-        if not all(each.may_admit_again for each in state.route.filters.admit):
-            return False
+        if not all(route_filter.may_admit_again for route_filter in state.route.filters.admit):
+            return False  # The new process would run the filters a second time.
         state.decision = None
         self._stop_waiting()
         state.enter(IDLE)
@@ -325,7 +362,8 @@ class Exchange(ResponseReceiver):
         state = self.state
         state.enter(AWAITING_RESPONSE)
         self.upstream = upstream
-        # A reload may have moved a repeated request to a route that edits it.
+        # A client that repeats a request reuses the rendered head, unless the route edits requests.
+        # That is checked here too, since a reload may have changed the route.
         if request is not self._sent_request or state.route.filters.edits_requests:
             self._write_head(request)
             if request.is_login_or_dropped_upgrade:
@@ -333,6 +371,7 @@ class Exchange(ResponseReceiver):
         if request.expect_continue:
             self._expectation = ExpectContinue(self, request, upstream)
         decision = state.decision
+        # Have `upstream` call `learn` if the response may issue a session id, or cause a retry.
         self.learns = state.connector.learner.is_active or bool(state.route.filters.wants_retry)
         state.forwarded_at = context.reactor.now
         # A short time-out or `ttl` may be due before the listener's next regular check.
@@ -342,11 +381,13 @@ class Exchange(ResponseReceiver):
         if self.decision_cache is context.cache.decisions and decision and state.route.pool:
             context.remember(self._session_key, state.route.pool, decision, upstream.backend)
         join_if_stream(self)
+
         self.changed_body = None
-        self.wants_plain_body = not self.accepts_chunked
+        self.wants_plain_body = not self.accepts_chunked  # `upstream` then removes the chunking.
         if state.route.filters.change_body:
             self.prepare_body_changes(request, upstream)
-        # With neither success nor a backlog, the write has failed.
+
+        # If the head was neither sent nor queued in the backlog, the write has failed.
         if not (upstream.send_request(self, self._sent_head) or upstream.backlog):
             if upstream.connect_s:  # Still connecting: this time-out becomes 0 once connected.
                 self.on_connect_failed(upstream, 0.0)
@@ -358,24 +399,28 @@ class Exchange(ResponseReceiver):
                 reporting.count_retry(state, upstream.backend)
                 ConnectionSearch(self).connect_in_task(fresh=True)
                 return
+
         if upstream.connect_s:  # Still connecting.
-            state.wait_for(Wait.CONNECTION)  # Until `resume_upload`.
+            state.wait_for(Wait.CONNECTION)  # Measure this wait, until `resume_upload` ends it.
         if state.buffered is not None:
             state.buffered.send_to(upstream)
         elif state.retries is not None and state.retries.body:
-            # An earlier attempt has taken this part from the client.
+            # This is a retry: first send what an earlier attempt has read from the client.
             (self._expectation or upstream).send(b"".join(state.retries.body))
         self.connection.read_body()
 
     def _write_head(self, request: RequestHead) -> None:
-        """Render the head for the backend, unless the client repeats its last request."""
+        """Render the head for the backend, and note whether it can be reused for a repeat."""
         state = self.state
         self._sent_head = state.route.filters.backend_head(state, request)
         # If the route has changed the head, the next request needs a new one.
         self._sent_request = None if state.route.filters.edits_requests else request
 
     def _note_login_or_dropped_upgrade(self, request: RequestHead, upstream: Upstream) -> None:
-        """Reserve `upstream` for a client that logs in on it; log an upgrade that is dropped."""
+        """Reserve `upstream` for a client that logs in on it, by NTLM or Negotiate.
+
+        Also log the reason if the request's `Upgrade` field is not forwarded.
+        """
         if request.logs_in:
             upstream.log_in()
             self._sent_request = None  # The next request may use another connection.
@@ -390,7 +435,10 @@ class Exchange(ResponseReceiver):
         self.wants_plain_body |= self.changed_body is not None
 
     def on_connect_failed(self, upstream: Upstream, waited_s: float) -> None:
-        """Release `upstream`, and let a task try its backend again, and then other backends."""
+        """Release `upstream`, and let a task try its backend again, and then other backends.
+
+        `waited_s` is how much of the connect time-out this attempt has used up.
+        """
         self._detach_upstream()
         self._release(upstream, UNUSED, reusable=False)
         if not self.closed:
@@ -401,8 +449,8 @@ class Exchange(ResponseReceiver):
     def accepts_body(self, size_bytes: int) -> bool:
         """Return whether the body may grow by this much; if not, the request has been refused."""
         state = self.state
-        for each in state.route.filters.admit_body:
-            if (refusal := each.admit_body(state.received_bytes + size_bytes)) is not None:
+        for route_filter in state.route.filters.admit_body:
+            if (refusal := route_filter.admit_body(state.received_bytes + size_bytes)) is not None:
                 RequestAdmission(self, receiver=self).answer(refusal)
                 return False
         return True
@@ -416,9 +464,11 @@ class Exchange(ResponseReceiver):
         if state.buffered is not None:
             return state.buffered.take(chunk)
         assert upstream is not None
+        # While the backend may still refuse the request unprocessed, keep the body for a retry.
         if upstream.may_refuse and not upstream.answering:
             state.retries = state.retries or Retries()
-            # Until the connection is open the client is paused, which limits the body.
+            # A size of 0 bypasses the limit on the kept body. That is safe while connecting,
+            # because the client is paused until the connection is open.
             state.retries.keep(chunk, 0 if upstream.connect_s else state.received_bytes)
         return (self._expectation or upstream).send(chunk)
 
@@ -430,7 +480,10 @@ class Exchange(ResponseReceiver):
             self.upstream.end_request()
 
     def trailers_after_length(self) -> bytes | None:
-        """Return the trailers behind a request with a stated length; None: it has not ended."""
+        """Return the trailer lines that follow a request body with a Content-Length.
+
+        HTTP/2 allows such trailers. None means that the request has not ended yet.
+        """
         buffered = self.state.buffered
         return self.connection.trailers_after_length() if buffered is None else buffered.trailers
 
@@ -451,6 +504,7 @@ class Exchange(ResponseReceiver):
             self.state.buffered.stop_sending()
         elif self.connection.uploading:
             self.connection.give_up_body()
+        # If the response is complete, the exchange was only waiting for this upload.
         if self.state.phase is AWAITING_UPLOAD and self.upstream is not None:
             self.on_response_end(self.upstream, reusable=False)
 
@@ -473,27 +527,34 @@ class Exchange(ResponseReceiver):
     def learn(self, response: ResponseHead, upstream: Upstream) -> bool:
         """Inspect a response's head before it is forwarded; return True to withhold it.
 
-        `upstream` calls this if `learns` is set. The response is discarded if a filter has the
-        request retried, or held until the session that it begins is pinned.
+        `upstream` calls this if `learns` is set. There are two reasons to withhold a response: a
+        filter has the request retried, so the response is discarded; or it begins a session, and
+        waits until the cluster has agreed on the pin.
         """
         state = self.state
         if state.route.filters.wants_retry and self._retry_by_filter(response, upstream):
             return True
         learner = state.connector.learner
-        located = self._keys_in_location(response, upstream) if learner.reads_locations else NO_IDS
-        holds = learner.is_active and learner.learn_from_head(
-            response, state.request, upstream, located
+        location_keys = (
+            self._keys_in_location(response, upstream) if learner.reads_locations else NO_IDS
         )
-        if holds:
+        awaits_pin = learner.is_active and learner.learn_from_head(
+            response, state.request, upstream, location_keys
+        )
+        if awaits_pin:
             state.wait_for(Wait.PIN)
-        return holds
+        return awaits_pin
 
     def _keys_in_location(self, response: ResponseHead, upstream: Upstream) -> Mapping[str, bytes]:
-        """Return what `response` may have created, by the `Location` that the client is to get."""
+        """Return the candidates for new session keys in the response's `Location` field.
+
+        A backend may create a resource, such as a document, whose URL has the session key.
+        """
         state = self.state
         request = self.state.request
         if request is None or response.status == 200 or state.route.pool is None:
             return NO_IDS
+        # Read the `Location` as the client will get it, with the route's path prefix.
         if (prefix := state.route.filters.find(Prefix)) is not None:
             response = prefix.edit_switch(request, response, upstream.backend.address)
         return state.route.pool.chooser.issued_keys.location_in(
@@ -501,7 +562,10 @@ class Exchange(ResponseReceiver):
         )
 
     def _retry_by_filter(self, response: ResponseHead, upstream: Upstream) -> bool:
-        """Send the request again if that is safe and a filter asks for it; return whether it is."""
+        """Discard `response` and retry, if that is safe and a filter asks for it.
+
+        Return whether the request is being retried.
+        """
         state = self.state
         assert state.request is not None
         assert state.decision is not None
@@ -509,28 +573,40 @@ class Exchange(ResponseReceiver):
         # `is_login_or_upgrade` is part of such a login, or begins a tunnel.
         if not state.request.is_repeatable or upstream.logs_in or response.is_login_or_upgrade:
             return False
-        tried = () if state.retries is None else state.retries.discarded
-        if not any(f.wants_retry(response, len(tried)) for f in state.route.filters.wants_retry):
+
+        tried_backends = () if state.retries is None else state.retries.discarded
+        if not any(
+            f.wants_retry(response, len(tried_backends)) for f in state.route.filters.wants_retry
+        ):
             return False
         backend = upstream.backend.configured_backend
-        tried += (backend.name,)
-        if (decision := state.connector.decide_retry(state.decision, tried)) is None:
+        tried_backends += (backend.name,)
+        if (decision := state.connector.decide_retry(state.decision, tried_backends)) is None:
             return False
+
         state.retries = state.retries or Retries()
-        state.retries.discarded = tried
+        state.retries.discarded = tried_backends
         state.decision = decision
         self.decision_cache = None
         reporting.count_discarded(state, upstream.backend, response.status)
+
         # Only a server's last response counts for its health, or one request could take it down.
-        changes_address = backend.has_many_endpoints and decision.key is None
-        is_same_server = decision.backend is backend and not changes_address
+        # So report none (`UNUSED`) if the retry goes to the same server.
+        may_change_address = backend.has_many_endpoints and decision.key is None
+        is_same_server = decision.backend is backend and not may_change_address
         self.drop_upstream(UNUSED if is_same_server else BackendOutcome(response.status))
-        delay_s = max(each.retry_delay_s() for each in state.route.filters.wants_retry)
+
+        delay_s = max(
+            retry_filter.retry_delay_s() for retry_filter in state.route.filters.wants_retry
+        )
         ConnectionSearch(self).connect_in_task(fresh=False, delay_s=delay_s)
         return True
 
     def learn_from(self, response: ResponseHead, scanner: BodyScanner, upstream: Upstream) -> bool:
-        """Like `learn`, for session ids found in the start of the body (`scanner`)."""
+        """Pin the session ids that `scanner` has found at the start of the response's body.
+
+        Return True if the response has to wait for those pins, as `learn` does.
+        """
         self.state.note_issued(scanner.found)
         new_ids = {**scanner.found, **self._keys_in_location(response, upstream)}
         return self.state.connector.learner.learn(
@@ -546,36 +622,42 @@ class Exchange(ResponseReceiver):
         """Send the client the head and the start of the body. Return False to pause the backend."""
         state = self.state
         upstream = self.upstream
-        original = response
+        unedited_response = response
         if state.request is not None and state.request.websocket and response.status < 500:
-            state.outcome = Reason.UPGRADE_REFUSED
+            state.outcome = Reason.UPGRADE_REFUSED  # A 101 would have gone to `on_upgrade`.
         elif upstream is not None and upstream.is_full_duplex:  # HTTP/2, so maybe gRPC.
             state.judge_head(response)
+
         if self.changed_body is not None:
             response, body = self.changed_body.begin(response, body)
-        response, added = response_editing.head_for_client(state, response, body, upstream)
+        response, added_lines = response_editing.head_for_client(state, response, body, upstream)
         state.answer_begins(response.status, len(body))
+        # Now and then an exchange is sampled, to check that the pool's sticky rules work.
         if state.decision is not None and state.answered_at >= state.connector.meter.sample_at:
-            session_samples.take_sample(state, response.status, response.forward + added)
-        is_flowing = self.connection.write_head(response, added, body)
+            session_samples.take_sample(state, response.status, response.forward + added_lines)
+
+        client_accepts_more = self.connection.write_head(response, added_lines, body)
         if len(body) == response.body.length:  # The whole body has come with the head.
-            return is_flowing
+            return client_accepts_more
         join_if_stream(self)
-        return self.read_ahead(original, is_flowing=is_flowing)
+        return self.read_ahead(unedited_response, is_flowing=client_accepts_more)
 
     def read_ahead(self, response: ResponseHead | None, *, is_flowing: bool) -> bool:
-        """Read ahead of the client, if a filter asks for that. Return False to pause the backend.
+        """Begin to buffer the response for a slow client, if a filter asks for that.
+
+        Return False to pause the backend.
 
         Args:
-            response: None if the fast path has begun it, which knows that it is not a stream.
-            is_flowing: the client takes more at once.
+            response: the backend's head. It is None if the fast path has sent the head, and has
+                found that the response is not a stream.
+            is_flowing: whether the client can take more bytes right now.
         """
         state = self.state
         upstream = self.upstream
         if upstream is None or state.request is None:
             return is_flowing
-        for each in state.route.filters.reads_ahead:
-            if each.reads_ahead(state, state.request, response):
+        for route_filter in state.route.filters.reads_ahead:
+            if route_filter.reads_ahead(state, state.request, response):
                 self.download = BufferedResponse(
                     self.context, self.connection, state, upstream, is_flowing=is_flowing
                 )
@@ -600,17 +682,20 @@ class Exchange(ResponseReceiver):
 
     def on_response_end(self, upstream: Upstream, *, reusable: bool) -> None:
         """Finish the response; continue with the next request if both connections allow it."""
+        # First flush what the body's transformation, such as a compressor, still holds.
         if self.changed_body is not None:
-            changed = self.changed_body
+            transform = self.changed_body
             self.changed_body = None
-            if not self.closed and (rest := changed.rest(upstream.trailers)):
-                self.on_response_body(rest)
-        if self.closed:  # The last write closed it, which released the upstream.
+            if not self.closed and (last_piece := transform.rest(upstream.trailers)):
+                self.on_response_body(last_piece)
+        if self.closed:  # The last write closed the exchange, which released the upstream.
             return
+
         connection = self.connection
         buffered = self.state.buffered
         if connection.uploading or (buffered is not None and not buffered.is_sent):
-            # The response has ended before the request. Finish the upload only to save a login.
+            # The response has ended before the request. Finish the upload only if the client is
+            # logged in on this backend connection, since closing it would end the login.
             if reusable and upstream.logs_in and (buffered is None or buffered.is_sending):
                 self.state.enter(AWAITING_UPLOAD)
                 upstream.watch_reading(False)
@@ -619,17 +704,22 @@ class Exchange(ResponseReceiver):
         if (expectation := self._expectation) is not None:
             reusable = reusable and not expectation.forbids_reuse
             expectation.close()
+
         self.state.enter(IDLE)
         self.upstream = self._expectation = None
         if self.is_in_room:
             leave_room(self)
         if upstream.is_full_duplex and upstream.trailers:  # They may carry a gRPC status.
             self.state.judge_trailers(upstream.trailers)
+
+        # If a slow client still has buffered bytes to read, free the backend now, and finish the
+        # request later. An HTTP/1.1 client gets the trailers as part of the chunked body.
         if self.download is not None and self._await_download(
             partial(_end_response, connection, b"" if self.accepts_chunked else upstream.trailers)
         ):
             self._release(upstream, self.state.backend_outcome(), reusable=reusable)
             return
+
         outcome = reporting.finish(self.state, upstream.backend)
         if not self.accepts_chunked and (trailers := upstream.trailers):
             connection.write_trailers(trailers)
@@ -655,38 +745,56 @@ class Exchange(ResponseReceiver):
 
     # 7. Awaiting the response: it switches protocols, or fails
 
-    def on_upgrade(self, upstream: Upstream, response: ResponseHead, rest: bytes) -> None:
-        """Turn the connections into a tunnel, because the backend has accepted the upgrade."""
+    def on_upgrade(self, upstream: Upstream, response: ResponseHead, backend_bytes: bytes) -> None:
+        """Turn the connections into a tunnel, because the backend has accepted the upgrade.
+
+        `backend_bytes` is what the backend has already sent in the new protocol.
+        """
         state = self.state
         request = state.request
         decision = state.decision
-        requested = b"" if request is None else request.upgrade
-        protocol = agreed_protocols(requested, response.field(b"upgrade"))
+        requested_protocols = b"" if request is None else request.upgrade
+        protocol = agreed_protocols(requested_protocols, response.field(b"upgrade"))
         if request is None or not protocol:
             raise UpstreamError(502, "the backend switched to a protocol that was not requested")
         assert decision is not None
+
         reporting.finish_at_once(state, 101, switched=upstream.backend)
+        # Count the kinds of upgrade that the fast path cannot handle: all but HTTP/1.1 WebSockets.
         self.context.recorder.switched += not request.websocket or request.minor != 1
         self._detach_upstream()
+
+        # Like any response, the 101 gets the route's edits, and the sticky and login cookies.
         response = response_editing.with_old_cookie(state, response, upstream.backend)
         response = state.route.filters.switching_head(request, response, upstream.backend.address)
-        added = without_replacing(response_editing.cookie_lines(state), response.forward)
-        added += state.known_variables.response_lines
-        early = self.connection.switch_protocols(response, added, protocol, rest)
-        state.sent_bytes = len(rest)
-        self._become_tunnel(upstream, decision, early, is_websocket=request.websocket)
+        added_lines = without_replacing(response_editing.cookie_lines(state), response.forward)
+        added_lines += state.known_variables.response_lines
+
+        client_bytes = self.connection.switch_protocols(
+            response, added_lines, protocol, backend_bytes
+        )
+        state.sent_bytes = len(backend_bytes)
+        self._become_tunnel(upstream, decision, client_bytes, is_websocket=request.websocket)
 
     def _become_tunnel(
-        self, upstream: Upstream, decision: Decision[Backend], early: bytes, *, is_websocket: bool
+        self,
+        upstream: Upstream,
+        decision: Decision[Backend],
+        client_bytes: bytes,
+        *,
+        is_websocket: bool,
     ) -> None:
-        """Hand both connections over to a tunnel, for which the client has already sent `early`."""
+        """Hand both connections over to a tunnel.
+
+        `client_bytes` is what the client has already sent in the new protocol.
+        """
         if self.closed:
             self._release(upstream, UNUSED, reusable=False)
             return
-        if early:
-            upstream.send(early)
-        self.state.received_bytes = len(early)
-        self.unreleased = None
+        if client_bytes:
+            upstream.send(client_bytes)
+        self.state.received_bytes = len(client_bytes)
+        self.unreleased = None  # The tunnel is about to own it.
         try:
             self.connection.become_tunnel(upstream, decision, is_websocket=is_websocket)
         except Exception:
@@ -738,8 +846,10 @@ class Exchange(ResponseReceiver):
         """Handle a failure of which the client has seen nothing yet."""
         state = self.state
         # Detaching resets the progress of the upload, so read that first.
-        upload = state.buffered
-        upload_complete = upload is not None and upload.is_sent and not upstream.backlog
+        buffered_body = state.buffered
+        upload_complete = (
+            buffered_body is not None and buffered_body.is_sent and not upstream.backlog
+        )
         self._detach_upstream()
 
         will_retry = False
@@ -747,7 +857,7 @@ class Exchange(ResponseReceiver):
             state.retries = state.retries or Retries()
             if not error.is_unprocessed:
                 state.note_seen()
-            if upload is not None:
+            if buffered_body is not None:
                 # A backend without the whole body is taken not to have acted on the request.
                 closed_during_upload = unanswered and not upload_complete
                 will_retry = state.retries.may_follow_buffered(
@@ -798,6 +908,7 @@ class Exchange(ResponseReceiver):
 
         state.enter(AWAITING_DOWNLOAD)
         state.free_body()
+        # The client's idle time-out counts from this time.
         state.forwarded_at = self.context.reactor.now
         download.end_with(end)
         if self.connection.uploading:
@@ -817,7 +928,7 @@ class Exchange(ResponseReceiver):
     # In any phase: a task waits
 
     def wait_in_task(self, phase: RequestPhase, work: Callable[[], Awaitable[None]]) -> None:
-        """Let a task continue with the request, and pause reading from the client meanwhile."""
+        """Enter `phase`, and run `work` in a trio task. Pause reading from the client meanwhile."""
         self.state.enter_waiting(phase)
         self.connection.watch_reading(False)
         self.context.nursery.start_soon(run_or_abort, self, self._run, work)
@@ -826,7 +937,7 @@ class Exchange(ResponseReceiver):
         scope = self._scope = trio.CancelScope()
         with scope:
             await work()
-        if self._scope is scope:  # The next request may have one by now.
+        if self._scope is scope:  # The next request may have its own scope by now.
             self._scope = None
 
     def _stop_waiting(self) -> None:
@@ -851,9 +962,9 @@ class Exchange(ResponseReceiver):
         is_idempotent = self.method in REPEATABLE_METHODS
         if status == 503 and self.state.may_have_been_seen and not is_idempotent:
             status = 502  # A 503 tells the client that it can safely send the request again.
-        after_s = RETRY_AFTER_S if status == 503 else None
-        own = OwnAnswer(status, location, retry_after_s=after_s, goes_on=False)
-        answer(self.context, self.connection, self.state, own, failed=failed)
+        retry_after_s = RETRY_AFTER_S if status == 503 else None
+        own_response = OwnAnswer(status, location, retry_after_s=retry_after_s, goes_on=False)
+        answer(self.context, self.connection, self.state, own_response, failed=failed)
 
     def reject(self, error: DownstreamError) -> None:
         """Answer a malformed request, and treat nothing that follows it as another request."""
@@ -868,10 +979,10 @@ class Exchange(ResponseReceiver):
         self.reject(error)
 
     def refuse_or_abort(self, status: int, location: bytes = b"") -> None:
-        """Drop the backend, and tell the client why unless the response has already begun."""
-        answering = self.is_answering()
+        """Drop the backend, and answer with `status`; if a response has begun, abort the client."""
+        response_started = self.is_answering()
         self.drop_upstream()
-        if answering:
+        if response_started:
             self.connection.abort()
         else:
             if self.state.phase is AWAITING_BODY:
@@ -879,7 +990,10 @@ class Exchange(ResponseReceiver):
             self.refuse(status, location=location)
 
     def withdraw(self) -> None:
-        """Drop the backend of an unanswered request that the node cuts; the caller finishes it."""
+        """Drop the backend of a request that has no response yet, because the node ends it.
+
+        The caller then answers or resets the client, and finishes the request.
+        """
         self.drop_upstream()
         self.state.outcome = Reason.NODE_STOPPED
         if self.state.may_have_been_seen:
@@ -892,9 +1006,10 @@ class Exchange(ResponseReceiver):
         return self.state.phase is AWAITING_DOWNLOAD if upstream is None else upstream.answering
 
     def drop_upstream(self, outcome: BackendOutcome | None = None) -> None:
-        """Drop the backend of the current request, and what is buffered of its response.
+        """Close the backend connection of the current request, and free its buffered response.
 
-        `outcome` is reported to the backend; by default it follows from the response so far.
+        `outcome` is reported to the backend's health check and statistics. By default it follows
+        from the response so far, or is `UNUSED` if no response has begun.
         """
         upstream = self.upstream
         if self.download is not None:
@@ -906,10 +1021,10 @@ class Exchange(ResponseReceiver):
                 self.state.note_end(Cause.ABORTED)
             elif not upstream.connect_s:  # Until it is connected, the backend has got nothing.
                 self.state.note_seen()
-            so_far = (
+            default_outcome = (
                 reporting.finish(self.state, upstream.backend) if upstream.answering else UNUSED
             )
-            self._release(upstream, outcome or so_far, reusable=False)
+            self._release(upstream, outcome or default_outcome, reusable=False)
 
     def _release(self, upstream: Upstream, outcome: BackendOutcome, *, reusable: bool) -> None:
         """Report `outcome` to the backend and give `upstream` away, unless that has been done."""
@@ -938,7 +1053,7 @@ class Exchange(ResponseReceiver):
         self.state.dispatch = None  # It refers to the state, which would be a reference cycle.
         try:
             self.drop_upstream()
-        except Exception:  # The connection is closed already, so no `abort` would do the rest.
+        except Exception:  # The client's connection is closed, so `abort` would not clean up.
             report_bug("connections")
         if self.unreleased is not None:
             self._release(self.unreleased, UNUSED, reusable=False)
@@ -950,7 +1065,8 @@ class Exchange(ResponseReceiver):
 
 
 def _has_issued_id(route: Route, request: RequestHead) -> bool:
-    if not has_id_place(request):
+    """Return whether `request` has a session id that a backend of `route` has issued."""
+    if not has_id_place(request):  # Few requests have a parameter or a field for such an id.
         return False
     return any(pool.connector.learner.has_issued_id(request) for pool in route.pools)
 
@@ -968,4 +1084,4 @@ def _disconnect_truncated(
     if client_sees_truncation:
         connection.linger()
     elif not (error.code and connection.reset(error.code)):
-        connection.abort()  # Only a reset tells this client.
+        connection.abort()  # Only a reset shows this client that something is missing.

@@ -21,7 +21,7 @@ class ExpectingExchange(ConnectingExchange, Protocol):
 
 
 class ExpectContinue:
-    """The upload of one such request, for as long as `upstream` has the request."""
+    """The upload of a request with `Expect`, for as long as `upstream` has that request."""
 
     __slots__ = ("_exchange", "_is_met", "_length", "_state", "_unasked", "_upstream")
 
@@ -34,6 +34,7 @@ class ExpectContinue:
         self._length = request.body.length
         self._is_met = False
         self._unasked: UnaskedBody | None = None
+        # Only an HTTP/1 backend could mistake an unexpected body for the next request.
         if not upstream.is_full_duplex:
             resend = self._resend_without_expect if request.method in REPEATABLE_METHODS else None
             self._unasked = UnaskedBody(exchange.context.reactor, upstream, resend)
@@ -43,12 +44,12 @@ class ExpectContinue:
         if self._unasked is None:
             return self._upstream.send(chunk)
         # In HTTP/2 the end of a request may come after its last byte.
-        has_length = self._state.received_bytes == self._length
-        is_last = has_length or not self._exchange.connection.uploading
+        has_reached_length = self._state.received_bytes == self._length
+        is_last = has_reached_length or not self._exchange.connection.uploading
         return self._unasked.send(chunk, is_last=is_last)
 
     def note_interim(self, response: ResponseHead) -> None:
-        """Let the backend have the body, if `response` asks for it."""
+        """Let the backend have the body, if the 1xx `response` is a 100 Continue."""
         if response.status == CONTINUE:
             self._is_met = True
             if self._unasked is not None:
@@ -56,10 +57,11 @@ class ExpectContinue:
 
     @property
     def forbids_reuse(self) -> bool:
-        """Whether the connection has to end with the response.
+        """Whether the backend connection has to be closed after the response.
 
         Some servers expect no body unless they have asked for it (RFC 9110 10.1.1). They may take
-        it for the next request, which is another client's.
+        it for the next request, which is another client's. A connection on which the client is
+        logged in serves no other client, so it stays open unless a part of the body is still held.
         """
         is_held = self._unasked is not None and bool(self._unasked.held)
         return not self._is_met and (is_held or not self._upstream.logs_in)

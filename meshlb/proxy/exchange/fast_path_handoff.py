@@ -30,7 +30,7 @@ from meshlb.upstream.waits import Wait, Waits
 
 
 class FastPathExchange(NamedTuple):
-    """A request that the fast path has routed. The fast path fills the fields in this order."""
+    """The progress of an exchange in the C fast path, which fills the fields in this order."""
 
     head: bytes
     """The head of the request, as HTTP/1.1."""
@@ -39,6 +39,7 @@ class FastPathExchange(NamedTuple):
     is_uploading: bool
     """Whether more of the body is due."""
     is_chunked: bool
+    """Whether the request's body is chunked."""
     left_bytes: int
     """What is still due of the body, or of the current chunk; see `ChunkedReader.resume`."""
     unsent: bytes
@@ -46,32 +47,36 @@ class FastPathExchange(NamedTuple):
     upstream: Upstream | None
     """None if the request waits for a `queue_entry` or a `claim`."""
     session: KnownSession
-    """The session by which the request was routed."""
+    """The cached routing decision that the request has followed."""
     asked_at: float
     """When the request arrived."""
     batch: int
-    """The reactor's batch in which the request was sent."""
+    """The number of the reactor's batch of events in which the request was sent."""
     response: FastPathResponse | None
     """None if the backend has not responded yet."""
     kept_body: bytearray | None
-    """The body so far, if the request is not sent or may still be refused; see `Retries.keep`."""
+    """The body so far, if the request is unsent or may need a retry; see `Retries.keep`."""
     is_sent: bool
     """Whether a backend has taken a part of the request."""
     queue_entry: QueuedRequest | None
-    """The request's place in the queue of its backend; the wait may have just ended."""
+    """The request's entry in the queue of its backend; the wait may have just ended."""
     route: Route
     request_id: bytes
     """The id that has been generated for the request; empty if there is none yet."""
     user: bytes
+    """The name of the logged-in user; empty if there is none."""
     queue_s: float
+    """The time spent in the backend's queue, not counting a wait in progress."""
     connect_s: float
-    """The time spent in the backend's queue and on connecting, without a wait in progress."""
+    """The time spent on connecting, not counting a wait in progress."""
     traceparent: bytes
-    """The value for the backend; empty if the request is not traced."""
+    """The `traceparent` field for the backend; empty if the request is not traced."""
     claim: AwaitedClaim | None
-    """The claim for which the request or its response waits; the wait may have just ended."""
+    """The cluster's pending agreement on a pin, for which the request or its response waits. The
+    wait may have just ended.
+    """
     pin_s: float
-    """The time spent on claims, without a wait in progress."""
+    """The time spent waiting for pins, not counting a wait in progress."""
     awaits_first_event: bool
     """Whether the response is an event stream that may still issue a session id."""
     is_overdue: bool
@@ -95,6 +100,7 @@ def resume(exchange: Exchange, request: RequestHead, handoff: FastPathExchange) 
     state.take_over(request, handoff.route, request_id=handoff.request_id, user=handoff.user)
     waits = Waits(pin_s=handoff.pin_s, queue_s=handoff.queue_s, connect_s=handoff.connect_s)
     state.take_over_record(handoff.session, handoff.traceparent, waits)
+
     exchange.context.recorder.resumed += 1
     exchange.method = request.method
     exchange.accepts_chunked = request.minor == 1
@@ -106,15 +112,16 @@ def resume(exchange: Exchange, request: RequestHead, handoff: FastPathExchange) 
         state.retries.body.append(bytes(handoff.kept_body))
 
     upstream = handoff.upstream
-    if upstream is None and handoff.claim is not None:
+    if upstream is None and handoff.claim is not None:  # The request waits for its pin.
         BackendSearch(exchange, request, state.client_of(request).address).resume(handoff.claim)
         return
-    if upstream is None or not handoff.is_sent:
+    if upstream is None or not handoff.is_sent:  # It is queued, or waits for its connection.
         wait = Wait.QUEUE if upstream is None else Wait.CONNECTION
         waits.change_to(wait, state.forwarded_at)
         ConnectionSearch(exchange).resume(request, upstream, handoff.queue_entry)
         return
 
+    # A backend has the request. Set up the exchange as `Exchange.await_response` does.
     state.enter(AWAITING_RESPONSE)
     exchange.learns = state.connector.learner.is_active or bool(state.route.filters.wants_retry)
     exchange.upstream = upstream
@@ -127,12 +134,16 @@ def resume(exchange: Exchange, request: RequestHead, handoff: FastPathExchange) 
     if handoff.response is not None:
         _resume_response(exchange, handoff, handoff.response, upstream)
     elif handoff.unsent and not upstream.send(handoff.unsent):
-        exchange.connection.watch_reading(False)
+        exchange.connection.watch_reading(False)  # Pause the client until the backend catches up.
     join_if_stream(exchange)
 
 
 def _resume_learning(exchange: Exchange, handoff: FastPathExchange, upstream: Upstream) -> None:
-    """Take over the fast path's wait for a response's pin, or for an event with its id."""
+    """Take over the fast path's work on a session that the response may begin.
+
+    Either the response is held until the cluster has agreed on its pin, or it is an event stream
+    whose first event may issue a session id.
+    """
     if (claim := handoff.claim) is not None:
         assert claim.response is not None
         exchange.state.wait_for(None).change_to(Wait.PIN, claim.began_at)
@@ -150,13 +161,16 @@ def _resume_response(
     exchange.wants_plain_body |= exchange.changed_body is not None
     exchange.state.answer_has_begun(response)
     upstream.resume_response(response, wants_plain_body=exchange.wants_plain_body)
-    is_flowing = (
-        exchange.connection.send(handoff.unsent) if handoff.unsent else not handoff.is_stalled
-    )
-    if response.is_over:
+
+    if handoff.unsent:
+        client_accepts_more = exchange.connection.send(handoff.unsent)
+    else:
+        client_accepts_more = not handoff.is_stalled
+
+    if response.is_over:  # The backend has sent everything.
         exchange.on_response_end(upstream, reusable=response.keep_alive)
         return
-    if not response.is_events:
-        is_flowing = exchange.read_ahead(None, is_flowing=is_flowing)
-    if not (is_flowing or exchange.closed):
+    if not response.is_events:  # Server-Sent Events are not buffered.
+        client_accepts_more = exchange.read_ahead(None, is_flowing=client_accepts_more)
+    if not (client_accepts_more or exchange.closed):
         upstream.pause()

@@ -21,7 +21,7 @@ def answer(
     *,
     failed: Backend | None = None,
 ) -> None:
-    """Answer the request of `state`, with the page and the header fields of its route.
+    """Send the response `own`, with the error page and the header fields of the request's route.
 
     Args:
         failed: the backend in whose place this node responds.
@@ -29,6 +29,7 @@ def answer(
     status = own.status
     added_fields = state.known_variables.lines_for(own.status)
     render = state.route.render(own, state.request, state.variables, added_fields)
+    # Render it in advance only if the size of its body is to be recorded.
     rendered = render(close=False) if context.recorder.measures_answers else b""
     reporting.finish_at_once(state, status, failed=failed, rendered=rendered)
     connection.write_answer(status, render, goes_on=own.goes_on and state.phase is IDLE)
@@ -40,7 +41,8 @@ def answer_by_route(
     state: RequestState,
     request: RequestHead,
 ) -> None:
-    """Send the response that the route of `request` has for it, because the route has no pool."""
+    """Send the fixed response of a route without a pool, such as a redirect or a 404."""
     route = state.route
-    context.listener_counters.unrouted += route is context.routes.nowhere
+    if route is context.routes.nowhere:  # No route has matched.
+        context.listener_counters.unrouted += 1
     answer(context, connection, state, route.action.answer(request))

@@ -22,19 +22,22 @@ class PrivateBackendConnection(NamedTuple):
 
     @property
     def login_endpoint(self) -> Backend | None:
-        """The backend, or its address, at which the client is logged in; None once it is closed."""
+        """The backend or endpoint at which the client is logged in; None once disconnected."""
         upstream = self.upstream
         return None if upstream.closed else upstream.backend
 
     def pool_among(self, pools: Iterable[Pool]) -> Pool | None:
-        """Return the pool that has the backend of this connection."""
+        """Return the one of `pools` that has this connection's backend; None if none has."""
         backend = self.upstream.backend.configured_backend
         return next((pool for pool in pools if pool.backends.get(backend.name) is backend), None)
 
     def decide_as_before(self, pool: Pool) -> Decision[Backend] | None:
-        """Decide on the same backend without a stick table; None if `pool` lacks that backend."""
+        """Return a decision for the same backend, without consulting the stick table.
+
+        Return None if `pool` lacks that backend.
+        """
         backend = self.upstream.backend.configured_backend
         if pool.backends.get(backend.name) is not backend:
             return None
-        before = self.decision or Decision(None)
-        return Decision(backend, before.rule, before.key)
+        previous = self.decision or Decision(None)
+        return Decision(backend, previous.rule, previous.key)

@@ -31,6 +31,7 @@ from meshlb.upstream.pool import FILES
 _SUCCESSES: Final = frozenset(range(200, 400))
 _NO_WAITS: Final = (0.0, 0.0, 0.0)
 _LEFT_ITS_BACKEND: Final = (PinResult.MOVED, PinResult.BYPASSED)
+"""The results in which another backend than the pinned one has served the request."""
 
 
 # The end of a request
@@ -46,26 +47,30 @@ def finish(
         failed: the backend in whose place this node has responded.
 
     Returns:
-        The outcome, for the backend that the request leaves.
+        The status, times and sizes to report to the backend when its connection is released.
     """
     context = state.context
     backend_outcome = state.backend_outcome()
     if state.buffered is not None:
         state.free_body()
+
     route = state.route
     if state.status in _SUCCESSES and state.cause is None and state.outcome is None:
         # The usual case takes one call: with the route's name, `add` also counts it as served.
-        latest = context.recorder.requests.add(
+        recent_requests = context.recorder.requests.add(
             route.pool, backend or failed, backend_outcome, route.name
         )
-        if len(latest.some_served) < CANDIDATES_MAX:
-            _offer_example(state, latest, Reason.SERVED)
+        if len(recent_requests.some_served) < CANDIDATES_MAX:
+            _offer_example(state, recent_requests, Reason.SERVED)
     else:
-        latest = context.recorder.requests.add(route.pool, backend or failed, backend_outcome)
+        recent_requests = context.recorder.requests.add(
+            route.pool, backend or failed, backend_outcome
+        )
         if state.status != 101:  # After an upgrade, the tunnel counts the outcome.
             outcome = state.outcome or _outcome_by_status(state, backend)
             _count(state, outcome, backend or failed)
-            _offer_example(state, latest, outcome)
+            _offer_example(state, recent_requests, outcome)
+
     if context.recorder.access_log is not None or state.trace is not None:
         record(state, backend)
     return backend_outcome
@@ -83,7 +88,7 @@ def finish_at_once(
 
     Args:
         failed: the backend in whose place this node responds.
-        switched: the backend that has responded, and speaks another protocol from now on.
+        switched: the backend that has accepted an upgrade, if the status is 101.
         rendered: this node's own response with its head, from which the body's size is taken.
     """
     state.answer_begins(status, len(rendered.partition(b"\r\n\r\n")[2]))
@@ -104,7 +109,7 @@ def finish_unanswered(state: RequestState, backend: Backend | None, outcome: Rea
 
 
 def _outcome_by_status(state: RequestState, backend: Backend | None) -> Reason:
-    """Return the outcome of a response from `backend`; None: it is this node's own."""
+    """Return the outcome that follows from the status. `backend` is None for an own response."""
     pool = state.route.pool
     if backend is None:
         return reason_of_answer(state.route, state.status)
@@ -122,12 +127,19 @@ def _count(state: RequestState, outcome: Reason, backend: Backend | None) -> Non
     state.context.listener_counters.count(state.counted_as(outcome), labels)
 
 
-def _offer_example(state: RequestState, latest: Latest, outcome: Reason) -> None:
-    """Offer the request as an example of its outcome, if that may depend on the requested page."""
-    examples = latest.some_served if outcome is Reason.SERVED else latest.some_refused
+def _offer_example(state: RequestState, recent_requests: Latest, outcome: Reason) -> None:
+    """Keep the request as a candidate for the node's samples of served and failed requests.
+
+    Only the first few since the last sampling are kept, and only if their outcome may depend on the
+    requested page.
+    """
+    examples = (
+        recent_requests.some_served if outcome is Reason.SERVED else recent_requests.some_refused
+    )
     request = state.request
     if len(examples) >= CANDIDATES_MAX or request is None or outcome is Reason.BODY_STALLED:
         return
+    # A failure of the service depends on the page only if an odd request can provoke it.
     may_depend_on_page = outcome.blame is not Blame.SERVICE or outcome.label in PROVOKABLE
     if may_depend_on_page and not request.upgrade and request.method != b"CONNECT":
         took_s = max(0.0, state.answered_at - max(state.asked_at, state.received_at))
@@ -146,7 +158,10 @@ def _offer_example(state: RequestState, latest: Latest, outcome: Reason) -> None
 
 
 def count_overdue(state: RequestState, outcome: Reason, backend: Backend | None) -> None:
-    """Count, once, that the client is kept waiting; the request's end is counted as well."""
+    """Count a request whose client has had to wait too long, but only once.
+
+    The request is counted again, with its final outcome, when it ends.
+    """
     if not state.is_overdue:
         state.is_overdue = True
         _count(state, outcome, backend)
@@ -187,7 +202,7 @@ def log_failure(
 
 
 def record(state: RequestState, backend: Backend | None) -> None:
-    """Log the request and export its span, as far as the settings ask for either."""
+    """Write the access-log line and export the trace span, as far as the settings ask."""
     context = state.context
     recorder = context.recorder
     line = None
@@ -217,11 +232,14 @@ def access_line(state: RequestState, backend: Backend | None) -> AccessLine:
     now = context.reactor.now
     variables = state.variables()
     client = None if request is None else state.client_of(request)
+    # The call ends a wait that is still being timed.
     pin_s, queue_s, connect_s = _NO_WAITS if state.waits is None else state.wait_for(None).took_s
-    pin = _pin_result(state)
-    tried = state.tried
-    if tried and backend is not None and tried[-1] != backend.name:
-        tried += (backend.name,)
+    pin_result = _pin_result(state)
+    tried_backends = state.tried
+    # The log lists attempts only if one has failed, and then ends with the last backend.
+    if tried_backends and backend is not None and tried_backends[-1] != backend.name:
+        tried_backends += (backend.name,)
+
     line = AccessLine(
         at=time.time() - (now - state.answered_at),
         listener=context.clients.name,
@@ -245,12 +263,12 @@ def access_line(state: RequestState, backend: Backend | None) -> AccessLine:
         failed_backend=state.failed_backend,
         reason=state.message,
         error=state.cause,
-        tried=tried,
+        tried=tried_backends,
         pin_s=pin_s,
         queue_s=queue_s,
         connect_s=connect_s,
-        pin=pin,
-        moved_from=state.pinned_to if pin in _LEFT_ITS_BACKEND else "",
+        pin=pin_result,
+        moved_from=state.pinned_to if pin_result in _LEFT_ITS_BACKEND else "",
         trace_id=trace.trace_id.decode() if trace is not None and trace.is_sampled else "",
         is_secure=client is not None and client.secure,
         peer=state.peer,
@@ -263,21 +281,25 @@ def access_line(state: RequestState, backend: Backend | None) -> AccessLine:
 def tunnel_line(
     state: RequestState, backend: Backend, *, is_websocket: bool
 ) -> ConnectionLine | None:
-    """Return the line of the tunnel that this request begins; None: there is no access log."""
+    """Return the log line of the tunnel that this request begins; None without a log."""
     if state.context.recorder.access_log is None:
         return None
-    earlier = state.reusable_line
-    request_line = access_line(state, backend) if earlier is None else earlier
+    saved_line = state.reusable_line
+    request_line = access_line(state, backend) if saved_line is None else saved_line
     line = line_after(request_line, is_websocket=is_websocket, received_bytes=state.received_bytes)
-    if earlier is not None and state.sent_bytes:  # These bytes were noted after that line was made.
+    if (
+        saved_line is not None and state.sent_bytes
+    ):  # These bytes were noted after that line was made.
         return line._replace(sent_bytes=state.sent_bytes)
     return line
 
 
 def _shown_status(state: RequestState) -> int:
-    """Return the status that the client has got; see `Http2Stream._would_look_open`.
+    """Return the status that the client has got, which may differ from the backend's.
 
-    `state.status` stays the backend's own, or any client could make a backend look unhealthy.
+    An HTTP/2 client would take a 2xx for an open WebSocket, so it gets 502 if the backend answers
+    its upgrade that way; see `Http2Stream._would_look_open`. `state.status` stays the backend's
+    own, or any client could make a backend look unhealthy.
     """
     request = state.request
     if request is not None and request.upgrade and 200 <= state.status < 300:
@@ -290,10 +312,13 @@ def _pin_result(state: RequestState) -> PinResult | None:
     decision = state.decision
     if decision is None or decision.key is None:
         return None
-    serving = "" if decision.backend is None else decision.backend.name
-    pinned = serving if decision.pin is None else decision.pin.backend
+
+    # Compare three names, each empty if there is no such backend: the one that has served the
+    # request, the one that the pin names now, and the one that it named before (`pinned_to`).
+    served_by = "" if decision.backend is None else decision.backend.name
+    pinned_now = served_by if decision.pin is None else decision.pin.backend
     if not state.pinned_to:
-        return PinResult.NEW if pinned else None
-    if pinned not in ("", state.pinned_to):
+        return PinResult.NEW if pinned_now else None
+    if pinned_now not in ("", state.pinned_to):
         return PinResult.MOVED
-    return PinResult.KEPT if serving in ("", pinned) else PinResult.BYPASSED
+    return PinResult.KEPT if served_by in ("", pinned_now) else PinResult.BYPASSED

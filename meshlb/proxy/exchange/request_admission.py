@@ -43,12 +43,15 @@ class AdmittingExchange(RunningExchange, Protocol):
 
 
 class RequestAdmission:
-    """Phases 2 to 4 of a request (see `exchange`); they end with `await_pin` or a response."""
+    """The checks before a backend is chosen; they end with `await_pin` or a response.
+
+    These are phases 2 to 4 in the table of the module `exchange`.
+    """
 
     __slots__ = ("_context", "_exchange", "_receiver", "_state")
 
     def __init__(self, exchange: AdmittingExchange, *, receiver: ResponseReceiver) -> None:
-        """`receiver` takes a response that a filter fetches for the client."""
+        """Prepare to admit a request. `receiver` takes a response that a filter fetches for it."""
         self._exchange = exchange
         self._context = exchange.context
         self._state = exchange.state
@@ -57,22 +60,34 @@ class RequestAdmission:
     # 2. Awaiting the filters
 
     def admit(
-        self, filters: Iterator[Filter], request: RequestHead, earlier: FilterChain | None = None
+        self,
+        filters: Iterator[Filter],
+        request: RequestHead,
+        previous_filters: FilterChain | None = None,
     ) -> None:
-        """Run the remaining `filters`; `earlier` is the chain that admitted it before a reload."""
-        for each in filters:
-            if earlier is None:
-                objection = each.admit(self._state, request)
+        """Run the remaining `filters` in order, and then go on to the static files.
+
+        A filter may let the request pass, answer it, or decide later in a task.
+
+        Args:
+            previous_filters: the filters that have admitted the request before it was moved to this
+                route; None if this is its first route.
+        """
+        for route_filter in filters:
+            if previous_filters is None:
+                objection = route_filter.admit(self._state, request)
             else:
-                objection = each.readmit(self._state, request, earlier.find(type(each)))
+                objection = route_filter.readmit(
+                    self._state, request, previous_filters.find(type(route_filter))
+                )
             if objection is None:
                 continue
             if isinstance(objection, OwnAnswer):
                 self.answer(objection)
-            else:
-                go_on = partial(self.admit, filters, request, earlier)
+            else:  # The filter needs a task. Afterwards the iterator resumes at the next filter.
+                run_remaining = partial(self.admit, filters, request, previous_filters)
                 self._exchange.wait_in_task(
-                    AWAITING_LOGIN, partial(self._await_filter, objection, go_on)
+                    AWAITING_LOGIN, partial(self._await_filter, objection, run_remaining)
                 )
             return
         self._await_file(request)
@@ -80,36 +95,47 @@ class RequestAdmission:
     def change_route(self, route: Route, request: RequestHead) -> None:
         """Move an admitted request to `route`, which matches it after a reload."""
         state = self._state
-        earlier = state.route.filters
-        left = [each for each in earlier.admit if route.filters.find(type(each)) is None]
-        if route.pools and (kept := [each for each in left if each.follows_request]):
-            route = replace(route, filters=in_order(*route.filters.all, *kept))
+        previous_filters = state.route.filters
+        missing_filters = [
+            route_filter
+            for route_filter in previous_filters.admit
+            if route.filters.find(type(route_filter)) is None
+        ]
+        # Some kinds of filter still apply to the request although its new route lacks them.
+        if route.pools and (
+            carried_over := [
+                route_filter for route_filter in missing_filters if route_filter.follows_request
+            ]
+        ):
+            route = replace(route, filters=in_order(*route.filters.all, *carried_over))
+
         state.route = route
         state.decision = None
         state.pinned_to = ""
-        for each in left:
-            each.revoke(state)
-        self.admit(iter(route.filters.admit), request, earlier)
+        for route_filter in missing_filters:
+            route_filter.revoke(state)
+        self.admit(iter(route.filters.admit), request, previous_filters)
 
-    async def _await_filter(self, decide: Deferred, go_on: Callable[[], None]) -> None:
+    async def _await_filter(self, decide: Deferred, run_remaining: Callable[[], None]) -> None:
+        """Wait for a filter's decision; then answer the request, or run the remaining filters."""
         reactor = self._context.reactor
         fd = self._exchange.connection.fd
         address_pair = self._exchange.connection.address_pair
-        decided = await decide(
+        result = await decide(
             WaitingClient(reactor, fd, address_pair, self._receiver, self._exchange.adopt_upstream)
         )
-        if isinstance(decided, OwnAnswer):
-            self.answer(decided)
-        elif decided:
-            go_on()
+        if isinstance(result, OwnAnswer):
+            self.answer(result)
+        elif result:  # False means that the client already has a response, or has left.
+            run_remaining()
 
     def answer(self, own: OwnAnswer) -> None:
         """Send the response with which a filter ends the request."""
-        if own.limit:
+        if own.limit:  # A limit, such as a rate limit, has refused the request.
             self._context.recorder.note_refusal(
                 own, self._state.route, self._exchange.connection.client
             )
-        if own.goes_on:
+        if own.goes_on:  # The client's connection stays open.
             answer(self._context, self._exchange.connection, self._state, own)
         else:
             self._exchange.refuse_or_abort(own.status, own.location)
@@ -124,20 +150,21 @@ class RequestAdmission:
             self._exchange.wait_in_task(AWAITING_FILE, partial(self._look_for_file, request))
 
     async def _look_for_file(self, request: RequestHead) -> None:
+        # If the file exists, this is a copy of the route that serves it.
         self._state.route = await self._state.route.chosen(request)
         self._context.reactor.update_time()
         if not self._exchange.closed:
             self._await_body(request)
 
-    # 4. Awaiting the body; see `RequestOwner`
+    # 4. Awaiting the body. The public methods implement `RequestOwner`, for the `BufferedRequest`.
 
     def _await_body(self, request: RequestHead) -> None:
         """Take the whole body from the client first, if a filter asks for that."""
         state = self._state
         context = self._context
         if request.body.kind is not NONE and state.buffered is None:
-            for each in state.route.filters.collect_body:
-                if (bytes_max := each.collect_body(state, request)) is not None:
+            for route_filter in state.route.filters.collect_body:
+                if (bytes_max := route_filter.collect_body(state, request)) is not None:
                     state.enter(AWAITING_BODY)
                     state.forwarded_at = context.reactor.now
                     connection = self._exchange.connection
@@ -151,6 +178,7 @@ class RequestAdmission:
         state = self._state
         state.enter(IDLE)
         state.request = request
+        # A reload may have changed the route during the upload.
         route = state.find_route(request)
         if route is state.route:
             self._exchange.await_pin(request)
@@ -158,7 +186,7 @@ class RequestAdmission:
             self.change_route(route, request)
 
     def buffer_failed(self, error: DownstreamError) -> None:
-        """End a request whose body has no room, or cannot be read back."""
+        """End a request whose body does not fit into the buffer, or cannot be read back."""
         self._state.note_end(Cause.OVERLOADED if error.status == 503 else Cause.DENIED)
         self._state.outcome = Reason.BUFFER_FULL if error.status >= 500 else Reason.BODY_LIMIT
         reporting.log_failure(self._state, error)

@@ -10,7 +10,8 @@ A failure is described in three forms. For a backend that closes its connection 
     cause     the `Cause` that the access log shows as `error`
     message   "the backend closed before the end of its response", which it shows as `reason`
 
-A *room* is all clients of one shared session key.
+A pin is the stick table's entry for a session. A room is a session whose key many clients share,
+such as a chat. When a room moves to another backend, its unanswered requests may be sent again.
 """
 
 import enum
@@ -73,15 +74,16 @@ class RequestPhase(enum.IntEnum):
     AWAITING_BODY = 4
     """The client, whose body is buffered before a backend is chosen."""
     AWAITING_PIN = 5
-    """The cluster, which decides on the first claim of the session."""
+    """The cluster, which has to agree on the session's pin."""
     AWAITING_CONNECTION = 6
-    """Room at the backend; or a task that connects, and tries other backends if necessary."""
+    """A free slot at the backend; or a task that connects, and tries other backends if need be."""
     AWAITING_RESPONSE = 7
     """The backend, whose `upstream` has the request. Both bodies stream independently."""
     AWAITING_UPLOAD = 8
     """The client, which has the whole response but is still sending its body.
 
-    The backend gets that body, because the client is logged in on that connection.
+    The backend still gets that body, to keep alive a connection that the client has authenticated
+    by NTLM or Negotiate.
     """
     AWAITING_DOWNLOAD = 9
     """The client, which has yet to take a buffered response. The backend is free."""
@@ -102,6 +104,7 @@ DECIDING: Final = frozenset({AWAITING_LOGIN, AWAITING_FILE, AWAITING_PIN, AWAITI
 """The phases in which a request waits for this node, and no backend has it."""
 
 _WAITS: Final = {AWAITING_PIN: Wait.PIN, AWAITING_CONNECTION: Wait.CONNECTION}
+"""The phases whose duration the access log shows, each with its kind of wait."""
 
 NEXT: Final[Mapping[RequestPhase, Collection[RequestPhase]]] = MappingProxyType(
     {
@@ -115,6 +118,7 @@ NEXT: Final[Mapping[RequestPhase, Collection[RequestPhase]]] = MappingProxyType(
         AWAITING_DOWNLOAD: (IDLE,),
     }
 )
+"""The phases that may follow each phase."""
 
 
 _NO_SIGNAL: Final = HealthSignal.NONE
@@ -130,28 +134,31 @@ class RequestState:
     Attributes of the request:
         phase: the current phase; only `enter` changes it.
         request: None before the first request, and if the head could not be parsed.
-        known_variables: the result of `variables`, once it has been called.
+        known_variables: the request's values for placeholders in header fields, such as its id;
+            `NO_VARIABLES` until `variables` has computed them.
         trace: the `traceparent` for the backend; None: the request is not traced.
         buffered: the body of the request, if it is buffered, until the request is finished.
 
     Attributes of its way to a backend:
         route: the route that has taken the request.
-        decision: the choice of a backend; None: this node answers itself.
-        connector: the connector of the pool for which `decision` is made.
+        decision: the choice of a backend; None before that, or if this node answers itself.
+        connector: opens the backend connections of the pool for which `decision` is made.
         pinned_to: the backend that the session had when the request arrived; empty: it had none.
         queue_entry: the request's entry in the queue of a backend, while it waits there.
-        dispatch: leads the request to a backend; None until it has waited, or met a failure.
+        dispatch: the state machine for failover; None until the request has waited or failed.
         retries: the data for sending the request again; None until there is some.
         tried: the backends that the request has left without a usable response, in order.
 
     Attributes of its progress:
-        asked_at, answered_at: when the request, and the head of its response, arrived.
-        forwarded_at: when the request went to a backend, or began to wait for its client.
+        asked_at: when the request arrived, on the reactor's clock.
+        answered_at: when the head of its response arrived.
+        forwarded_at: when the request went to a backend, or began to wait for its client to
+            send or read a buffered body. Time-outs count from here.
         received_at: when the latest piece of the request's body came.
         received_bytes, sent_bytes: the sizes of the request's body and the response's; when a
             tunnel begins, its bytes that came with the two heads.
         waits: how long the request has waited, and for what; None until it has had to wait.
-        is_overdue: the request has been counted as keeping its client waiting.
+        is_overdue: whether the counters already show that its client has had to wait too long.
 
     Attributes of its result:
         status: the status of the response, once that has begun.
@@ -212,10 +219,10 @@ class RequestState:
         self.sent_bytes = self.status = 0
         self.reset(None, context.reactor.now)
 
-    def reset(self, request: RequestHead | None, asked_at: float) -> None:
-        """Begin with the next request; None: its head could not be parsed."""
+    def reset(self, request: RequestHead | None, started_at: float) -> None:
+        """Clear the state for a new `request`, which is None if its head could not be parsed."""
         self.request = request
-        self.asked_at = asked_at
+        self.asked_at = started_at
         self.decision: Decision[Backend] | None = None
         self.received_bytes = 0
         self.received_at = 0.0
@@ -235,17 +242,21 @@ class RequestState:
     def take_over(
         self, request: RequestHead, route: Route, *, request_id: bytes, user: bytes
     ) -> None:
-        """Take over a request that the fast path has routed; `request_id` may be empty."""
+        """Take over a request that the C fast path has routed.
+
+        `request_id` is the id that the fast path has generated, and `user` the name of the
+        logged-in user. Either may be empty.
+        """
         self.request = request
         self.route = route
-        self.client_of(request)  # A reload may be about to change which proxies are trusted.
+        self.client_of(request)  # Cache this now: a reload may change which proxies are trusted.
         if request_id or user:
             self.known_variables = self._variables(request, request_id, user)
 
     def take_over_record(
         self, session: KnownSession | None, traceparent: bytes, waits: Waits
     ) -> None:
-        """Continue with what the C code has noted for the log line and the span."""
+        """Take over what the fast path has noted for the access log and the trace span."""
         self.waits = waits
         self.trace = TraceParent.parse(traceparent)
         if session is not None:
@@ -254,7 +265,7 @@ class RequestState:
             self.pinned_to = session.backend.configured_backend.name if had_pin else ""
 
     def reset_unread(self) -> None:
-        """Begin with a request whose head could not be parsed."""
+        """Clear the state for a request whose head could not be parsed, and give it an id."""
         self.reset(None, self.context.reactor.now)
         self.route = self.context.routes.nowhere
         self.known_variables = RequestVariables(self.peer, b"", new_request_id())
@@ -273,7 +284,10 @@ class RequestState:
             self.wait_for(_WAITS[phase])
 
     def wait_for(self, wait: Wait | None) -> Waits:
-        """Note what the request waits for from now on; None: nothing that is measured."""
+        """Stop timing the current wait, and begin to time `wait` unless it is None.
+
+        This does not block. Return the request's record of waits, which the access log shows.
+        """
         if self.waits is None:
             self.waits = Waits()
         self.waits.change_to(wait, self.context.reactor.now)
@@ -289,7 +303,7 @@ class RequestState:
             self.wait_for(None)
 
     def answer_has_begun(self, handoff: FastPathResponse) -> None:
-        """Do as `answer_begins`, for a response of which the fast path has sent the first part."""
+        """Record the status, time and size of a response that the fast path has begun to send."""
         self.status = handoff.status
         self.answered_at = handoff.answered_at
         self.sent_bytes = handoff.sent_bytes
@@ -302,13 +316,16 @@ class RequestState:
             buffered.close()
 
     def asked_before(self, at: float) -> bool:
-        """Return whether the request arrived before `at`, and is still in progress."""
+        """Return whether the request arrived no later than `at`, and is still in progress."""
         return self.phase is not IDLE and self.asked_at <= at
 
     # Routes and sessions, under the settings that are in force now
 
     def client_of(self, request: RequestHead) -> ClientFacts:
-        """Return the client's address and scheme for `request`, which need not be current yet."""
+        """Return the client's address and scheme, as far as trusted proxies state them.
+
+        `request` need not be the current request yet. The result is cached.
+        """
         if request is not self._facts_request:
             self._client_facts = self.context.forwarding.facts(
                 self.peer, request, secure=self._secure
@@ -317,7 +334,7 @@ class RequestState:
         return self._client_facts
 
     def host_patterns_of(self, authority: bytes) -> set[bytes]:
-        """Return the hosts of the listener's routes that match a `Host` field."""
+        """Return the host patterns of the listener's routes that match a `Host` field."""
         return self.context.routes.host_patterns_of(authority)
 
     def find_route(self, request: RequestHead) -> Route:
@@ -325,34 +342,37 @@ class RequestState:
         routes = self.context.routes
         if routes.tls_hosts is not None and routes.is_misdirected(request, self.peer):
             return routes.refusing(421)  # Misdirected Request
-        route = routes.only or routes.find(request)
+        route = routes.only or routes.find(request)  # A listener's sole route needs no search.
         if route.is_final:  # It takes every request for its host and path, whoever the client is.
             return route
+        # The result also depends on the client's address and scheme.
         client = self.client_of(request)
         return routes.answering(request, client=client.address, secure=client.secure)
 
     def current_route(self, request: RequestHead) -> CurrentRoute[Pool]:
-        """Return where a request that has waited would be sent now."""
+        """Return where the settings now send `request`, and whether that differs from `route`."""
         route = self.find_route(request)
-        old = self.route
-        has_same_settings = route.settings is old.settings or route.settings == old.settings
-        is_same = has_same_settings and all(map(route.leads_to, old.pools))
+        old_route = self.route
+        has_same_settings = (
+            route.settings is old_route.settings or route.settings == old_route.settings
+        )
+        is_unchanged = has_same_settings and all(map(route.leads_to, old_route.pools))
         pools = route.pools if route.files is None else (*route.pools, route.files.folder)
-        return CurrentRoute(pools, route.split, has_changed=not is_same)
+        return CurrentRoute(pools, route.split, has_changed=not is_unchanged)
 
     def ensure_dispatch(self) -> Dispatch[Pool, Backend]:
         """Return `dispatch`, and create it if the request has none yet."""
         if self.dispatch is None:
-            first = self.request
-            assert first is not None
-            # A request that is sent again may be replaced by a copy.
+            first_request = self.request
+            assert first_request is not None
+            # A retry may replace `self.request` with a copy, so look it up at each call.
             self.dispatch = Dispatch(
-                HTTP_REQUEST, lambda: self.current_route(self.request or first)
+                HTTP_REQUEST, lambda: self.current_route(self.request or first_request)
             )
         return self.dispatch
 
     def dispatch_for(self, decision: Decision[Backend]) -> Dispatch[Pool, Backend]:
-        """Return `dispatch`, after it has begun to follow `decision` in the request's pool."""
+        """Return the request's `dispatch`, after starting its attempts with `decision`."""
         assert self.route.pool is not None
         dispatch = self.ensure_dispatch()
         dispatch.follow(self.route.pool, decision)
@@ -371,7 +391,7 @@ class RequestState:
         return may_be_request_trailer(name) and not self.route.filters.withholds(name)
 
     def find_pool(self) -> Pool:
-        """Return the request's pool under the current routes, or else its original pool."""
+        """Return the request's pool, or the pool that has taken its place after a reload."""
         assert self.request is not None
         route = self.find_route(self.request)
         pool = self.route.pool
@@ -382,7 +402,7 @@ class RequestState:
 
     def note_decision(self, decision: Decision[Backend]) -> None:
         """Keep the backend chooser's decision, and count whether it has found a pin."""
-        if decision.minted:
+        if decision.minted:  # A key was just generated for a new sticky cookie.
             self.context.counters.pins_new += 1
         elif decision.pin is not None:
             self.context.counters.pins_hit += 1
@@ -391,12 +411,12 @@ class RequestState:
         self.connector.meter.count(decision)
 
     def note_issued(self, ids: Mapping[str, bytes]) -> None:
-        """Keep the session `ids` that the response issues alive for as long as it lasts."""
+        """Attach the session `ids` that the response issues, so that their pins are renewed too."""
         if self.decision is not None and (pool := self.route.pool) is not None:
             self.decision = pool.chooser.issued_keys.with_issued(self.decision, ids)
 
     def renew_session(self, now: float) -> None:
-        """Renew the session, because the response may take longer than a session may be idle."""
+        """Renew the session's pins, because a long response may outlast their idle lifetime."""
         if self.decision is not None and self.request is not None:
             self.find_pool().chooser.pins.renew(self.decision, now + self.context.table_ahead_s)
 
@@ -406,15 +426,18 @@ class RequestState:
             self.known_variables = self._variables(self.request, b"", b"")
         return self.known_variables
 
-    def _variables(self, request: RequestHead, drawn_id: bytes, user: bytes) -> RequestVariables:
+    def _variables(
+        self, request: RequestHead, generated_id: bytes, user: bytes
+    ) -> RequestVariables:
+        """Compute the variables. A trusted proxy's `X-Request-Id` wins over an id of our own."""
         client = self.client_of(request)
-        stated_id = client.is_relayed and request.field(b"x-request-id")
-        request_id = stated_id or drawn_id or new_request_id()
+        id_from_proxy = client.is_relayed and request.field(b"x-request-id")
+        request_id = id_from_proxy or generated_id or new_request_id()
         return RequestVariables(client.address, host_of(request.host), request_id, user)
 
     @property
     def login_proof(self) -> Proof:
-        """The proof of the client's login, if the route requires one; otherwise empty."""
+        """The proof of the client's login, for rechecks of access rules; empty without a login."""
         login = self.route.login
         return () if login is None else login.proof_of(self.known_variables.user.decode())
 
@@ -438,7 +461,7 @@ class RequestState:
 
     @property
     def table_now(self) -> float:
-        """The time of the stick table."""
+        """The current time on the stick table's clock, by which pins expire."""
         return self.context.table_now
 
     @property
@@ -453,48 +476,52 @@ class RequestState:
 
     @property
     def destination(self) -> Pool | Split[Pool] | None:
-        """Where the route sends the request; None: this node answers it."""
+        """The pool, or the weighted split of pools, of the route; None: this node answers."""
         return self.route.split or self.route.pool
 
     # Attempts at backends
 
     def backend_outcome(self) -> BackendOutcome:
         """Return how the request has been served so far, for the statistics of its backend."""
-        asked_at = self.asked_at
+        started_at = self.asked_at
         if self.waits is not None and self.decision is not None and self.decision.is_shared:
-            # A rollout must not blame a room's new backend for the wait for its old one.
+            # The request belongs to a room, which may have moved. Leave out the time that it has
+            # waited for the old backend, or a rollout would take the new backend for slow.
             waited_s = self.waits.took_s[Wait.PIN] + self.waits.at_old_backends_s
-            asked_at = min(asked_at + waited_s, self.answered_at)
+            started_at = min(started_at + waited_s, self.answered_at)
         fields = (
             self.status,
-            asked_at,
+            started_at,
             self.answered_at,
             self.context.reactor.now,
             self.received_bytes,
             self.sent_bytes,
             _NO_SIGNAL,
         )
-        return tuple.__new__(BackendOutcome, fields)  # This saves a call of Python code.
+        return tuple.__new__(BackendOutcome, fields)  # Faster than the NamedTuple's constructor.
 
     def note_seen(self) -> None:
-        """Note that the unanswered request leaves a backend which may have begun to process it."""
+        """Note that a backend may have begun to process the request, but has not responded."""
         self.retries = self.retries or Retries()
         self.retries.may_have_been_seen = True
 
     @property
     def may_have_been_seen(self) -> bool:
-        """Whether `note_seen` has been called for any attempt of the unanswered request."""
+        """Whether any backend may have begun to process the request, without responding."""
         return self.retries is not None and self.retries.may_have_been_seen
 
     def timeout_at(self) -> float:
-        """Return when the route's `timeout` passes, without the time at a room's old backends."""
+        """Return when the route's `timeout` passes; infinity if the route has none.
+
+        Time that the request has spent at backends which its room has since left does not count.
+        """
         if self.route.time_limit is None:
             return math.inf
-        lost_s = 0.0 if self.waits is None else self.waits.at_old_backends_s
-        return self.asked_at + lost_s + self.route.time_limit.total_s
+        excluded_s = 0.0 if self.waits is None else self.waits.at_old_backends_s
+        return self.asked_at + excluded_s + self.route.time_limit.total_s
 
     def note_room_move(self, backend: Backend) -> None:
-        """Note that the request leaves `backend` with its room, which is no failure."""
+        """Note that the request follows its room away from `backend`, which is not a failure."""
         self.retries = self.retries or Retries()
         self.retries.moves += 1
         self.note_tried(backend.name)
@@ -508,14 +535,18 @@ class RequestState:
     # The outcome, its cause and its message
 
     def note_end(self, cause: Cause) -> None:
-        """Note for the log why the exchange ends early, unless it has failed before.
+        """Note for the log why the exchange ends early, unless a cause is known already.
 
-        That alone is not a failure: a client that leaves a flowing response has been served.
+        That alone is not a failure: a client that leaves in the middle of a response has been
+        served.
         """
         self.cause = self.cause or cause
 
     def note_failure(self, outcome: Reason, *, has_backend: bool = False) -> None:
-        """Note the outcome and its cause for the log, unless the exchange has failed before."""
+        """Note the outcome and its cause for the log, unless the exchange has failed before.
+
+        `has_backend` says whether the failure has occurred at a particular backend.
+        """
         if self.cause is None or self.outcome is None:
             self.outcome = outcome
         self.note_end(reasons.cause_of(outcome, has_backend=has_backend))
@@ -525,29 +556,31 @@ class RequestState:
         self.failed_backend = backend or self.failed_backend
         self.message = str(error).replace("`", "")
         outcome = reasons.of_error(error)
+        # A backend that resets a request is usually taken to have rejected an odd one, such as a
+        # scanner's. That does not hold for a real gRPC call or an upgrade.
         is_reset = outcome is Reason.REQUEST_REJECTED and error.status == 502
         if is_reset and self.request is not None and is_conversation(self.request):
-            outcome = Reason.BACKEND_CLOSED  # A real gRPC call does not come from a scanner.
+            outcome = Reason.BACKEND_CLOSED
         self.note_failure(outcome, has_backend=bool(backend))
         if backend:
             self.note_tried(backend)
 
     def judge_head(self, response: ResponseHead) -> None:
-        """Note a failure that an HTTP/2 backend reports in a field, despite its status."""
+        """Note a gRPC error in the head of a response, which its HTTP status does not show."""
         self._note_grpc_status(response.field(b"grpc-status"))
 
     def judge_trailers(self, lines: bytes) -> None:
-        """Note a failure that an HTTP/2 backend reports in the trailer `lines`."""
+        """Note a gRPC error in the trailer `lines` of a response."""
         self._note_grpc_status(reasons.grpc_status_in(lines))
 
     def _note_grpc_status(self, status: bytes | None) -> None:
         """Note the `grpc-status` of the response, if it is an error."""
         if status in reasons.GRPC_ERRORS and self.request is not None:
             # Healthy gRPC servers answer a scanner's GET with INTERNAL or UNKNOWN.
-            is_call = is_conversation(self.request)
-            self.outcome = reasons.GRPC_ERRORS[status] if is_call else Reason.REQUEST_REJECTED
+            is_grpc_call = is_conversation(self.request)
+            self.outcome = reasons.GRPC_ERRORS[status] if is_grpc_call else Reason.REQUEST_REJECTED
 
-    # What a subclass can change in `reporting`
+    # Hooks by which a subclass changes what `reporting` counts and logs
 
     def counted_as(self, outcome: Reason) -> Reason:
         """Return the label under which an `outcome` other than plain success is counted."""

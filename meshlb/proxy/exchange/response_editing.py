@@ -1,7 +1,7 @@
 """Prepares the head of a backend's response for the client.
 
-The route's filters edit the head, and the node adds its sticky cookie and a missing `Date`. The
-*old cookie* is the sticky cookie of the proxy that meshlb has replaced.
+The route's filters edit the head, and the node adds its sticky cookie and a missing `Date`. After a
+migration, it can also maintain the sticky cookie of the proxy that meshlb has replaced.
 """
 
 import time
@@ -18,39 +18,48 @@ from meshlb.upstream.connections.http1 import Upstream
 def head_for_client(
     state: RequestState, response: ResponseHead, body: bytes, sender: Upstream | KnownSession | None
 ) -> tuple[ResponseHead, bytes]:
-    """Return the `response` of a backend as the client gets it, and the lines that are added.
+    """Return a backend's `response` as the client gets it, and the field lines to add to it.
 
-    `body` is the first part of its body.
+    Args:
+        body: the first part of the response's body.
+        sender: any object whose `backend` has sent the response; None if that is not known.
     """
     decision = state.decision
-    added = b""
+    added_lines = b""
     # A login service may have set cookies. Most requests have none, and are spared the call.
     cookies = state.known_variables.response_lines
     cookies = cookies and state.known_variables.lines_for(response.status)
+    # `may_begin_login` means that the response is a redirect, or sets a cookie of its own.
     if response.may_begin_login and sender is not None:
         response = with_old_cookie(state, response, sender.backend)
-    editing = state.route.filters.edit_response
-    if editing and state.request is not None and sender is not None:
+
+    editing_filters = state.route.filters.edit_response
+    if editing_filters and state.request is not None and sender is not None:
         edited = FilteredResponse(response, body, sender.backend.address)
-        for each in editing:
-            each.edit_response(state, state.request, edited)
+        for route_filter in editing_filters:
+            route_filter.edit_response(state, state.request, edited)
         response = edited.head
-        added = edited.added
+        added_lines = edited.added
+
     if decision is not None:
         if response.may_begin_login:
+            # Set the sticky cookie again if it is old. After a login at another site, Chromium
+            # sends a cookie without SameSite along with the form only if it is recent.
             chooser = state.find_pool().chooser
             state.decision = decision = chooser.cookies.refreshed(decision, state.context.table_now)
         if decision.cookie is not None:
             cookies = without_replacing(cookie_lines(state), response.forward) + cookies
     if cookies:
-        added += cookies + response.guard(added)
+        # Add Cache-Control if a shared cache might otherwise give these cookies to other clients.
+        added_lines += cookies + response.guard(added_lines)
+
     if not response.is_dated:
-        added += date_line(int(time.time()))
-    return response, added
+        added_lines += date_line(int(time.time()))
+    return response, added_lines
 
 
 def cookie_lines(state: RequestState) -> bytes:
-    """Return the cookies that lead the client back to its backend, if it needs new ones."""
+    """Return the Set-Cookie lines that keep the client at its backend, if it needs new ones."""
     request = state.request
     decision = state.decision
     if request is None or decision is None or decision.cookie is None:
@@ -60,8 +69,11 @@ def cookie_lines(state: RequestState) -> bytes:
 
 
 def with_old_cookie(state: RequestState, response: ResponseHead, sender: Backend) -> ResponseHead:
-    """Return `response` with the name of its `sender` in the old proxy's cookie."""
+    """Return `response` with the name of `sender` in the replaced proxy's sticky cookie.
+
+    The response is unchanged if the pool maintains no such cookie.
+    """
     pool = state.route.pool
-    if pool is None or (old := pool.chooser.old_proxy.cookie) is None:
+    if pool is None or (old_proxy_cookie := pool.chooser.old_proxy.cookie) is None:
         return response
-    return response.carrying(old.edit_lines(response.forward, sender.name))
+    return response.carrying(old_proxy_cookie.edit_lines(response.forward, sender.name))

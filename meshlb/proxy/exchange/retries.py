@@ -14,14 +14,15 @@ REPEATED_BYTES_MAX: Final = 64 << 10
 
 
 class Retries:
-    """The attempts for one request, from the first that may be repeated until a response begins.
+    """The retry state of one request, until its response begins.
 
     Attributes:
         body: the part of the body that has arrived, if it may be sent again.
         discarded: the backend of each response that a filter has discarded.
         may_have_been_seen: a backend has got a part of the request, and has not refused it.
-        moves: how often the request has followed its room to another backend.
-        refusals: how many backends have not begun to process the request.
+        moves: how often the request has been sent again because its room (a session that many
+            clients share) has moved to another backend.
+        refusals: how many attempts a backend has not begun to process.
     """
 
     __slots__ = ("body", "discarded", "may_have_been_seen", "moves", "refusals")
@@ -34,7 +35,7 @@ class Retries:
         self.refusals = 0
 
     def keep(self, chunk: bytes, received_bytes: int) -> None:
-        """Keep `chunk`, which the backend may refuse, if the body is still small enough.
+        """Save `chunk` for a retry; forget the whole body once that has grown too large.
 
         `received_bytes` is the size of the body up to the end of `chunk`.
         """
@@ -48,10 +49,10 @@ class Retries:
     ) -> bool:
         """Return whether to send the request again after `error`.
 
-        Any request can be repeated if the backend has not begun to process it and the body is
-        complete. `unanswered` means that a reused connection ended without a response, so this is
-        unknown. Then the request has to be idempotent (RFC 9110 9.2.2); the last attempt then uses
-        a new connection.
+        Any request can be repeated if the backend has not begun to process it, and no part of its
+        body has been forgotten. `unanswered` means that a reused connection ended without a
+        response, so that the backend may or may not have processed the request. Then the request
+        has to be idempotent (RFC 9110 9.2.2), and its last attempt uses a new connection.
         """
         if error.is_unprocessed:
             self.refusals += 1
@@ -59,9 +60,10 @@ class Retries:
         return unanswered and request.is_repeatable
 
     def may_follow_buffered(self, error: UpstreamError, *, is_cut_short: bool) -> bool:
-        """Do as `may_follow`, for a request whose body is buffered, and so may have any size.
+        """Return whether to retry a request whose body is buffered, and so may have any size.
 
-        `is_cut_short`: the backend connection ended during the upload, without a response.
+        Args:
+            is_cut_short: the backend connection ended during the upload, without a response.
         """
         self.refusals += 1
         return self.refusals <= REFUSALS_MAX and (error.is_unprocessed or is_cut_short)

@@ -14,7 +14,7 @@ from meshlb.proxy.route_parts.place import host_of
 
 def take_sample(state: RequestState, status: int, lines: bytes) -> None:
     """Sample the exchange of `state`, whose client gets `status` and these field `lines`."""
-    state.connector.samples.charge(state.connector.meter, state.now)
+    state.connector.samples.charge(state.connector.meter, state.now)  # Schedules the next sample.
     add_sample(state, status, lines, time.monotonic())
 
 
@@ -25,29 +25,36 @@ def add_sample(state: RequestState, status: int, lines: bytes, at: float) -> Non
     pool = state.route.pool
     if request is None or decision is None or pool is None or decision.backend is None:
         return
+    # Skip a backend that is not sticky, and a new session in a pool with a single backend.
     if not decision.backend.is_sticky or (len(pool.backends) < 2 and not state.pinned_to):
         return
+
     client = state.client_of(request)
     cookies = issued_cookies(lines, state.table_now)
-    seen = SampledExchange(request, host_of(request.host), client, status, cookies, pool.rules)
-    by = None if decision.rule is None else decision.rule.kind.recorded_as
-    # In strict mode, the key for a new cookie is claimed, and so is not `minted`.
-    is_new_cookie = by is KeySource.COOKIE and not (state.pinned_to or request.lb_cookies)
+    sampled_exchange = SampledExchange(
+        request, host_of(request.host), client, status, cookies, pool.rules
+    )
+    key_source = None if decision.rule is None else decision.rule.kind.recorded_as
+    # Leave out a key that this node has just generated for a new cookie. `minted` usually says so,
+    # but not in strict mode, where the cluster has to agree on such a key first.
+    is_new_cookie = key_source is KeySource.COOKIE and not (state.pinned_to or request.lb_cookies)
     key = b"" if decision.minted or is_new_cookie else (decision.key or b"")
-    sample = seen.sample(
+    sample = sampled_exchange.sample(
         at,
         pool.name,
         decision.backend.name,
         is_known=bool(state.pinned_to),
-        by=by,
+        by=key_source,
         key=key,
     )
-    old = pool.chooser.old_proxy.cookie
-    # Only an inserted cookie gets corrected, so report others only for sessions without a pin.
+
+    # Report it if the sticky cookie of the proxy that meshlb has replaced names an unknown server.
+    # Only an inserted cookie gets corrected, so report other kinds only for sessions without a pin.
+    old_proxy_cookie = pool.chooser.old_proxy.cookie
     if (
-        old
-        and (old.is_inserted or not state.pinned_to)
-        and old.names_none_of(pool.backends, request)
+        old_proxy_cookie
+        and (old_proxy_cookie.is_inserted or not state.pinned_to)
+        and old_proxy_cookie.names_none_of(pool.backends, request)
     ):
-        sample = sample._replace(stray_cookie=old.name.decode())
+        sample = sample._replace(stray_cookie=old_proxy_cookie.name.decode())
     state.connector.samples.append(sample)

@@ -10,7 +10,7 @@ from meshlb.proxy.exchange.request_state import RequestState
 
 
 def needed_scanner(state: RequestState, request: RequestHead) -> BodyScanner | None:
-    """Return a reader for the body's SOAP Header, if that may contain the session key."""
+    """Return a scanner for the body's SOAP Header if that may have the session key, or None."""
     for pool in state.find_route(request).pools:
         if pool.chooser.sessions.needs_body(request, state.peer, state.context.table_now):
             return soap_scanner(request, pool.chooser.issued_keys.soap_names)

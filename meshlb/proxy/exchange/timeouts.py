@@ -1,8 +1,9 @@
 """Decides when an exchange has made no progress for too long, and which side is to blame.
 
 The client's connection has the timer, and calls these functions. They keep no state, so a request
-that is answered in time pays nothing for them. The fast path computes the same `due_at` from the
-`Plan`, and keeps an exchange until then; see `native/timeouts.h`.
+that is answered in time pays nothing for them. The C fast path computes the same deadline as
+`due_at`, from its compiled form of the route, and keeps an exchange until then; see
+`native/timeouts.h`.
 """
 
 import math
@@ -48,20 +49,25 @@ class TimedExchange(RunningExchange, Protocol):
 
 
 def due_at(exchange: TimedExchange) -> float:
-    """Return when the exchange will have made no progress for too long."""
+    """Return when the exchange times out, unless it makes progress before then."""
     upstream = exchange.upstream
     connection = exchange.connection
     request = exchange.state.request
     if upstream is None or request is None:
+        # Without a backend, only a wait for the client is limited here: for a buffered body to be
+        # sent or read.
         if exchange.state.phase not in (AWAITING_BODY, AWAITING_DOWNLOAD):
             return math.inf
         return (
             max(connection.progress_at, exchange.state.forwarded_at)
             + exchange.context.settings.timeouts.idle_s
         )
+
     progress_at = max(connection.progress_at, upstream.progress_at, exchange.state.forwarded_at)
+    # A body is in transit, in either direction.
     if connection.owes_body() or upstream.answering or connection.backlog:
         return min(progress_at + _longest_pause_s(exchange, upstream), _limit_at(exchange))
+    # The response's head is due. A route's own time limit replaces the pool's `response_timeout`.
     if exchange.state.route.time_limit is not None:
         return _limit_at(exchange)
     return progress_at + exchange.state.find_pool().settings.response_timeout_s
@@ -77,24 +83,33 @@ def _limit_at(exchange: TimedExchange) -> float:
 
 
 def _end_at_limit(exchange: TimedExchange, upstream: Upstream) -> None:
-    """End a request without blaming its backend, which routes with longer time-outs may share."""
-    is_answering = upstream.answering
+    """End a request that has exceeded its route's `timeout` or `try_timeout`.
+
+    This does not count against the backend's health, because routes with longer time-outs may share
+    the backend.
+    """
+    response_started = upstream.answering
     reason = "the request took longer than the route's `timeout` or `try_timeout`"
-    outcome = Reason.BODY_STALLED if is_answering else Reason.BACKEND_TIMEOUT
+    outcome = Reason.BODY_STALLED if response_started else Reason.BACKEND_TIMEOUT
+    # The client is to blame if its body is incomplete, and the backend has taken all of it so far.
     if exchange.connection.owes_body() and not upstream.backlog:
         outcome = Reason.CLIENT_SLOW
     reporting.log_failure(
         exchange.state, UpstreamError(504, reason, outcome=outcome), upstream.backend.name
     )
     exchange.drop_upstream()
-    if is_answering:
+    if response_started:
         exchange.connection.abort()
     else:
         exchange.refuse(504, failed=upstream.backend)
 
 
 def _longest_pause_s(exchange: TimedExchange, upstream: Upstream) -> float:
-    """Return how long a body may make no progress; only a backend gets `stream_timeout`."""
+    """Return how long a body may make no progress.
+
+    A wait for the client is limited by the listener's idle time-out. Only a wait for the backend
+    can get the pool's `stream_timeout`.
+    """
     idle_s = exchange.context.settings.timeouts.idle_s
     state = exchange.state
     if exchange.connection.backlog or state.phase is AWAITING_UPLOAD:
@@ -102,6 +117,8 @@ def _longest_pause_s(exchange: TimedExchange, upstream: Upstream) -> float:
     stream_s = _stream_timeout_s(exchange) or idle_s
     if upstream.answering:
         return stream_s
+    # The request's body has paused. The backend may be the cause if it has not taken all of it, or
+    # if both sides stream at once, as in gRPC.
     return max(idle_s, stream_s) if upstream.backlog or upstream.is_full_duplex else idle_s
 
 
@@ -122,19 +139,21 @@ def time_out(exchange: TimedExchange) -> None:
     elif upstream is None:
         connection.close()
     elif connection.backlog or exchange.state.phase is AWAITING_UPLOAD:
+        # The client does not read its response, or does not finish its upload.
         exchange.state.note_failure(Reason.CLIENT_SLOW)
         connection.abort()
     elif exchange.context.reactor.now >= _limit_at(exchange):
         _end_at_limit(exchange, upstream)
     elif upstream.answering:
-        has_own = _stream_timeout_s(exchange)
-        option = "stream_timeout" if has_own else "timeouts.idle"
+        has_stream_timeout = _stream_timeout_s(exchange)
+        option = "stream_timeout" if has_stream_timeout else "timeouts.idle"
         reason = f"the backend sent nothing for `{option}` in the middle of its response"
         error = UpstreamError(504, reason, outcome=Reason.BODY_STALLED)
         reporting.log_failure(exchange.state, error, upstream.backend.name)
         exchange.drop_upstream(FAILED)
         connection.abort()
     elif connection.owes_body() and not (upstream.backlog or upstream.is_full_duplex):
+        # The backend has taken all that the client has sent, so the client is the slow one.
         exchange.reject(DownstreamError(408, "the request body made no progress"))
     else:
         reason = "the backend did not answer in time"
@@ -143,16 +162,20 @@ def time_out(exchange: TimedExchange) -> None:
 
 
 def keep_up(exchange: TimedExchange, now: float) -> None:
-    """Renew the session of a long response, and check that the backend gets the request."""
+    """Do the periodic work for an exchange that is in progress.
+
+    Renew its session, note what the backend has acknowledged, and count the request if its client
+    has got nothing for `SILENT_S`.
+    """
     upstream = exchange.upstream
     if upstream is not None or exchange.download is not None:
         exchange.state.renew_session(now)
         plan_check(exchange, now)
     if upstream is not None and not upstream.closed:
         if upstream.backlog:
-            upstream.look_at_delivery()
+            upstream.look_at_delivery()  # Bytes that the backend has acknowledged are progress.
         if not (upstream.reused or upstream.is_prepared):
-            upstream.prepare()  # Without keepalive, a firewall would forget a silent response.
+            upstream.prepare()  # Turn on TCP keepalive, or a firewall may forget a quiet response.
     if _kept_waiting_s(exchange, now) >= SILENT_S:
         reason = Reason.BODY_STALLED if exchange.is_answering() else Reason.STILL_WAITING
         reporting.count_overdue(
@@ -163,31 +186,42 @@ def keep_up(exchange: TimedExchange, now: float) -> None:
 def renew_in_flight(
     context: ListenerContext, route: Route, session: KnownSession, now: float
 ) -> float:
-    """Renew the session of an exchange in the C code, and return by when to do that again."""
+    """Renew the session of an exchange in the C fast path; return when to do that again."""
     pool = route.pools[0]
     decision = session.decision
     pool.chooser.pins.renew(decision, now + context.table_ahead_s)
     if decision.minted and decision.pin is None:
-        return now  # A new cookie gets its pin from one of the next calls.
+        return now  # The key of a new cookie has no pin yet, and gets it from a later call.
     return now + pool.needs.shortest_ttl_s / RENEWALS_PER_TTL
 
 
 def count_silence(
-    context: ListenerContext, route: Route, session: KnownSession, head: bytes, is_answering: bool
+    context: ListenerContext,
+    route: Route,
+    session: KnownSession,
+    head: bytes,
+    response_started: bool,
 ) -> None:
     """Count an exchange in the C code whose backend has sent nothing for `SILENT_S`."""
-    if not (is_answering and expects_stream(context.heads.parser.parse(head))):
-        reason = Reason.BODY_STALLED if is_answering else Reason.STILL_WAITING
+    # Pauses are normal in a stream that the client has asked for.
+    if not (response_started and expects_stream(context.heads.parser.parse(head))):
+        reason = Reason.BODY_STALLED if response_started else Reason.STILL_WAITING
         context.listener_counters.count(reason, labels_of(route.pool, session.backend, route.name))
 
 
 def plan_check(exchange: TimedExchange, now: float) -> None:
-    """Have the connection checked in time for `timeout`, `response_timeout` and `ttl`."""
-    if (limit_at := _limit_at(exchange)) < now + exchange.context.recheck_s:
-        exchange.connection.check_by(max(now, limit_at))
+    """Bring the connection's next check forward, if its regular one would come too late.
+
+    That is the case for a short `timeout` of the route, or `response_timeout` or `ttl` of the pool.
+    """
+    if (route_deadline := _limit_at(exchange)) < now + exchange.context.recheck_s:
+        exchange.connection.check_by(max(now, route_deadline))
     pool = exchange.state.route.pool
-    if pool is not None and (after_s := recheck_s_of(pool.needs)) < exchange.context.recheck_s:
-        exchange.connection.check_by(now + after_s)
+    if (
+        pool is not None
+        and (pool_recheck_s := recheck_s_of(pool.needs)) < exchange.context.recheck_s
+    ):
+        exchange.connection.check_by(now + pool_recheck_s)
 
 
 def client_left(exchange: TimedExchange) -> None:
@@ -196,8 +230,11 @@ def client_left(exchange: TimedExchange) -> None:
     upstream = exchange.upstream
     phase = exchange.state.phase
     waited_s = _kept_waiting_s(exchange, exchange.context.reactor.now)
-    is_waiting = phase in DECIDING or phase is AWAITING_BODY
-    if is_waiting or (upstream is not None and not upstream.answering):
+    has_no_backend_yet = phase in DECIDING or phase is AWAITING_BODY
+    if has_no_backend_yet or (
+        upstream is not None and not upstream.answering
+    ):  # No response has begun.
+        # A client that leaves very soon did not want an answer; one that has waited has given up.
         reason = _reason_to_give_up(exchange) if waited_s >= WAITED_S else Reason.CLIENT_LEFT
         reporting.finish_unanswered(
             exchange.state, None if upstream is None else upstream.backend, reason
@@ -207,25 +244,36 @@ def client_left(exchange: TimedExchange) -> None:
 
 
 def _kept_waiting_s(exchange: TimedExchange, now: float) -> float:
-    """Return how long the client has got nothing; 0 if it is itself slow, or expects pauses."""
+    """Return how long the client has been waiting for this node or the backend, without progress.
+
+    Return 0 if the client is the slow side, or if it expects pauses.
+    """
     state = exchange.state
     upstream = exchange.upstream
     connection = exchange.connection
     if upstream is None or state.request is None:
         if state.phase is AWAITING_PIN and any(pool.has_rooms for pool in state.route.pools):
-            return 0.0  # The wait after a move is intended.
+            # When a room (a shared session) moves, its requests are held back on purpose.
+            return 0.0
         return now - state.asked_at if state.phase in DECIDING else 0.0
+
     if connection.backlog or (connection.owes_body() and not upstream.backlog):
-        return 0.0
-    is_buffered = exchange.download is not None and exchange.download.is_behind
+        return 0.0  # The client is slow to read, or to send.
+    has_buffered_response = exchange.download is not None and exchange.download.is_behind
     if (
-        is_buffered
+        has_buffered_response
         or upstream.sends_events
         or (upstream.answering and expects_stream(state.request))
     ):
         return 0.0
-    since = max(upstream.progress_at, state.forwarded_at)
-    return now - (max(since, connection.progress_at) if state.received_bytes else since)
+
+    backend_progress_at = max(upstream.progress_at, state.forwarded_at)
+    # If the request has a body, the wait begins no earlier than the client's last progress.
+    return now - (
+        max(backend_progress_at, connection.progress_at)
+        if state.received_bytes
+        else backend_progress_at
+    )
 
 
 def _reason_to_give_up(exchange: TimedExchange) -> Reason:
@@ -233,6 +281,7 @@ def _reason_to_give_up(exchange: TimedExchange) -> Reason:
     phase = exchange.state.phase
     if exchange.state.queue_entry is not None:
         return Reason.QUEUE_TIMEOUT
+    # An upstream's `connect_s` is not 0 while it is still connecting.
     if phase is AWAITING_CONNECTION or (
         exchange.upstream is not None and exchange.upstream.connect_s
     ):

@@ -1,10 +1,12 @@
-"""Holds a body that a client sends although the backend has not said `100 Continue`.
+"""Holds a body that a client sends although the backend has not yet sent `100 Continue`.
 
-A backend may refuse `Expect: 100-continue`, expect no body, and keep its connection. It would take
-the body for the next request, which no route has checked. Other backends ignore Expect and wait for
-the body. Silence does not tell them apart, so a silent backend gets the body after `SILENCE_S`. If
-the body begins like a request, it follows a new head without Expect, on another connection. That
-needs an idempotent method, because a silent backend may already be acting on the first head.
+This prevents request smuggling. A backend may refuse `Expect: 100-continue`, expect no body, and
+keep its connection. It would take the body for the next request, which no route has checked.
+
+Other backends ignore Expect and wait for the body. Silence does not tell the two kinds apart, so a
+silent backend gets the body after `SILENCE_S`. If the body begins like a request, however, the
+request is sent again on another connection, without Expect. That needs an idempotent method,
+because a silent backend may already be acting on the first head.
 """
 
 from collections.abc import Callable
@@ -55,17 +57,18 @@ class UnaskedBody:
         self._is_whole = is_last
         self.held += chunk
         now = self._reactor.now
+        # A complete body that does not mention `HTTP/` need not wait for the backend's answer.
         may_send = now >= self._due_at or (is_last and b"HTTP/" not in self.held.upper())
         if may_send and not may_begin_request(self.held, is_whole=is_last):
             return self._send_held()
-        self._reactor.schedule_exactly(self, max(now, self._due_at))
+        self._reactor.schedule_exactly(self, max(now, self._due_at))  # Calls `check_deadline`.
         return len(self.held) < HELD_BYTES_MAX and not self._upstream.backlog
 
     def release(self) -> None:
-        """Let the backend have the body."""
+        """Send what is held, and hold nothing from now on."""
         self._is_holding = False
         if self.held and not self._upstream.closed and self._send_held():
-            self._upstream.on_drained()
+            self._upstream.on_drained()  # This resumes the client, which may have been paused.
 
     def _send_held(self) -> bool:
         held = bytes(self.held)
@@ -74,7 +77,11 @@ class UnaskedBody:
         return self._upstream.send(held)
 
     def check_deadline(self, now: float) -> None:
-        """Stop waiting for a silent backend."""
+        """Stop waiting for a silent backend.
+
+        Send the body, unless it might be taken for a request. In that case retry without Expect if
+        that is safe, or else go on holding the body.
+        """
         if not may_begin_request(self.held, is_whole=self._is_whole):
             self.release()
         elif (

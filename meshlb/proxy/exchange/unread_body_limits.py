@@ -10,29 +10,33 @@ LINGER_S: Final = 30.0
 """How long the rest of a request is read, as in nginx. That is enough for 100 MiB at 30 Mbit/s."""
 
 LINGER_BYTES_MAX: Final = 4 << 30
-"""How much is read; a 1 Gbit/s link delivers no more in that time."""
+"""The most bytes that are read; a 1 Gbit/s link delivers no more in `LINGER_S`."""
 
 SILENCE_S: Final = 5.0
-"""How long a client may pause in that time, for example because packets were lost."""
+"""How long a client may pause within `LINGER_S`, for example because packets were lost."""
 
 PARTING_S: Final = 2.0
 """How long a client may take to send more, or to disconnect, if its request was complete."""
 
 
 class UnreadBodyLimits:
-    """The bytes that a client sends after its request was answered."""
+    """The limits on reading and discarding one client's bytes, as in nginx's lingering close."""
 
     __slots__ = ("_is_missing", "_since", "_taken_bytes")
 
     def __init__(self, now: float, *, is_missing: bool) -> None:
-        """Start at `now`, in reactor time. `is_missing`: part of the request is still to come."""
+        """Begin to count at `now`, on the reactor's clock.
+
+        Args:
+            is_missing: a part of the request is still to come.
+        """
         self._since = now
         self._is_missing = is_missing
         self._taken_bytes = 0
 
     def receive(self, size_bytes: int, now: float) -> bool:
         """Count bytes that have arrived and are discarded; return False beyond a limit."""
-        self._is_missing = True
+        self._is_missing = True  # A client that sends anything may send more.
         self._taken_bytes += size_bytes
         return self._taken_bytes <= LINGER_BYTES_MAX and now < self._since + LINGER_S
 

@@ -9,20 +9,21 @@ Phases, and what ends them:
     HEAD      waiting for, or collecting, a request head, and the SOAP Header if a rule needs it
               → EXCHANGE, LINGER (error)
     EXCHANGE  the exchange has the request; its body and the response are forwarded as they arrive
-              → HEAD (keep-alive), LINGER (the last response, or an early end), spent (tunnel)
+              → HEAD (keep-alive), LINGER (the last response, or an early end), or a tunnel
     LINGER    the last response has been sent; the client's remaining bytes are read for a while, so
               that a reset cannot destroy the response on its way: see `unread_body_limits`
-    FAST      the C code (the *fast path*) serves an ordinary request; see `fast_path.loading`
+    FAST      the C fast path serves an ordinary request; see `fast_path.loading`
               → HEAD, EXCHANGE (it is no longer ordinary, or its state is needed: `resume_exchange`)
 
-If a rule reads SOAP Headers, all bytes of a request stay in the buffer until its Header is
-complete, as if its head had not ended yet: time-outs, and another process that takes over the
-connection, treat it that way.
+If a sticky rule takes the session key from a SOAP Header, all bytes of a request stay in the buffer
+until that Header is complete, as if its head had not ended yet. Time-outs, and another process that
+takes over the connection, treat it that way.
 
-A connection is *spent* once a tunnel or an `Http2Connection` has taken its socket.
+Once a tunnel or an `Http2Connection` has taken the socket, this object counts as closed.
 
-When the node is upgraded, a connection moves to the new process between two requests. Until then it
-is *parked*: it reads no further request. The modules of `proxy.upgrade` call, in this order:
+In a hot upgrade of the node, a connection moves to the new process between two requests. Until then
+it is parked, which means that it reads no further request. The modules of `proxy.upgrade` call, in
+this order:
 
     1. The old process pauses             `handover.pause`: `park`, then `give_back_request`
     2. It sends each connection           `handover.next_load`: `may_move`, `detach`, and
@@ -34,7 +35,7 @@ is *parked*: it reads no further request. The modules of `proxy.upgrade` call, i
        or the upgrade has failed          `handover.resume`: `unpark`
 
 `StayingConnections` reads `is_between_requests`, `partial_request` and `login_backend` to choose
-whom to dismiss, and `last_exchange` to keep sessions alive.
+which connections to close, and `last_exchange` to keep sessions alive.
 """
 
 import enum
@@ -115,12 +116,13 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     The rest of the state refines the phase. In every phase:
         _ended: the client will send no more: it has sent a FIN, or its last request.
-        _is_new: no response has ended and no lone empty line has come; C clears this too.
+        _is_new: the connection is unused: no response has ended, and the client has sent no
+            stray empty line. The C code clears this too.
         _has_exchange: `exchange` has been made.
 
     In HEAD:
         _buffer: the start of the next request.
-        _phase_since: when the first byte of that request was taken up.
+        _phase_since: when this object began to parse that request.
         _held_soap: the request in `_buffer`, while it waits for the rest of its SOAP Header.
 
     In EXCHANGE:
@@ -176,7 +178,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         client: str,
         address_pair: AddressPair | None,
     ) -> None:
-        """Own `sock`, a new connection from `client`, which joins the reactor immediately."""
+        """Take ownership of `sock`, a new connection from `client`, and begin to read from it."""
         super().__init__(context.reactor, sock)
         self.client = identify_client(sock, client) if context.has_tls else client.encode()
         self.address_pair = address_pair
@@ -208,21 +210,24 @@ class Http1Connection(ReactorStream, ClientConnection):
     # Events from the reactor
 
     def on_drained(self) -> None:
-        """Resume the response, or take up the next request: the client has taken everything."""
+        """Resume the response, or begin the next request, now that the send backlog is empty."""
         if self.phase is EXCHANGE:
             self.exchange.on_client_drained()
         elif self.phase is HEAD:
             self._next_request()
-        else:
+        else:  # LINGER was waiting for the last response to be sent.
             self.linger()
 
     def check_deadline(self, now: float) -> float | None:
-        """Act on time-outs; see `TimeoutSettings`."""
+        """Act on the time-outs of `TimeoutSettings`, and schedule the next check.
+
+        The result is always None, because this method schedules that check itself.
+        """
         self.cancel_check()
         if self.phase is FAST:
-            again_at = self._reactor.check_fast_path(self.fd, now)
+            next_check_at = self._reactor.check_fast_path(self.fd, now)
             if self.phase is FAST:  # The check may have left the request to Python.
-                self.check_by(again_at)
+                self.check_by(next_check_at)
                 return None
         if not self.closed:
             self._check_progress(now)
@@ -231,8 +236,10 @@ class Http1Connection(ReactorStream, ClientConnection):
         return None
 
     def _check_progress(self, now: float) -> None:
+        """Do the periodic work for the current phase, and act if its time-out has passed."""
         if self.phase is EXCHANGE:
             keep_up(self.exchange, now)
+        # Bytes that the client has acknowledged since the last check count as progress.
         if self.backlog or (self.phase is not EXCHANGE and self.owed_bytes):
             self.look_at_delivery()
         if now >= self._due_at():
@@ -244,6 +251,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             return due_at(self.exchange)
         timeouts = self._context.settings.timeouts
         if self.phase is HEAD:
+            # An idle client, or one that is still reading a response, gets the idle time-out.
             if self.backlog or not self._buffer:
                 return self.progress_at + timeouts.idle_s
             return self._phase_since + timeouts.head_s
@@ -255,11 +263,12 @@ class Http1Connection(ReactorStream, ClientConnection):
         return self._discard_limits.due_at(self.progress_at)
 
     def _expire(self) -> None:
+        """End the request or the connection, because the time-out of the phase has passed."""
         if self.phase is EXCHANGE:
             time_out(self.exchange)
         elif self.phase is HEAD and self._buffer and not self.backlog:
             self.reject(DownstreamError(408, "the request head took too long"))
-        elif not self.owed_bytes:
+        elif not self.owed_bytes:  # The client has acknowledged everything.
             self.close()
         elif self._reactor.now >= self.progress_at + self._context.settings.timeouts.idle_s:
             self.abort()  # After a plain close, the kernel would keep the undelivered bytes.
@@ -267,7 +276,13 @@ class Http1Connection(ReactorStream, ClientConnection):
     # The fast path
 
     def continue_from(self, progress_at: float, check_at: float, is_reused: bool) -> None:
-        """Take over the state of a connection that the C code has served so far."""
+        """Take over the timers of a connection that the C code has served so far.
+
+        Args:
+            progress_at: when the connection last made progress.
+            check_at: when its time-outs are due to be checked.
+            is_reused: whether it has carried a request before.
+        """
         self.progress_at = self._phase_since = progress_at
         self._is_new = not is_reused
         self.check_by(max(check_at, self._reactor.now - TICK_S))
@@ -275,11 +290,11 @@ class Http1Connection(ReactorStream, ClientConnection):
     def resume_exchange(self, handoff: FastPathExchange) -> None:
         """Take over the current request from the fast path."""
         self._make_exchange()
-        self.exchange.unreleased = handoff.upstream
+        self.exchange.unreleased = handoff.upstream  # First, so that an error below releases it.
         self.phase = EXCHANGE
         request = self._context.heads.parser.parse(handoff.head)
         self._keep_alive = request.keep_alive and not request.upgrade
-        if handoff.is_sent:
+        if handoff.is_sent:  # A backend has got at least a part of the request.
             self._waiting_head = b""
             self.uploading = handoff.is_uploading
             self._left_bytes = handoff.left_bytes
@@ -293,21 +308,31 @@ class Http1Connection(ReactorStream, ClientConnection):
             self._buffer = bytes(handoff.kept_body or b"")
             self._expect_body(request)
             handoff = handoff._replace(body_bytes=0, kept_body=None)
+
         if handoff.is_stalled and handoff.upstream is not None:
-            # Only queue the bytes. If the kernel took them, a time-out would blame the wrong side.
+            # The fast path was waiting for a full socket: the client's if the response has begun,
+            # else the backend's. Only queue the bytes, and do not try to send them. If the kernel
+            # took them, a time-out would blame the wrong side.
             receiver = self if handoff.response else handoff.upstream
             receiver.begin_backlog(handoff.unsent)
             self.watch_reading(handoff.response is not None)
             handoff = handoff._replace(unsent=b"")
         fast_path_handoff.resume(self.exchange, request, handoff)
 
-    def send_rest(self, rest: bytes) -> None:
-        """Keep `rest`, which the client has not taken yet, and stop reading until it has."""
-        if not self.send(rest) and not self.closed:
+    def send_rest(self, unsent: bytes) -> None:
+        """Send the end of a response that the fast path could not write at once.
+
+        If the client does not take all of it, stop reading requests until it has.
+        """
+        if not self.send(unsent) and not self.closed:
             self.watch_reading(False)
 
     def end_after_response(self, may_send_more: bool) -> None:
-        """End after the last response of the fast path. `may_send_more`: its request had a body."""
+        """End the connection, after the fast path has sent its last response.
+
+        Args:
+            may_send_more: the request had a body, so the client may still be sending.
+        """
         if self.closed:
             return
         self._ended = not may_send_more
@@ -316,25 +341,32 @@ class Http1Connection(ReactorStream, ClientConnection):
         else:
             self.linger()
 
-    def begin_websocket(self, opened: OpenedWebSocket, upstream: Upstream, unsent: bytes) -> None:
-        """Start a tunnel after the fast path has forwarded a 101; `unsent` is what remains."""
-        if unsent and not self.send(unsent) and self.closed:
+    def begin_websocket(
+        self, handshake: OpenedWebSocket, upstream: Upstream, unsent: bytes
+    ) -> None:
+        """Start a tunnel after the fast path has forwarded a 101.
+
+        `unsent` is the part of the backend's bytes that the client has yet to get.
+        """
+        if unsent and not self.send(unsent) and self.closed:  # The write has failed.
             release(upstream, UNUSED, reusable=False)
             return
         try:
-            credentials, line = opened.describe(self._context, self._sock, self.client, self.secure)
+            credentials, log_line = handshake.describe(
+                self._context, self._sock, self.client, self.secure
+            )
             self._context.tunnel(
                 self,
                 upstream,
                 upstream.backend,
-                opened.decision,
+                handshake.decision,
                 credentials,
-                asked_at=opened.asked_at,
-                pool=opened.route.pool,
-                route=opened.route.name,
-                has_answered=opened.early_bytes > 0,
+                asked_at=handshake.asked_at,
+                pool=handshake.route.pool,
+                route=handshake.route.name,
+                has_answered=handshake.early_bytes > 0,
                 is_websocket=True,
-                line=line,
+                line=log_line,
             )
         except Exception:
             if not upstream.closed:  # No tunnel has taken it over.
@@ -355,6 +387,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         if wanted:
             interest = (self._interest | READ) & ~HUNG_UP
         elif self._aborts_on_fin() and not self._ended:
+            # Bytes stay unread, but a FIN still has to be reported.
             interest = (self._interest | HUNG_UP) & ~READ
         else:
             interest = self._interest & ~(READ | HUNG_UP)
@@ -366,9 +399,11 @@ class Http1Connection(ReactorStream, ClientConnection):
         return self.phase is EXCHANGE and self._context.settings.abort_on_close
 
     def _read(self) -> None:
-        is_expensive = self.uploading and self._chunks is not None and self._chunks.is_expensive
+        # Read less at a time while the chunked body is slow to parse, so other clients need not
+        # wait.
+        is_slow_to_parse = self.uploading and self._chunks is not None and self._chunks.is_expensive
         try:
-            chunk = self._sock.recv(FEW_BYTES if is_expensive else READ_BYTES)
+            chunk = self._sock.recv(FEW_BYTES if is_slow_to_parse else READ_BYTES)
         except BlockingIOError:
             return
         except OSError:
@@ -377,17 +412,17 @@ class Http1Connection(ReactorStream, ClientConnection):
         self.received(chunk)
 
     def received(self, chunk: bytes) -> None:
-        """Process received bytes, or the end of the client's stream."""
+        """Process bytes from the client. An empty `chunk` means that it has sent a FIN."""
         if not chunk:
             self._on_fin()
             return
         self.progress_at = self._reactor.now
         if self.phase is HEAD:
             self._collect_head(chunk)
-        elif self._discard_limits is not None:
+        elif self._discard_limits is not None:  # The bytes are no longer wanted.
             if self._discard_limits.receive(len(chunk), self.progress_at):
                 return
-            # The client has gone beyond the limits on discarding.
+            # The client has sent too much, or for too long.
             if self.phase is LINGER:
                 self.close()
             else:
@@ -399,7 +434,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self.watch_reading(False)
 
     def _on_fin(self) -> None:
-        """Handle a FIN of the client, which may still read."""
+        """Handle the client's FIN. It may be a half-close, after which the client still reads."""
         if self._aborts_on_fin():
             self.on_broken()
             return
@@ -410,11 +445,12 @@ class Http1Connection(ReactorStream, ClientConnection):
         self.watch_reading(False)
         # While a backend is being chosen, the buffer may already have the complete body.
         may_have_whole_body = self.is_deciding and self._buffer
+        # Otherwise an unfinished body can never be completed.
         if self.uploading and self.phase is not LINGER and not may_have_whole_body:
             self.on_broken()
 
     def on_hung_up(self) -> None:
-        """Handle the end of the client's stream, which may have unread bytes before it."""
+        """Handle a FIN that arrives while reading is paused; unread bytes may precede it."""
         if self._aborts_on_fin():
             self.on_broken()
         else:
@@ -425,63 +461,74 @@ class Http1Connection(ReactorStream, ClientConnection):
         if not self._has_exchange:
             self._make_exchange()
         heads = self._context.heads
-        scanned = len(self._buffer)
-        if scanned:
+        scanned_bytes = len(self._buffer)
+        if scanned_bytes:
             chunk = self._buffer + chunk
             if self._held_soap is not None:
                 self._buffer = chunk
-                self._feed_soap_header(chunk[scanned:])
+                self._feed_soap_header(chunk[scanned_bytes:])
                 return
         else:
-            self._phase_since = self._reactor.now
+            self._phase_since = self._reactor.now  # The time-out for the head starts now.
+
         try:
             head = chunk
             # The parser may know this very head from an earlier request.
-            request = None if scanned else heads.parser.remembered(chunk)
+            request = None if scanned_bytes else heads.parser.remembered(chunk)
             if request is None:
-                end = find_head_end(chunk, limit=heads.bytes_max, scanned=scanned)
-                if end < 0:
+                head_end = find_head_end(chunk, limit=heads.bytes_max, scanned=scanned_bytes)
+                if head_end < 0:  # The head is incomplete.
                     # An empty line, with which some clients end a body, does not begin a request.
                     self._buffer = b"" if chunk == b"\r\n" else chunk
                     self._is_new &= bool(self._buffer)
                     return
                 if chunk.startswith(PREFACE_HEAD) and self._switch_to_http2(chunk):
                     return
-                self._buffer = rest = chunk[end:]
-                head = chunk[:end] if rest else chunk
+                self._buffer = rest = chunk[head_end:]
+                head = chunk[:head_end] if rest else chunk
                 request = heads.parser.parse(head)
             if not (heads.reads_soap and self._hold_for_soap_header(request, chunk)):
                 exchange = self.exchange  # Closing the connection deletes the attribute.
                 self._begin_exchange(request)
                 if exchange.upstream is None and self.is_deciding:
+                    # The request has to wait, so keep its bytes for a hot upgrade.
                     self._waiting_head = head
         except DownstreamError as error:
             self.reject(error)
 
     def _switch_to_http2(self, received: bytes) -> bool:
-        """Switch a client that opens with HTTP/2 (RFC 9113 3.3); return False if not allowed."""
+        """Hand a client that opens with the HTTP/2 preface to an `Http2Connection` (RFC 9113 3.3).
+
+        Return False if HTTP/2 is not allowed here, and True if this object is done with the client.
+        """
         context = self._context
         if not (self._is_new and context.settings.http2):
             return False
+        # After a reload, all clients are being checked against the new access rules. That check
+        # would miss the new object, so do it here.
         if context.gate.has_unchecked and not context.gate.access_policy.admit_connection(
             self._credentials
         ):
-            self.close()  # The running recheck of access rules would miss the new object.
+            self.close()
             return True
+
+        # Retire this object, but leave the socket open.
         self._reactor.unregister(self.fd)
         self.spend()
         self._end_exchange()
-        successor = Http2Connection(
+        http2_connection = Http2Connection(
             context, self._sock, self.client.decode(), self.address_pair, received
         )
-        if not successor.closed:  # What has arrived may have closed it already.
-            context.clients.enter(successor)
+        if not http2_connection.closed:  # What has arrived may have closed it already.
+            context.clients.enter(http2_connection)
             if context.clients.draining:
-                successor.drain()
+                http2_connection.drain()
         return True
 
     def _hold_for_soap_header(self, request: RequestHead, received: bytes) -> bool:
-        """Read the SOAP Header first if it may have the session key. Return whether this applies.
+        """Delay the request until its SOAP Header has been read, if that may have the session key.
+
+        Return False if the request needs no such delay; the caller then begins the exchange.
 
         Args:
             received: all received bytes, from the start of this request's head.
@@ -493,25 +540,28 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._held_soap = HeldSoapRequest(request, scanner, head_bytes=len(received) - len(body))
         self._buffer = received
         if request.expect_continue and not body:
-            self.send(GO_ON)  # No backend can ask for the body before the Header has been read.
+            # No backend can ask for the body before the Header has been read.
+            self.send(GO_ON)  # 100 Continue
         if not self.closed:
             self._feed_soap_header(body)
         return True
 
     def _feed_soap_header(self, piece: bytes) -> None:
-        """Read `piece`, the end of the buffer, and begin once the SOAP Header is complete."""
-        held = self._held_soap
-        assert held is not None
-        if (request := held.feed(piece)) is not None:
+        """Scan `piece`, the newest bytes in the buffer; begin the exchange once the Header ends."""
+        held_request = self._held_soap
+        assert held_request is not None
+        if (request := held_request.feed(piece)) is not None:
             self._held_soap = None
-            self._buffer = self._buffer[held.head_bytes :]
+            self._buffer = self._buffer[held_request.head_bytes :]
             self._begin_exchange(request)
 
     def _begin_exchange(self, request: RequestHead) -> None:
         self.phase = EXCHANGE
         self._waiting_head = b""
         if request.expect_continue and self._buffer:
-            request = without_expectation(request)  # The client has not waited; see `UnaskedBody`.
+            # The client has not waited for 100 Continue. With `Expect`, `UnaskedBody` would hold
+            # its body back.
+            request = without_expectation(request)
         # Bytes after an upgrade request belong to the upgrade: they are not a request if it is
         # refused.
         self._keep_alive = request.keep_alive and not request.upgrade
@@ -522,6 +572,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         self.exchange.serve(request)
 
     def _expect_body(self, request: RequestHead) -> None:
+        """Prepare to read the body of `request`, by its length or in chunks."""
         kind = request.body.kind
         self.uploading = kind is not NONE
         if self.uploading:
@@ -539,6 +590,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self._buffer = b""
             self._pass_body(chunk)
         elif not self._ended and (self._buffer or not self._interest & READ):
+            # Read on, unless a pipelined request is already waiting in the buffer.
             self.watch_reading(not self._buffer)
 
     def _pass_body(self, chunk: bytes) -> None:
@@ -546,38 +598,45 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._awaits_continue = False
         try:
             if self._chunks is None:
-                consumed = min(len(chunk), self._left_bytes)
-                self._left_bytes -= consumed
+                body_bytes = min(len(chunk), self._left_bytes)
+                self._left_bytes -= body_bytes
                 self.uploading = self._left_bytes > 0
             else:
-                consumed, ended = self._chunks.feed(chunk)
-                self.uploading = not ended
+                body_bytes, has_ended = self._chunks.feed(chunk)
+                self.uploading = not has_ended
         except BodyError as error:
             self.exchange.reject(DownstreamError(400, str(error)))
             return
-        if not self.exchange.accepts_body(consumed):
-            return
-        self._buffer = chunk[consumed:]
-        flowing = self.exchange.on_request_body(chunk[:consumed] if self._buffer else chunk)
+
+        if not self.exchange.accepts_body(body_bytes):
+            return  # A filter has refused the request, as for a body that is too large.
+        self._buffer = chunk[body_bytes:]
+        backend_accepts_more = self.exchange.on_request_body(
+            chunk[:body_bytes] if self._buffer else chunk
+        )
         if self.phase is LINGER:
             return  # The backend has broken off, and the rest of the body has to be discarded.
         if not self._ended:
-            self.watch_reading(flowing and not self._buffer)
+            self.watch_reading(backend_accepts_more and not self._buffer)
         elif self.uploading:  # The client has sent its FIN, so the body will never be complete.
             self.on_broken()
             return
+        # The response may be complete already, and only have waited for the body's end.
         if not (self.uploading or self.closed) and self.exchange.state.phase is AWAITING_UPLOAD:
             self.exchange.end_after_body()
 
     def owes_body(self) -> bool:
-        """Return whether the client owes more of the body, without waiting for a 100 Continue."""
+        """Return whether more of the body is due from the client.
+
+        Nothing is due while the client may be waiting for a 100 Continue.
+        """
         return self.uploading and not self._awaits_continue
 
     def give_up_body(self) -> None:
-        """Discard the rest of the request's body.
+        """Stop forwarding the request's body, and end the connection after the response.
 
-        Until the response begins, the body stays in the kernel, as another backend may still need
-        it.
+        Once the response has begun, the rest of the body is read and discarded. Until then it stays
+        in the kernel, as another backend may still need it.
         """
         self._keep_alive = False
         if self.exchange.is_answering():
@@ -607,7 +666,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self.send(b"%b%b\r\n" % (response.line, response.forward))
 
     def _outlives_early_answer(self, response: ResponseHead) -> bool:
-        """Return whether the connections survive a `response` that precedes the request's end.
+        """Return whether to stay open although `response` has come before the request's end.
 
         A server sends the next step of an NTLM login as soon as it has seen the head, and the login
         is lost with its connection.
@@ -615,43 +674,66 @@ class Http1Connection(ReactorStream, ClientConnection):
         upstream = self.exchange.upstream
         return response.keep_alive and upstream is not None and upstream.logs_in
 
-    def write_head(self, response: ResponseHead, added: bytes, body: bytes) -> bool:
-        """Begin the response, with `added` fields and the first part of its body; see `send`."""
+    def write_head(self, response: ResponseHead, added_lines: bytes, body: bytes) -> bool:
+        """Send the head with the `added_lines` field lines, and the first part of the body.
+
+        Return False to pause the backend, because the client has not taken everything.
+        """
+        # End the connection after this response if the request's body is unfinished, if the node is
+        # draining, or if only a close can mark the end of the response.
         if (
             (self.uploading and not self._outlives_early_answer(response))
             or (self._context.clients.draining and self._is_last_response)
             or response.body.kind is CLOSE
         ):
             self._keep_alive = False
-        if self._discard_limits is not None:
+        if self._discard_limits is not None:  # `give_up_body` has waited for the response.
             self._discard_rest()
+
         if not self.exchange.accepts_chunked:
-            head = self._http10_head(response, added)
+            head = self._http10_head(response, added_lines)
         elif not self._keep_alive:
-            head = b"%b%b%bConnection: close\r\n\r\n" % (response.line, response.forward, added)
-        elif added:
-            head = b"%b%b%b\r\n" % (response.line, response.forward, added)
+            head = b"%b%b%bConnection: close\r\n\r\n" % (
+                response.line,
+                response.forward,
+                added_lines,
+            )
+        elif added_lines:
+            head = b"%b%b%b\r\n" % (response.line, response.forward, added_lines)
         else:
-            head = response.kept
+            head = response.kept  # The usual head is rendered in advance.
         return self.send(head + body)
 
     @property
     def _is_last_response(self) -> bool:
-        """Whether a drain ends the connection after this response; it may spare a login."""
+        """Whether the node is draining, and so ends the connection after this response.
+
+        A drain for a hot upgrade spares a client that is logged in on its backend connection.
+        """
         clients = self._context.clients
         return clients.draining and not (clients.keeps_logins and self.login_backend)
 
-    def _http10_head(self, response: ResponseHead, added: bytes) -> bytes:
+    def _http10_head(self, response: ResponseHead, added_lines: bytes) -> bytes:
         """Return the head for an HTTP/1.0 client: without chunks, with explicit keep-alive."""
-        forward = response.forward
-        if forward.endswith(CHUNKED_LINE):
-            forward = forward[: -len(CHUNKED_LINE)]
+        field_lines = response.forward
+        if field_lines.endswith(CHUNKED_LINE):
+            field_lines = field_lines[: -len(CHUNKED_LINE)]
+            # Without its chunks, such a body can only be ended by closing the connection.
             self._keep_alive = self._keep_alive and response.body.kind is not CHUNKED
-        option = b"keep-alive" if self._keep_alive else b"close"
-        return b"%b%b%bConnection: %b\r\n\r\n" % (response.line, forward, added, option)
+        connection_option = b"keep-alive" if self._keep_alive else b"close"
+        return b"%b%b%bConnection: %b\r\n\r\n" % (
+            response.line,
+            field_lines,
+            added_lines,
+            connection_option,
+        )
 
-    def write_answer(self, status: int, say: RenderAnswer, *, goes_on: bool) -> None:
-        """Send a complete response of this node's own, usually the last one on this connection."""
+    def write_answer(self, status: int, render: RenderAnswer, *, goes_on: bool) -> None:
+        """Send a complete response that this node has made itself, such as an error page.
+
+        It is usually the last one on this connection. `goes_on` says that further requests may
+        follow, and `render` renders the response.
+        """
         # A pipelined request ends the connection, too: it would be answered within this call.
         is_last = (
             not (goes_on and self._keep_alive)
@@ -661,7 +743,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             or bool(self._buffer)
         )
         self.phase = LINGER if is_last else HEAD  # From here on, the request counts as answered.
-        self.send(say(close=is_last))
+        self.send(render(close=is_last))
         if self.closed:
             return
         if is_last:
@@ -670,7 +752,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self.end_response()
 
     def write_trailers(self, lines: bytes) -> None:
-        """Send nothing, because HTTP/1.0 has no trailers."""
+        """Send nothing: HTTP/1.0 has no trailers, and in HTTP/1.1 they are part of the chunks."""
 
     def reject(self, error: DownstreamError) -> None:
         """Answer an invalid request, and treat nothing that follows it as another request."""
@@ -679,6 +761,8 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     def on_auth_challenge(self, request: RequestHead) -> None:
         """Keep the connection, because the backend authenticates it over several requests."""
+        # An upgrade request has turned keep-alive off. Restore it, unless bytes have followed the
+        # request, which may belong to the new protocol.
         if request.upgrade and not self._buffer:
             self._keep_alive = request.keep_alive
 
@@ -701,6 +785,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             or self._context.clients.parking
             or self._context.clients.draining
         ):
+            # The usual connection is idle and still reading, and is spared this call.
             self._next_request()
 
     def _has_sent_all(self) -> bool:
@@ -711,8 +796,8 @@ class Http1Connection(ReactorStream, ClientConnection):
         return request.body.kind is NONE
 
     def _next_request(self) -> None:
-        """Take up a pipelined request, or read the next one."""
-        if self._context.clients.parking and self._is_transferable:
+        """Begin a pipelined request, or wait for the next one, unless the connection has to end."""
+        if self._context.clients.parking and self._is_transferable:  # A hot upgrade is under way.
             self.park()
             return
         if self._buffer:
@@ -722,6 +807,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self._collect_head(chunk)
         if self.phase is HEAD and not self.closed:
             context = self._context
+            # A drain ends an idle connection, but waits for a request that has begun to arrive.
             if self._ended or (
                 context.clients.draining
                 and not (context.clients.allows_first_request or self._buffer)
@@ -733,20 +819,24 @@ class Http1Connection(ReactorStream, ClientConnection):
     # Tunnels, after a request with `Upgrade`
 
     def switch_protocols(
-        self, response: ResponseHead, added: bytes, protocol: bytes, early: bytes
+        self, response: ResponseHead, added_lines: bytes, protocol: bytes, backend_bytes: bytes
     ) -> bytes:
-        """Tell the client that HTTP ends here, and forward what the backend has sent since.
+        """Send the 101 response that ends HTTP on this connection.
+
+        Args:
+            added_lines: further field lines for the response.
+            backend_bytes: the bytes that the backend has already sent in the new protocol.
 
         Returns:
             The bytes that the client has already sent in the new protocol.
         """
-        from_client = self._buffer
+        client_bytes = self._buffer
         self._buffer = b""
         self.send(
             b"%b%b%bConnection: Upgrade\r\nUpgrade: %b\r\n\r\n%b"
-            % (response.line, response.forward, added, protocol, early)
+            % (response.line, response.forward, added_lines, protocol, backend_bytes)
         )
-        return from_client
+        return client_bytes
 
     def become_tunnel(
         self, upstream: Upstream, decision: Decision[Backend], *, is_websocket: bool
@@ -783,12 +873,15 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     @property
     def exchanges(self) -> list[Exchange]:
-        """The request in progress, if any; it is taken back from the fast path."""
+        """The exchange in progress, as a list of at most one; it is taken from the fast path."""
         self._leave_fast_path()
         return [self.exchange] if self.phase is EXCHANGE else []
 
     def review(self, access_policy: AccessPolicy) -> None:
-        """Disconnect a client that is now refused. A response in progress gets time to finish."""
+        """Check the client against changed access rules, and disconnect it if it is now refused.
+
+        A response in progress gets time to finish.
+        """
         self._leave_fast_path()
         if self.closed:
             return
@@ -797,17 +890,20 @@ class Http1Connection(ReactorStream, ClientConnection):
         if not access_policy.admit_connection(credentials):
             self._keep_alive = False
             request = self.exchange.state.request if has_request else None
-            may_switch = request is not None and (request.upgrade or request.method == b"CONNECT")
-            # A new tunnel is checked by the listener's rules, which may be laxer than
-            # `access_policy`.
+            may_become_tunnel = request is not None and (
+                request.upgrade or request.method == b"CONNECT"
+            )
+            # A request that may become a tunnel gets time only if `access_policy` is the
+            # listener's own. The new tunnel is checked by the listener's rules, which may be laxer.
             if has_request and (
-                access_policy is self._context.gate.access_policy or not may_switch
+                access_policy is self._context.gate.access_policy or not may_become_tunnel
             ):
-                Farewell(self._reactor, self.cut)
+                Farewell(self._reactor, self.cut)  # This calls `cut` after a grace period.
             else:
                 self.close()
         elif has_request:
             access_policy.review_request(credentials, self.exchange.state, self.cut)
+            # A stream of a shared session is also ended if its route now leads to another pool.
             if self.exchange.is_in_room:
                 follow_route(self.exchange, access_policy.pools_for(credentials))
 
@@ -829,12 +925,13 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._phase_since = self._reactor.now
         self._discard_rest()
         if self.backlog:
-            return
+            return  # `on_drained` calls this method again.
+
         may_close = self._ended and self.owed_bytes <= OWED_BYTES_MAX
-        if may_close and self.is_plain:
+        if may_close and self.is_plain:  # Without TLS, no close_notify has to be sent first.
             self.close()
         elif not self.shutdown_writing():
-            return
+            return  # The close_notify does not fit yet, so wait for `on_drained`.
         elif may_close:
             self.close()
         else:
@@ -845,6 +942,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._leave_fast_path()
         if self.phase is EXCHANGE:
             return self.exchange.state.asked_before(at)
+        # The exchange is over, but the client may not have received all of its response.
         return self.progress_at <= at and not self.closed and self.owed_bytes > 0
 
     def drain(self) -> None:
@@ -855,7 +953,11 @@ class Http1Connection(ReactorStream, ClientConnection):
             self.close()
 
     def drain_for_move(self) -> None:
-        """Stay open until the client has everything: the kernel cannot deliver it afterwards."""
+        """Drain the connection, because its floating IP address is about to move to another node.
+
+        Stay open until the client has everything, as the kernel cannot deliver it after the move.
+        The caller repeats this call.
+        """
         if self.closed or self.owed_bytes:
             return
         if self.phase is not LINGER:
@@ -875,7 +977,11 @@ class Http1Connection(ReactorStream, ClientConnection):
         self.close()
 
     def _cut_unanswered(self) -> None:
-        """End a request without a response, unless a status is the safer way to tell its client."""
+        """End a request that has no response yet, in the way that least invites an unsafe retry.
+
+        If no backend can have processed it, the client gets 503. Otherwise it gets a reset, or 502
+        if it would repeat the request after a reset.
+        """
         exchange = self.exchange
         exchange.withdraw()
         if not exchange.state.may_have_been_seen:
@@ -883,8 +989,8 @@ class Http1Connection(ReactorStream, ClientConnection):
         elif self._would_repeat_unsafely():
             exchange.refuse(502)
         else:
-            # After a 502 or 503, `curl --retry` sends even a POST again, and a browser does not
-            # reopen its event stream.
+            # A reset is better here: after a 502 or 503, `curl --retry` sends even a POST again,
+            # and a browser does not reopen its event stream. The 502 is only logged and counted.
             reporting.finish_at_once(exchange.state, 502)
             self.abort()
 
@@ -911,7 +1017,7 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     @property
     def is_deciding(self) -> bool:
-        """Whether a request waits for the cluster's decision, or for a backend connection."""
+        """Whether a request waits for this node, as for a login, a pin or a connection."""
         return self.phase is EXCHANGE and not self.closed and self.exchange.state.phase in DECIDING
 
     def give_back_request(self) -> None:
@@ -921,6 +1027,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         """
         self._leave_fast_path()
         may_start_over = self.is_plain and not self._ended and self.is_deciding
+        # A TLS session, or a login on a backend connection, cannot move to another process.
         if (
             may_start_over
             and self._waiting_head
@@ -937,7 +1044,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     def may_move(self) -> bool:
         """Whether another process can take over the connection: no request is in progress on it.
 
-        A client that is logged in on its backend connection stays here.
+        A client that uses TLS, or is logged in on its backend connection, stays here.
         """
         return self.is_between_requests and self._is_transferable
 
@@ -963,10 +1070,10 @@ class Http1Connection(ReactorStream, ClientConnection):
         if self.closed or not self._has_exchange:
             return None
         upstream = self.exchange.upstream
-        kept = self.exchange.kept
+        private_connection = self.exchange.kept
         if upstream is not None and upstream.logs_in:
             return upstream.backend.configured_backend
-        endpoint = None if kept is None else kept.login_endpoint
+        endpoint = None if private_connection is None else private_connection.login_endpoint
         return None if endpoint is None else endpoint.configured_backend
 
     @property
@@ -975,13 +1082,19 @@ class Http1Connection(ReactorStream, ClientConnection):
         return self._buffer
 
     def resume_after_handover(self, partial_request: bytes) -> None:
-        """Continue after another process, which has read that much of the next request."""
+        """Continue to serve a connection that another process has handed over.
+
+        `partial_request` is what that process has already read of the next request.
+        """
         self._is_new = not has_sent_bytes(self.sock)
         if partial_request:
             self._collect_head(partial_request)
 
     def park(self) -> None:
-        """Take up no further request if the connection can move; bytes of one are kept."""
+        """Stop reading requests if the connection can move to the new process of a hot upgrade.
+
+        The bytes of a request that have arrived stay in the buffer.
+        """
         if self.phase is HEAD and self._is_transferable:
             self.watch_reading(False)
 
@@ -993,12 +1106,12 @@ class Http1Connection(ReactorStream, ClientConnection):
             self.linger()
 
     def unpark(self) -> None:
-        """Continue where `park` has stopped."""
+        """Read requests again after `park`."""
         if self.phase is HEAD and not (self.closed or self.backlog):
             self._next_request()
 
     def attach(self) -> None:
-        """Continue after `detach`."""
+        """Rejoin the reactor after `detach`, because the handover was not confirmed."""
         super().attach()
         self.check_at(self._reactor.now + self._context.recheck_s)
 

@@ -1,7 +1,9 @@
 """Lets the C fast path turn a WebSocket handshake that it has forwarded into a tunnel.
 
-A tunnel needs its client's credentials (for rechecking access rules) and, for the
-access log, a *tally*. C keeps only the raw material, the *origin*; this module builds both from it.
+A tunnel needs its client's credentials, so that it can be checked again when access rules change.
+For the access log it also needs a `TunnelTally`, which holds its log line. The C code keeps only
+the raw facts about the handshake, as the tunnel's `origin`; this module builds both objects from
+those.
 """
 
 from collections.abc import Hashable
@@ -30,11 +32,14 @@ class OpenedWebSocket(NamedTuple):
     decision: Decision[Backend]
     route: Route
     head: bytes
+    """The head of the handshake request."""
     user: bytes
+    """The name of the logged-in user; empty if there is none."""
     asked_at: float
+    """When the handshake request arrived."""
     request_id: bytes
     early_bytes: int
-    """How many bytes of the tunnel have come with the 101."""
+    """How many bytes of the tunnel the backend has sent together with its 101 response."""
 
     def describe(
         self, context: ListenerContext, sock: SocketChannel | None, client: bytes, secure: bool
@@ -46,13 +51,15 @@ class OpenedWebSocket(NamedTuple):
             client,
             context.settings.proxy_protocol,
             secure,
-            proof_of(sock),
+            proof_of(sock),  # What the client has shown in its TLS handshake.
             self.head,
             route.pool.name,
             () if route.login is None else route.login.proof_of(self.user.decode()),
         )
         if context.recorder.access_log is None:
             return credentials, None
+
+        # The line is made from a `RequestState`, so build one for this purpose.
         state = RequestState(context, client, secure=secure)
         request = context.heads.parser.parse(self.head)
         state.take_over(request, route, request_id=self.request_id, user=self.user)
@@ -63,10 +70,11 @@ class OpenedWebSocket(NamedTuple):
 
 
 class WebSocketPlan(TunnelPlan):
-    """How C connects one route's WebSockets to one backend, for clients that C owns.
+    """The settings by which the C code connects one route's WebSockets to one backend.
 
-    The origin of such a tunnel is its client's channel, address and scheme, and its request's head.
-    If there is a login or an access log, `describe_now` records the credentials at once.
+    It is for clients that exist only in C. The `origin` of such a tunnel is a tuple of its client's
+    TLS channel, address and scheme, and its request's head. If there is a login or an access log,
+    `describe_now` records the credentials at once, and they serve as the origin instead.
     """
 
     __slots__ = ("_context", "_expects_proxy_header", "_pool_name", "shared")
@@ -79,38 +87,55 @@ class WebSocketPlan(TunnelPlan):
         ttl_s: float | None,
         rule: str,
     ) -> None:
+        """Prepare the parameters that all such tunnels share.
+
+        Args:
+            ttl_s: the idle lifetime of their sessions' pins; None if they have none.
+            rule: the label of the sticky rule that has made those pins.
+        """
         pool = route.pool
         tunnels = context.clients.tunnels
         assert pool is not None
         idle_s = context.tunnel_idle_s(pool)
         labels = labels_of(pool, backend, route.name)
+        is_websocket = True
         params = tunnels.params_of(
-            backend.configured_backend, ttl_s, idle_s, True, context.clients, labels, rule
+            backend.configured_backend, ttl_s, idle_s, is_websocket, context.clients, labels, rule
         )
-        super().__init__(tunnels.native, params, backend, context.recorder.access_log is not None)
+        has_access_log = context.recorder.access_log is not None
+        super().__init__(tunnels.native, params, backend, has_access_log)
         self._context = context
         self._pool_name = pool.name
         self.shared = tunnels.shared
+        """A function that interns a value, so that equal credentials share one object."""
         self._expects_proxy_header = context.settings.proxy_protocol
+
+        # The C code gets an address to connect to only for a plain HTTP/1 backend.
         if (
             backend.sockaddr is not None
             and not pool.settings.tls
             and pool.settings.protocol != "h2"
         ):
             self.address = pack_sockaddr(backend.sockaddr)
-        self.connect_s = pool.settings.connect_timeout_s / 2  # Python's attempt has the rest.
+        # If C cannot connect within half of the time-out, Python tries for the other half.
+        self.connect_s = pool.settings.connect_timeout_s / 2
 
     def describe_now(
-        self, opened: OpenedWebSocket, channel: SocketChannel | None, client: bytes, secure: bool
+        self, handshake: OpenedWebSocket, channel: SocketChannel | None, client: bytes, secure: bool
     ) -> tuple[Hashable, TunnelTally | None]:
-        """Return the origin and the tally now, because a reload may change what they depend on."""
-        credentials, line = opened.describe(self._context, channel, client, secure)
-        write = self._context.recorder.connections.write
-        return self.shared(credentials), None if line is None else TunnelTally(line, write)
+        """Return the tunnel's credentials, and its tally if there is an access log.
+
+        They are made when the tunnel opens, because a reload may change what they depend on.
+        """
+        credentials, log_line = handshake.describe(self._context, channel, client, secure)
+        write_log_line = self._context.recorder.connections.write
+        return self.shared(credentials), None if log_line is None else TunnelTally(
+            log_line, write_log_line
+        )
 
     def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
-        """Make the credentials from the tunnel's origin."""
-        if isinstance(history.origin, ClientCredentials):
+        """Return the tunnel's credentials, which are made from its origin, and its tally if any."""
+        if isinstance(history.origin, ClientCredentials):  # `describe_now` has made them.
             return history.origin, history.tally
         channel, client, secure, head = history.origin
         proof = proof_of(channel)
