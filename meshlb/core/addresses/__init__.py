@@ -1,6 +1,6 @@
-"""Floating addresses: which member has which service address, and for how long.
+"""Floating addresses (virtual IPs): which member holds which address, and for how long.
 
-This package owns the leases of addresses that a majority of the voters grants to a member, and how
-addresses are spread. `meshlb.net` configures an address at an interface, and announces it to the
-neighbours.
+This package handles the leases of addresses that a majority of the voters grants to a member, and
+spreads the addresses over the members. `meshlb.net` configures an address on an interface, and
+announces it to the neighbours.
 """

@@ -5,8 +5,9 @@ that its connection is lost, so the member that takes over has to notify it. Eac
 reports which connections have opened and closed (`OwnClients`), and its peers keep the list
 (`OthersClients`).
 
-A *connection* is a byte string: the floating address and port, and the client's, as in packets (12
-bytes for IPv4). A *client* is the same without the floating address.
+A connection is packed into a byte string: the floating address and port, and the client's address
+and port, as in packets (12 bytes for IPv4). A report names the floating address only once, so its
+packed clients are connections without that address (8 bytes for IPv4).
 
 Spec: protocol/spec/addresses.md, A8 and A9, where a report is `[address, anew, come, gone]`.
 """
@@ -26,10 +27,10 @@ After a failover, any further clients have to wait for their own timeouts.
 """
 
 KEPT_S: Final = 900.0
-"""How long the clients of an address that nobody has are remembered."""
+"""How long the clients of an address that no member holds are remembered."""
 
 TAKEN_S: Final = 60.0
-"""How long the clients are remembered once another member has the address.
+"""How long the clients of an address are remembered once another member holds it.
 
 The new holder notifies them, but it may fail while it does so.
 """
@@ -40,7 +41,7 @@ _CLIENT_BYTES: Final = {4: 8, 6: 20}
 _CLIENTS_PER_PAYLOAD: Final = {
     version: (PAYLOAD_BYTES_MAX - 64) // size for version, size in _CLIENT_BYTES.items()
 }
-"""How many clients fit into a payload, in addition to the address as text."""
+"""How many clients fit into a payload, with 64 bytes left for the address as text and the rest."""
 
 _COMPACT_AFTER_BYTES: Final = 4_096
 
@@ -49,28 +50,29 @@ CHANGES_MAX: Final = 1_000
 
 
 class ClientReportChanges(NamedTuple):
-    """The changes since the last report."""
+    """The packed connections that have opened and closed since the last report."""
 
     opened: Collection[bytes]
     closed: Collection[bytes]
 
 
 class ClientReport(NamedTuple):
-    """A member's report on its clients at one address."""
+    """A member's report on its clients at one floating address."""
 
     address: str
     is_snapshot: bool
     """Whether this starts a list of all clients, which replaces earlier reports."""
     opened: bytes
+    """The packed clients that have connected, concatenated."""
     closed: bytes
     """The clients that have disconnected, concatenated like those in `opened`."""
 
 
 class OwnClients:
-    """The connections that this member has reported.
+    """The connections to its floating addresses that this member has reported to its peers.
 
-    To update them, go through all present connections in batches: call `begin`, `see` for each
-    batch, and `end`.
+    To find the changes, scan all open connections in batches: call `begin`, then `see` for each
+    batch, and then `end`.
     """
 
     def __init__(self) -> None:
@@ -79,15 +81,16 @@ class OwnClients:
         self._new: set[bytes] = set()
 
     def begin(self) -> None:
-        self._unseen, self._new = set(self.reported), set()
+        self._unseen = set(self.reported)
+        self._new = set()
 
     def see(self, connections: frozenset[bytes]) -> None:
-        """Add a batch of present connections."""
+        """Add a batch of open connections to the scan."""
         self._new |= connections - self.reported
         self._unseen -= connections
 
     def end(self) -> ClientReportChanges:
-        """End the pass; return the changes to report, which are considered reported from now on."""
+        """End the scan; return the changes to report, which count as reported from now on."""
         closed = self._unseen
         self._unseen = set()
         self.reported -= closed
@@ -97,9 +100,9 @@ class OwnClients:
         return ClientReportChanges(opened, closed)
 
     def forget(self, addresses: Iterable[str]) -> None:
-        """Drop the connections to `addresses`, which this member no longer has.
+        """Drop the connections to `addresses`, which this member no longer holds.
 
-        This is not reported, because the others still need to know these clients.
+        They are not reported as closed, because the next holder still has to notify these clients.
         """
         for address in addresses:
             self.reported.difference_update(_connections_to(address, self.reported))
@@ -108,32 +111,41 @@ class OwnClients:
 def pages(
     address: str, changes: ClientReportChanges, *, is_snapshot: bool = False
 ) -> list[ClientReport]:
-    """Build the reports on a member's clients at one address, each of which fits a payload."""
-    packed = ip_address(address).packed
+    """Split the changes at one address into reports, each of which fits into a payload."""
+    packed_address = ip_address(address).packed
     version = ip_address(address).version
     opened, closed = (
-        [connection[len(packed) :] for connection in _connections_to(address, connections)]
+        [connection[len(packed_address) :] for connection in _connections_to(address, connections)]
         for connections in changes
     )
+
     reports = []
-    size = _CLIENTS_PER_PAYLOAD[version]
+    clients_per_report = _CLIENTS_PER_PAYLOAD[version]
+    # A snapshot is sent even if it is empty, because it replaces the earlier reports.
     while opened or closed or is_snapshot:
-        added, opened = opened[:size], opened[size:]
-        room = size - len(added)
-        removed, closed = closed[:room], closed[room:]
+        added, opened = opened[:clients_per_report], opened[clients_per_report:]
+        spare_count = clients_per_report - len(added)
+        removed, closed = closed[:spare_count], closed[spare_count:]
         reports.append(ClientReport(address, is_snapshot, b"".join(added), b"".join(removed)))
         is_snapshot = False
     return reports
 
 
 def _connections_to(address: str, connections: Iterable[bytes]) -> list[bytes]:
-    packed = ip_address(address).packed
-    size = 2 * len(packed) + 4
-    return [each for each in connections if len(each) == size and each.startswith(packed)]
+    packed_address = ip_address(address).packed
+    connection_bytes = 2 * len(packed_address) + 4  # Two addresses and two ports.
+    return [
+        connection
+        for connection in connections
+        if len(connection) == connection_bytes and connection.startswith(packed_address)
+    ]
 
 
 class _ReportedClients:
-    """The clients of one member at one address, stored compactly as they were reported."""
+    """The clients of one member at one address.
+
+    To save memory they are stored as the reported byte strings, and merged only now and then.
+    """
 
     __slots__ = (
         "_client_bytes",
@@ -149,6 +161,7 @@ class _ReportedClients:
         self.expires_at = 0.0
         self.count = 0
         self._deltas: list[tuple[bytes, bytes]] = []
+        """The (opened, closed) clients of each report, oldest first."""
         self._compacted_bytes = self._delta_bytes = 0
 
     def add(self, opened: bytes, closed: bytes) -> None:
@@ -161,7 +174,9 @@ class _ReportedClients:
 
     def _compact(self) -> None:
         current = b"".join(islice(self.clients(), CLIENTS_MAX))
-        self._deltas, self._compacted_bytes, self._delta_bytes = [(current, b"")], len(current), 0
+        self._deltas = [(current, b"")]
+        self._compacted_bytes = len(current)
+        self._delta_bytes = 0
         self.count = len(current) // self._client_bytes
 
     def clients(self) -> set[bytes]:
@@ -220,10 +235,10 @@ class OthersClients:
                 del self._stored[name, address]
 
     def at(self, address: str) -> set[bytes]:
-        """Return the clients that others have, or had, at an address."""
+        """Return the packed clients that other members have, or had, at `address`."""
         found: set[bytes] = set()
-        for (_, held), stored in self._stored.items():
-            if held == address:
+        for (_, stored_address), stored in self._stored.items():
+            if stored_address == address:
                 found |= stored.clients()
         return found
 

@@ -1,8 +1,9 @@
 """Chooses the nodes that a DNS name leads to: those that serve clients best at the moment.
 
 Nodes are ranked by how well this node reaches them (`ObservedNode`), and then by the state that
-they report (`NodeStanding`). Only the best rank is named. Suppose A is ready, B is unfit and C is
-draining: the answer has only A. If A dies, it has B, so it is never empty while any node serves.
+they report (`NodeStanding`). Only the nodes of the best rank are in the answer. Suppose A is ready,
+B is sick and C is draining: the answer has only A. If A dies, the answer has B, so it is never
+empty while any node serves.
 """
 
 import enum
@@ -16,7 +17,7 @@ class NodeStanding(enum.IntEnum):
     CLOSED = 0
     """The node accepts no clients, because it is starting or draining."""
     SERVES = 1
-    """The node serves, but others do better: it is unfit, in a minority, or lacks something."""
+    """The node serves, but others do better: it is sick, in a minority, or otherwise not ready."""
     READY = 2
 
 
@@ -39,28 +40,31 @@ class NodeAddresses(NamedTuple):
 
 
 def best(
-    places: Iterable[NodeAddresses], version: int, *, names_lost: bool = False
+    nodes: Iterable[NodeAddresses], version: int, *, names_lost: bool = False
 ) -> tuple[str, ...]:
-    """Return the IPv4 or IPv6 addresses to send clients to; none if no node serves there.
+    """Return the addresses of the best nodes in one IP version; empty if no node serves there.
 
     Args:
-        names_lost: whether to name all nodes, including lost ones, as plain DNS would. This is for
-            a node that may not start any sessions, while the nodes that it has lost perhaps can.
+        version: the IP version, 4 or 6.
+        names_lost: whether to list all nodes, even those considered dead, as plain DNS would. This
+            is for a node that may not start any sessions, while the nodes that it cannot reach
+            perhaps can.
     """
-    found: dict[tuple[ObservedNode, NodeStanding], list[str]] = {}
-    for place in places:
-        if place.standing is NodeStanding.CLOSED or (
-            place.sight is ObservedNode.LOST and not names_lost
+    by_rank: dict[tuple[ObservedNode, NodeStanding], list[str]] = {}
+    for node in nodes:
+        if node.standing is NodeStanding.CLOSED or (
+            node.sight is ObservedNode.LOST and not names_lost
         ):
             continue
-        kind = (
-            (ObservedNode.LOST, NodeStanding.SERVES)
-            if names_lost
-            else (place.sight, place.standing)
-        )
-        found.setdefault(kind, []).extend(of_version(place.addresses, version))
+        if names_lost:
+            rank = (ObservedNode.LOST, NodeStanding.SERVES)  # All nodes get the same rank.
+        else:
+            rank = (node.sight, node.standing)
+        by_rank.setdefault(rank, []).extend(of_version(node.addresses, version))
+
+    # Take the highest rank that has an address of this version, and drop duplicates.
     return next(
-        (tuple(dict.fromkeys(found[kind])) for kind in sorted(found)[::-1] if found[kind]), ()
+        (tuple(dict.fromkeys(by_rank[rank])) for rank in sorted(by_rank)[::-1] if by_rank[rank]), ()
     )
 
 

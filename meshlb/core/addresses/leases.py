@@ -1,14 +1,15 @@
-"""A voter's part in keeping two machines from having the same floating address.
+"""A voter's part in keeping two machines from holding the same floating address (virtual IP).
 
-A member needs leases from a majority to have an address (see `holder`). Suppose A has one, and is
-cut off. This voter refuses it to B until A's lease has ended; by then A's kernel has removed it.
+A member needs leases from a majority of the voters to hold an address (see `holder`). Suppose A
+holds an address, and is cut off. This voter refuses the address to B until A's lease has ended; by
+then A's kernel has removed it.
 
 An address is leased to one network namespace (`netns`) of one kernel at a time. So a process that
 is restarted in the same namespace keeps the address that its kernel still has.
 
-Leases are kept only in memory, so that a full disk costs nobody an address, and a voter leaves a
-snapshot to its next process. A voter without a snapshot, or with another list of voters than
-before, grants no new lease until all leases that it may not know of have ended.
+Leases are kept only in memory, so that a full disk costs nobody an address. A voter leaves a
+snapshot of them to its next process. A voter without a snapshot, or whose list of voters has
+changed, grants no new lease until all leases that it may not know of have ended.
 
 For the difference from other leases, see docs/architecture.md, "Leases".
 
@@ -44,11 +45,11 @@ class LeaseSnapshot(NamedTuple):
     place: int
     """The id of the kernel and network namespace; a process elsewhere ignores the snapshot."""
     at: float
-    """The time of the snapshot, by the clock of the machine."""
+    """The time of the snapshot, by the machine's monotonic clock."""
     voters: tuple[int, int]
-    """The number and the origin of the list of voters that was in force."""
+    """The number and the origin (a cluster id) that identify the list of voters in force."""
     leases: dict[str, int]
-    """The namespace that has each address."""
+    """The namespace to which each address is leased."""
     latest: dict[int, int]
     """The number of the latest request from each of these namespaces."""
 
@@ -57,7 +58,7 @@ _SNAPSHOT: Final = PayloadCodec(LeaseSnapshot)
 
 
 def read_snapshot(packed: bytes) -> LeaseSnapshot | None:
-    """Read what `AddressLeases.snapshot` has returned; return None if it is incomplete."""
+    """Unpack the result of `AddressLeases.snapshot`; return None if it is incomplete."""
     try:
         return _SNAPSHOT.unpack(packed)
     except ValueError:
@@ -65,20 +66,20 @@ def read_snapshot(packed: bytes) -> LeaseSnapshot | None:
 
 
 class LeaseRequest(NamedTuple):
-    """A member's report about itself to all others, which asks the voters for leases."""
+    """A member's request to the voters for leases; it also reports its state to all others."""
 
     number: int
     """The number of the request, greater than that of each earlier one from the same namespace."""
     voters: tuple[int, int]
-    """The number and the origin of the list of voters that the member uses."""
+    """The number and the origin (a cluster id) of the list of voters that the member uses."""
     place: int
     """The id of the kernel and network namespace."""
     held: tuple[str, ...]
-    """The addresses that the member has. It releases an address by leaving it out."""
+    """The addresses that the member holds. It releases an address by leaving it out."""
     sought: tuple[str, ...]
-    """The addresses that it would take."""
+    """The free addresses that the member wants to take."""
     able: tuple[str, ...]
-    """The addresses that it could have."""
+    """The addresses that the member is able to hold."""
 
 
 class _Lease(NamedTuple):
@@ -99,59 +100,82 @@ class AddressLeases:
         """Continue with the leases of an earlier process, if they are known.
 
         Args:
+            netns: the id of this voter's own kernel and network namespace.
             left: the snapshot of an earlier process; None if there is none.
         """
         self._netns = netns
         self._voters: tuple[int, int] | None = None
         self._leases: dict[str, _Lease] = {}
         self._renews_only_until = 0.0
-        """Until when there may be leases that this voter does not know of."""
+        """Until when there may be leases that this voter does not know of, so it grants no new
+        ones.
+        """
         self._latest: dict[int, int] = {}
         """The number of the latest request from each namespace."""
         self.granted = 0
         if left is not None and left.place == netns and 0 <= now - left.at < LEFT_S_MAX:
             self._voters = left.voters
             self._latest = left.latest
-            self._leases = {a: _Lease(where, now + LEASE_S) for a, where in left.leases.items()}
+            # The snapshot has no expiry times, so each lease is taken to have just been renewed.
+            self._leases = {
+                address: _Lease(holder_netns, now + LEASE_S)
+                for address, holder_netns in left.leases.items()
+            }
 
     def snapshot(self, now: float) -> bytes:
-        """Pack the leases for the next process; empty while there may be leases unknown here."""
+        """Pack the leases for the next process; empty while there may be unknown leases."""
         if self._voters is None or now < self._renews_only_until:
             return b""
-        leases = {a: lease.netns for a, lease in self._leases.items() if lease.until > now}
+        leases = {
+            address: lease.netns for address, lease in self._leases.items() if lease.until > now
+        }
         latest = {netns: self._latest[netns] for netns in leases.values()}
         return _SNAPSHOT.pack(LeaseSnapshot(self._netns, now, self._voters, leases, latest))
 
     def answer(self, asked: LeaseRequest, voters: VotersList, now: float) -> tuple[str, ...]:
-        """Return the addresses that the asking member may have; `voters` is the list known here."""
+        """Grant or renew leases, and return the addresses that the requesting member may hold.
+
+        `voters` is the list of voters as this voter knows it.
+        """
         if self._latest.get(asked.place, -1) >= asked.number:
-            return ()  # A later request has overtaken it, and may have given back what it names.
+            return ()  # A later request has overtaken it, and may have released these addresses.
         if (voters.number, voters.origin) != self._voters:
+            # Voters of another list may have granted leases that this voter does not know of.
             self._voters = voters.number, voters.origin
             self._renews_only_until = now + LEASE_S
         self._forget(now)
         self._latest[asked.place] = asked.number
-        named = (*asked.held, *asked.sought)
+
+        # The member releases an address by leaving it out of its request.
+        requested = (*asked.held, *asked.sought)
         for address, lease in [*self._leases.items()]:
-            if lease.netns == asked.place and address not in named:
+            if lease.netns == asked.place and address not in requested:
                 del self._leases[address]
+
+        # Grant nothing if the member uses another list of voters, or the list is about to change.
         if asked.voters != self._voters or not voters.may_lease:
             return ()
-        return tuple([address for address in named if self._lease(address, asked.place, now)])
+        return tuple([address for address in requested if self._lease(address, asked.place, now)])
 
     def _forget(self, now: float) -> None:
-        self._leases = {a: lease for a, lease in self._leases.items() if lease.until > now}
+        self._leases = {
+            address: lease for address, lease in self._leases.items() if lease.until > now
+        }
         if len(self._latest) > LEASED_MAX:
             namespaces = {lease.netns for lease in self._leases.values()}
-            self._latest = {p: number for p, number in self._latest.items() if p in namespaces}
+            self._latest = {
+                netns: number for netns, number in self._latest.items() if netns in namespaces
+            }
 
     def _lease(self, address: str, netns: int, now: float) -> bool:
+        """Lease `address` to `netns`, or renew that lease; return False if that is refused."""
         lease = self._leases.get(address)
         if lease is None:
-            may_begin = now >= self._renews_only_until and len(self._leases) < LEASED_MAX
+            may_grant = now >= self._renews_only_until and len(self._leases) < LEASED_MAX
         else:
-            may_begin = lease.netns == netns
-        if may_begin:
+            may_grant = lease.netns == netns
+        if may_grant:
             self._leases[address] = _Lease(netns, now + LEASE_S)
-            self.granted += lease is None
-        return may_begin
+            if lease is None:
+                self.granted += 1
+        return may_grant

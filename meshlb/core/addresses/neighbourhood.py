@@ -1,10 +1,10 @@
-"""Tells whether an unanswered ARP or neighbour discovery probe proves that an address is free.
+"""Decides whether an unanswered ARP or neighbour discovery probe proves that an address is free.
 
-Suppose this node probes for a floating address and gets no reply (a *silence*). The holder may be
-dead, or this node's own cable may be pulled. To tell which, it probes known neighbours at the same
-time: the other voter's machine, the gateway, and machines that it has heard before. Their replies
-show that the holder could have replied too. Pairs need this (see `network_vote`), and so do
-`sites`, where the site's other members take the place of the other voter.
+Suppose this node probes for a floating address and gets no reply. The holder may be dead, or this
+node's own cable may be pulled. To tell which, it probes known neighbours at the same time: the
+other voter's machine, the gateway, and machines that it has seen before. Their replies show that
+the holder could have replied too. A cluster with two voters needs this (see `network_vote`). So
+does a site that is cut off (see `sites`), where the site's other members stand for the other voter.
 
 Spec: protocol/spec/addresses.md, A14.
 """
@@ -16,19 +16,19 @@ from typing import Final, NamedTuple
 from meshlb.bounded import keep_newest
 
 ASKED_MAX: Final = 8
-"""The most neighbours asked at a time; one answer is enough, and each request is a broadcast."""
+"""The most neighbours probed at a time; one answer is enough, and each probe is a broadcast."""
 
 REMEMBERED_MAX: Final = 64
 """The most neighbours that are remembered after they have answered.
 
-The one that answered longest ago is forgotten first; it is asked again when it is heard again.
+The one that answered longest ago is forgotten first; it is probed again once it is seen again.
 """
 
 GATEWAY_MISSES_MAX: Final = 3
 """A gateway is ignored once it misses this many probes in a row while the voters are in contact."""
 
 OPENING_S: Final = 35.0
-"""How long after the start a silence is valid only if the gateway answers, even a new one.
+"""How long after the start any gateway is required to answer, even one that has never answered.
 
 Until then, a switch that runs spanning tree may forward nothing but traffic between its own
 machines (two delays of 15 s in IEEE 802.1D).
@@ -36,7 +36,7 @@ machines (two delays of 15 s in IEEE 802.1D).
 
 
 class Answer(NamedTuple):
-    """The answer of a neighbour."""
+    """A neighbour's answer to a probe for its own address."""
 
     hardware_address: str
     port: int = 0
@@ -51,23 +51,23 @@ class Neighbourhood:
     def __init__(self, now: float) -> None:
         self._since = now
         self._answered: dict[str, None] = {}
-        """The neighbours that have answered, the latest one last."""
+        """The neighbours that have answered, as an ordered set with the latest one last."""
         self._gateway_misses: dict[str, int] = {}
         """The gateways that have ever answered, and how many answers in a row each has missed."""
         self._machines: dict[str, str] = {}
         """The hardware address of the other voter's machine, by each of its addresses."""
         self._ports: set[int] = set()
-        """The bridge ports at which that machine was heard."""
+        """The bridge ports at which the other voter's machine has answered."""
 
     def to_ask(
         self, *, others: Iterable[str], gateways: Iterable[str], heard: Iterable[str]
     ) -> tuple[str, ...]:
-        """Choose the neighbours to ask now.
+        """Choose the neighbours to probe now.
 
         Args:
             others: the addresses of the other voter's machine.
             gateways: the gateways of the interface.
-            heard: further machines that were heard there, the latest one first.
+            heard: further machines that were seen on the interface, the latest one first.
         """
         latest = reversed(self._answered)
         chosen = dict.fromkeys((*others, *gateways, *islice(latest, ASKED_MAX // 2), *heard))
@@ -76,7 +76,7 @@ class Neighbourhood:
     def note_calm(
         self, answers: Mapping[str, Answer], *, others: Collection[str], gateways: Collection[str]
     ) -> None:
-        """Remember which neighbours have answered while the voters hear each other."""
+        """Record which neighbours answer in normal times, while the voters are in contact."""
         self._remember(answers, others, gateways)
         for gateway in self._gateway_misses.keys() - answers.keys():
             self._gateway_misses[gateway] += 1
@@ -94,38 +94,45 @@ class Neighbourhood:
         gateways: Collection[str],
         now: float,
     ) -> str:
-        """Return why a silence proves nothing; empty if these answers make it a proof."""
-        machines = self._remember(answers, others, gateways)
+        """Return why an unanswered probe proves nothing; empty if it proves the address free.
+
+        `answers` are those that known neighbours gave at the time of that probe, by IP address.
+        """
+        peer_macs = self._remember(answers, others, gateways)
+        # A guest of this machine would answer even with the cable pulled.
         outside = {ip: answer for ip, answer in answers.items() if self._is_outside(answer)}
-        if any(answer.hardware_address in machines for answer in outside.values()):
+        if any(answer.hardware_address in peer_macs for answer in outside.values()):
             return ""
         if outside.keys() & {*gateways}:
             return ""
-        needed = [gateway for gateway in gateways if gateway in self._gateway_misses]
-        if not needed and now < self._since + OPENING_S:
-            needed = [*gateways]
-        if needed:
-            return f"the gateway {needed[0]} does not answer"
+
+        # Other neighbours are enough only if no gateway is expected to answer.
+        required_gateways = [gateway for gateway in gateways if gateway in self._gateway_misses]
+        if not required_gateways and now < self._since + OPENING_S:
+            required_gateways = [*gateways]
+        if required_gateways:
+            return f"the gateway {required_gateways[0]} does not answer"
         return "" if outside else "no known machine on its network answers"
 
     def _remember(
-        self, answers: Mapping[str, Answer], others: Collection[str], gateways: Collection[str]
+        self, answers: Mapping[str, Answer], peer_ips: Collection[str], gateways: Collection[str]
     ) -> set[str]:
         """Learn from answers; return the hardware addresses of the other voter's machine."""
-        self._machines = {ip: known for ip, known in self._machines.items() if ip in others}
+        self._machines = {ip: mac for ip, mac in self._machines.items() if ip in peer_ips}
         for ip, answer in answers.items():
             keep_newest(self._answered, ip, None, REMEMBERED_MAX)
-            if ip in others:
+            if ip in peer_ips:
                 self._machines[ip] = answer.hardware_address
                 self._ports.add(answer.port)
-        machines = {*self._machines.values()}
+        peer_macs = {*self._machines.values()}
         for gateway in {*gateways} & answers.keys():
-            # A gateway on the machine of the other voter is lost together with it.
-            if answers[gateway].hardware_address in machines:
+            # A gateway on the other voter's machine fails together with it, so it is not required
+            # to answer.
+            if answers[gateway].hardware_address in peer_macs:
                 self._gateway_misses.pop(gateway, None)
             elif self._is_outside(answers[gateway]):
                 self._gateway_misses[gateway] = 0
-        return machines
+        return peer_macs
 
     def _is_outside(self, answer: Answer) -> bool:
         """Return whether an answer came from outside this machine."""

@@ -1,13 +1,14 @@
 """Decides when a site may keep its floating addresses without a majority of the voters.
 
 Suppose A and B are in one data centre, and its link to all other members fails. Nobody else can
-have an address of their network, so giving it up would only lock clients out. An address is *local*
-if some member that serves clients is not on its network; the members that are form its *site*.
+hold an address of their network, so giving it up would only lock clients out. An address is called
+local if some member that serves clients is not on its network. The members that are on that network
+form its site.
 
-Equal prefixes do not prove one network, and a network may span the failed link. So A needs the
-lease of each *rival*: a member of the site that might get the address from a majority. B stops
-being a rival once it reports that it is cut off too. From then on A and B are like a pair, and
-`network_vote` lets either survive the other.
+Equal prefixes do not prove one network, and a network may span the failed link. So A needs a lease
+from each rival, that is, from each other member of the site that might get the address from a
+majority. B stops being a rival once it reports that it is cut off too. From then on A and B are
+like a cluster of two voters, and `network_vote` lets either survive the other.
 
 Spec: protocol/spec/addresses.md, A20 to A23.
 """
@@ -26,7 +27,7 @@ SETTLED_S: Final = 10.0
 
 
 class SiteReport(NamedTuple):
-    """A member's report on where it is."""
+    """A member's report on which networks it is on, and whether it is cut off."""
 
     near: tuple[str, ...]
     """The floating addresses in its networks, even if it is drained or its link is down."""
@@ -36,20 +37,21 @@ class SiteReport(NamedTuple):
 
 
 class Site(NamedTuple):
-    """The terms on which this member may have its local addresses."""
+    """The conditions under which this member may hold its local addresses."""
 
     rivals: Mapping[str, frozenset[NodeName]] = MappingProxyType({})
-    """The rivals for each local address."""
+    """For each local address, the other members of the site that might get it from a majority."""
     may_keep: bool = False
-    """Whether the site may stand in for the majority."""
+    """Whether the site may keep its addresses without a majority of the voters."""
     is_cut_off: bool = False
+    """Whether this member reaches no majority of the voters."""
 
 
 NO_SITE: Final = Site()
 
 
 class Sites:
-    """One member's knowledge of where the others are.
+    """One member's knowledge of which networks the other members are on.
 
     Attributes:
         reports: the last report of each other member; only `near` and `is_witness` are kept.
@@ -61,6 +63,7 @@ class Sites:
         self.reports = dict(saved)
         self.majority_at = now
         self._settled_at = math.inf
+        """From when this member's view counts as the majority's; infinity while it is cut off."""
         self._out: set[NodeName] = set()
         """The members that no majority reaches, as far as this one knows."""
 
@@ -73,7 +76,7 @@ class Sites:
 
     def near(self, address: str) -> frozenset[NodeName]:
         """Return the other members that are on the network of `address`."""
-        return frozenset(name for name, each in self.reports.items() if address in each.near)
+        return frozenset(name for name, report in self.reports.items() if address in report.near)
 
     def review(
         self,
@@ -84,21 +87,31 @@ class Sites:
         live: Collection[NodeName],
         older: Collection[NodeName],
     ) -> Site:
-        """Return the present terms.
+        """Return the conditions under which this member may hold its local addresses now.
 
         Args:
+            own: this member's own report.
             others: all other members and voters, live or not.
-            older: the members whose release lacks these rules.
+            older: the members whose release lacks the feature SITES.
         """
         if own.is_cut_off:
             self._settled_at = math.inf
         else:
-            self.majority_at, self._settled_at = now, min(self._settled_at, now + SETTLED_S)
+            self.majority_at = now
+            self._settled_at = min(self._settled_at, now + SETTLED_S)
             if now >= self._settled_at:
+                # From now on, a member that is not live here is out of the majority's reach.
                 self._out = {*others}
-                self.reports = {n: each for n, each in self.reports.items() if n in others}
+                self.reports = {
+                    name: report for name, report in self.reports.items() if name in others
+                }
             self._out.difference_update(live)
-        serving = [each for each in self.reports.values() if not each.is_witness]
-        local = [a for a in own.near if any(a not in each.near for each in serving)]
+
+        serving = [report for report in self.reports.values() if not report.is_witness]
+        local = [
+            address for address in own.near if any(address not in report.near for report in serving)
+        ]
+        # A member that has not reported, or lacks the feature, might be an unknown rival.
         unknown = {*others}.difference(self.reports).union(older) - self._out
-        return Site({a: self.near(a) - self._out for a in local}, not unknown, own.is_cut_off)
+        rivals = {address: self.near(address) - self._out for address in local}
+        return Site(rivals, may_keep=not unknown, is_cut_off=own.is_cut_off)

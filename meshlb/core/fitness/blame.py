@@ -1,11 +1,11 @@
 """Works out from the reports of all members which machine is at fault.
 
-If A's pings to C are slow, that only shows a bad network path, and either
-end may be the cause. If B's path to C is slow too, and that between A and B is fine, C is blamed:
-it has the most bad paths. One member's report alone never costs another member a duty.
+If A's pings to C are slow, that only shows a bad network path, and either end may be the cause. If
+B's path to C is slow too, and the path between A and B is fine, C is blamed: it has the most bad
+paths. One member's report alone never makes another member give up a duty (a job that can move).
 
-A delay that the *lag* of an event loop at either end explains does not count against the path. The
-result is the failing checks that count against each member, on which `judge` acts.
+A delay does not count against a path if the event loop at either end runs late (lags) enough to
+explain it. The result is the failing checks that count against each member, on which `judge` acts.
 It must not depend on time: the same reports give the same result on every node.
 
 Spec: protocol/spec/fitness.md, "Blame".
@@ -24,109 +24,164 @@ LAGS_PER_ROUND_TRIP: Final = 4
 """A slow round trip counts against a path only if it is this many times the lag at either end."""
 
 STARVED_FACTOR: Final = 8
-"""A starved member has at least this many times the others' median lag. Nodes that share a starved
-machine differ by less."""
+"""How many times the others' median lag a member needs to count as starved of CPU.
+
+Nodes that share a starved machine differ by less.
+"""
 
 ACCUSERS_MAX: Final = 3
 """The number of members that keep testing their paths to one sick member."""
 
 _OTHER_NETWORKS: Final = frozenset({Check.CLIENT_NETWORK_POOR, Check.BACKEND_NETWORK_POOR})
-"""The checks that show which end of a single path is bad; most machines have only one cable."""
+"""The checks that show which end of a single bad path is at fault.
+
+Most machines have only one cable, so the path to their clients or backends is then poor as well.
+"""
 
 _Paths = dict[tuple[NodeName, ...], list[Reading]]
+"""The failing readings of each path, by the sorted names of its two ends."""
 
 
 class Blame:
-    """The failing checks of a cluster at one moment.
+    """The failing checks of a cluster at one moment, and which member is to blame for each.
 
     Attributes:
-        diagnoses: all of them.
-        failing_checks: those that count against each member.
+        diagnoses: all failing checks, whether they count against a member or not.
+        failing_checks: the failing checks that count against each member.
     """
 
     def __init__(self, reports: Mapping[NodeName, Report], witnesses: Collection[NodeName]) -> None:
-        """`reports` has every live member, including this node."""
+        """Evaluate the `reports` of all live members, including this node."""
         self._reports = reports
         self._witnesses = witnesses
         self._own: defaultdict[NodeName, set[Check]] = defaultdict(set)
+        """The checks that each member reports as failing at itself."""
         self._accusers: defaultdict[NodeName, set[NodeName]] = defaultdict(set)
+        """The members that report a bad path to each member."""
         self.diagnoses: list[Diagnosis] = []
         self.failing_checks: defaultdict[NodeName, list[Diagnosis]] = defaultdict(list)
-        kinds: defaultdict[tuple[Check, str], _Paths] = defaultdict(dict)
-        proven = {r[1:3] for each in reports.values() for r in each.readings if not r.is_failing}
+
+        paths_by_kind: defaultdict[tuple[Check, str], _Paths] = defaultdict(dict)
+        passed_somewhere = {
+            (reading.check, reading.subject)
+            for report in reports.values()
+            for reading in report.readings
+            if not reading.is_failing
+        }
         for author, reading in self._failing():
-            if RULES[reading.check].needs_proof and reading[1:3] not in proven:
+            if (
+                RULES[reading.check].needs_proof
+                and (reading.check, reading.subject) not in passed_somewhere
+            ):
                 if RULES[reading.check].is_shown_unproven:
                     self._add((author,), reading, against=None)
-                continue  # It may well be the subject that is down.
+                continue  # No member passes the check, so its subject (a pool, say) may be down.
             if reading.member == author:
                 self._own[author].add(reading.check)
+                # Lag counts against a member only if the others lag much less.
                 if reading.check is not Check.CPU or self._lags_alone(author, reading.amount):
                     self._add((author,), reading, against=author)
                 continue
+
+            # The reading is about a path. `LINE_SLOW` stands for all of `PEER_PATH_CHECKS` here.
             kind = Check.LINE_SLOW if reading.check in PEER_PATH_CHECKS else reading.check
             if kind is Check.LINE_SLOW:
                 self._accusers[reading.member].add(author)
             ends = tuple(sorted((author, reading.member)))
-            kinds[kind, reading.subject].setdefault(ends, []).append(reading)
-        for (kind, _), paths in kinds.items():
+            paths_by_kind[kind, reading.subject].setdefault(ends, []).append(reading)
+
+        for (kind, _), paths in paths_by_kind.items():
             self._blame_ends(kind, paths)
 
     def _failing(self) -> Iterator[tuple[NodeName, Reading]]:
+        """Yield (author, reading) for each failing reading about a live member."""
         for author in sorted(self._reports):
             for reading in self._reports[author].readings:
                 if reading.is_failing and reading.member in self._reports:
                     yield author, reading
 
-    def _add(self, members: tuple[NodeName, ...], seen: Reading, against: NodeName | None) -> None:
-        diagnosis = Diagnosis(members, seen.check, seen.subject, seen.amount, seen.detail)
+    def _add(
+        self, members: tuple[NodeName, ...], reading: Reading, against: NodeName | None
+    ) -> None:
+        """Record a diagnosis about `members`; it counts `against` one of them, or nobody."""
+        diagnosis = Diagnosis(
+            members, reading.check, reading.subject, reading.amount, reading.detail
+        )
         self.diagnoses.append(diagnosis)
         if against is not None:
             self.failing_checks[against].append(diagnosis)
 
-    def _blame_ends(self, kind: Check, bad: _Paths) -> None:
+    def _blame_ends(self, kind: Check, bad_paths: _Paths) -> None:
         """Blame the members with the most bad paths, until no member has more than one left."""
-        paths = {ends: bad[ends] for ends in bad if not self._is_explained(kind, ends, bad[ends])}
-        while (most := max((counts := _count_ends(paths)).values(), default=0)) > 1:
-            worst = [member for member, count in counts.items() if count == most]
+        paths = {
+            ends: bad_paths[ends]
+            for ends in bad_paths
+            if not self._is_explained(kind, ends, bad_paths[ends])
+        }
+        while True:
+            counts = _count_ends(paths)
+            highest_count = max(counts.values(), default=0)
+            if highest_count <= 1:
+                break
+            worst = [member for member, count in counts.items() if count == highest_count]
             for member in worst:
-                seen = [each for ends in paths if member in ends for each in paths[ends]]
-                self._add((member,), typical(seen), against=member)
+                member_readings = [
+                    reading for ends in paths if member in ends for reading in paths[ends]
+                ]
+                self._add((member,), typical(member_readings), against=member)
             paths = {ends: paths[ends] for ends in paths if not any(end in worst for end in ends)}
-        counts = _count_ends(bad)
-        has_third = sum(report.load is not None for report in self._reports.values()) > 2
+
+        # The remaining paths have no end in common, so counting cannot tell which end is at fault.
+        counts = _count_ends(bad_paths)
+        has_third_member = sum(report.load is not None for report in self._reports.values()) > 2
         for ends, readings in paths.items():
             suspects = [end for end in ends if self._own[end] & _OTHER_NETWORKS]
             if kind is Check.LINE_SLOW and len(suspects) == 1:
                 self._add((suspects[0],), typical(readings), against=suspects[0])
                 continue
-            is_mutual = len({each.member for each in readings}) == 2
-            is_one_cable = has_third and is_mutual and all(counts[end] == 1 for end in ends)
-            yielding = max(ends, key=lambda end: (end in self._witnesses, end))
-            must_yield = is_one_cable and kind is Check.LINE_SLOW
-            self._add(ends, typical(readings), against=yielding if must_yield else None)
 
-    def _is_explained(self, kind: Check, ends: tuple[NodeName, ...], seen: list[Reading]) -> bool:
+            # If both ends report this path and no other, and there is a third member, one end
+            # gives way: a witness (which only votes) if there is one, or else the higher name.
+            is_mutual = len({reading.member for reading in readings}) == 2
+            is_single_bad_link = (
+                has_third_member and is_mutual and all(counts[end] == 1 for end in ends)
+            )
+            yielding_end = max(ends, key=lambda end: (end in self._witnesses, end))
+            must_yield = is_single_bad_link and kind is Check.LINE_SLOW
+            self._add(ends, typical(readings), against=yielding_end if must_yield else None)
+
+    def _is_explained(
+        self, kind: Check, ends: tuple[NodeName, ...], readings: list[Reading]
+    ) -> bool:
+        """Return whether a fault at one of the `ends` already explains the path's readings."""
+        # An end may report the same kind of fault about itself.
         if any(
             self._own[end] & (PEER_PATH_CHECKS if kind in PEER_PATH_CHECKS else {kind})
             for end in ends
         ):
             return True
         if any(self._has_yielded_for(end, PEER_PATH_CHECKS) for end in ends):
-            return False  # Lag hides whether the path has recovered.
+            return False  # The path was bad before, and lag only hides whether it has recovered.
         is_starved = any(
-            each.check is Check.CPU for end in ends for each in self.failing_checks.get(end, ())
+            diagnosis.check is Check.CPU
+            for end in ends
+            for diagnosis in self.failing_checks.get(end, ())
         )
-        return is_starved or any(self._is_lag(end, seen) for end in ends)
+        return is_starved or any(self._is_lag(end, readings) for end in ends)
 
     def _has_yielded_for(self, member: NodeName, checks: Collection[Check]) -> bool:
-        return any(each.check in checks for each in self._reports[member].reasons)
+        """Return whether `member` has given up a duty because of one of `checks`."""
+        return any(reason.check in checks for reason in self._reports[member].reasons)
 
     def _is_lag(self, end: NodeName, readings: Iterable[Reading]) -> bool:
-        lag_ms = LAGS_PER_ROUND_TRIP * (self._reports[end].load or Load()).lag_ms
-        is_late = Check.CPU in self._own[end]
-        delays = (Check.LINE_SLOW, Check.LINE_NARROW)
-        return all(each.check in delays and (is_late or each.amount < lag_ms) for each in readings)
+        """Return whether all `readings` are delays that the event loop's lag at `end` explains."""
+        explained_ms = LAGS_PER_ROUND_TRIP * (self._reports[end].load or Load()).lag_ms
+        is_starved = Check.CPU in self._own[end]
+        delay_checks = (Check.LINE_SLOW, Check.LINE_NARROW)
+        return all(
+            reading.check in delay_checks and (is_starved or reading.amount < explained_ms)
+            for reading in readings
+        )
 
     def _loads_but(self, member: NodeName) -> list[Load]:
         return [
@@ -136,20 +191,26 @@ class Blame:
         ]
 
     def _lags_alone(self, member: NodeName, lag_ms: int) -> bool:
+        """Return whether `member` lags far more than the median of the other members."""
         if self._has_yielded_for(member, {Check.CPU}):
             return True  # It has not recovered just because the others lag too.
         lags = sorted(load.lag_ms for load in self._loads_but(member))
         return bool(lags) and lag_ms >= STARVED_FACTOR * lags[len(lags) // 2]
 
     def known_without(self, me: NodeName) -> set[NodeName]:
-        """Return the members whose bad paths are known without the readings of `me`."""
+        """Return the members whose bad paths are known without the readings of `me`.
+
+        Such a member reports a cause itself, or enough members with lower names than `me` report a
+        bad path to it.
+        """
         causes = PEER_PATH_CHECKS | {Check.CPU}
         return {member for member, checks in self._own.items() if checks & causes} | {
             member
             for member, accusers in self._accusers.items()
-            if sum(each < me for each in accusers) >= ACCUSERS_MAX
+            if sum(accuser < me for accuser in accusers) >= ACCUSERS_MAX
         }
 
 
 def _count_ends(paths: _Paths) -> Counter[NodeName]:
+    """Return how many of `paths` end at each member."""
     return Counter(end for ends in paths for end in ends)

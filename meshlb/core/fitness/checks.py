@@ -2,12 +2,12 @@
 
 A node with a full disk, for example, should stop serving Redis clients, but can still proxy. Each
 job that can move is a `Duty`. A sensor reports the result of a `Check` as a `Reading`. A
-`Diagnosis` attributes a failing check to a machine or to a network path. `RULES` lists
-the duties that each failing check *costs*, which a healthy node then takes over.
+`Diagnosis` attributes a failing check to a machine or to a network path. `RULES` lists the duties
+that each failing check costs a node: the node gives them up, and a healthy node takes them over.
 
 Moving a floating address cuts every connection on it. So only a node that cannot serve its clients
-loses them; slowness, load and a bad disk cost the duties that move for free. The destinations of a
-forward proxy never count, because clients choose them.
+loses them; slowness, load and a bad disk only cost the duties whose move cuts no proxied client.
+The destinations of a forward proxy are never held against a node, because clients choose them.
 
 Spec: protocol/spec/fitness.md.
 """
@@ -22,18 +22,18 @@ from meshlb.records import dataclass
 
 
 class Duty(enum.IntFlag):
-    """Work that a sick node leaves to fitter ones. The values are those on the wire."""
+    """Work that a sick node leaves to healthier ones. The values are those on the wire."""
 
     SLOTS = 1
-    """To be primary or backup of session keys."""
+    """Being the primary or the backup of session keys."""
     AWAITED = 2
-    """To be waited for while a client of another node waits."""
+    """Being a node whose answer other nodes wait for while they hold up a client."""
     ADDRESS = 4
-    """To hold floating addresses."""
+    """Holding floating addresses."""
     DNS = 8
-    """To be in the DNS answers."""
+    """Being listed in the DNS answers."""
     REDIS = 16
-    """To serve Redis clients."""
+    """Serving Redis clients."""
 
 
 NO_DUTY: Final = Duty(0)
@@ -44,14 +44,18 @@ ALL_DUTIES: Final = MEMBER_DUTIES | ENTRY_DUTIES | Duty.REDIS
 
 
 class Check(enum.StrEnum):
-    """A way in which a machine can be sick. The values are those on the wire."""
+    """A way in which a machine can be sick. The values are those on the wire.
+
+    A "line" is the network path between two members. The amount and the subject are the fields of a
+    `Reading` that say how bad the fault is, and what was checked.
+    """
 
     LINE_SLOW = "line-slow"
     """The node answers late; the amount is the round trip in milliseconds."""
     LINE_LOSS = "line-loss"
-    """Its packets get lost; the amount is the percentage of unanswered pings."""
+    """The node's packets get lost; the amount is the percentage of unanswered pings."""
     LINE_CUT = "line-cut"
-    """Nothing passes in at least one direction, though it is still a live member."""
+    """Nothing passes in at least one direction, though the node is still a live member."""
     NO_STREAM = "no-stream"
     """Datagrams pass, but TCP does not."""
     NO_DATAGRAMS = "no-datagrams"
@@ -59,42 +63,42 @@ class Check(enum.StrEnum):
     LARGE_PACKETS = "large-packets"
     """Only small packets pass."""
     LINE_NARROW = "line-narrow"
-    """Datagrams are prompt, but its stream is backed up; the amount is in milliseconds."""
+    """Datagrams are prompt, but the TCP stream is backed up; the amount is its delay in ms."""
     CPU = "cpu"
-    """Its event loop does not get to run; the amount is the lag in milliseconds."""
+    """The node's event loop does not get to run; the amount is the lag in milliseconds."""
 
     DISK_FAILED = "disk-failed"
-    """Its disk is full or read-only, or reports errors."""
+    """The node's disk is full or read-only, or reports errors."""
     DISK_HUNG = "disk-hung"
     DISK_SLOW = "disk-slow"
-    """Its disk is slow; the amount is the duration of a flush in milliseconds."""
+    """The node's disk is slow; the amount is the duration of a flush in milliseconds."""
 
     POOL = "pool"
-    """It reaches no backend of the pool that is the subject."""
+    """The node reaches no backend of a pool; the subject is that pool."""
     BACKEND = "backend"
     """One backend fails its probes; the subject is `POOL/NAME at ADDRESS`."""
     PARENT = "parent"
-    """It cannot connect to the parent proxy whose address is the subject."""
+    """The node cannot connect to a parent proxy; the subject is that proxy's address."""
     BACKEND_NETWORK = "backend-network"
-    """Only small packets reach the backends' machine whose IP address is the subject."""
+    """Only small packets reach a machine with backends; the subject is its IP address."""
     BACKEND_NETWORK_POOR = "backend-network-poor"
-    """It reaches the backends' machine only slowly, or with losses."""
+    """The node reaches a machine with backends only slowly, or with losses."""
     RESOLVER = "resolver"
-    """It cannot look up the backends of the pool that is the subject."""
+    """The node cannot resolve the backends of a pool; the subject is that pool."""
     CLIENT_LINK = "client-link"
-    """Its interface on the clients' network is down."""
+    """The node's interface on the clients' network is down."""
     CLIENT_NETWORK = "client-network"
-    """No packets, or only small ones, pass on the clients' network that is the subject."""
+    """No packets, or only small ones, pass on a network of clients; the subject is that network."""
     CLIENT_NETWORK_POOR = "client-network-poor"
-    """Its packets on the clients' network are delayed or lost."""
+    """The node's packets on the clients' network are delayed or lost."""
     CLIENT_PORT = "client-port"
     """A listener's port or the Redis port no longer answers; the subject is `port N in NETWORK`."""
     UNOPENED_PORT = "unopened-port"
     """A listener's port has never answered, but does at another member; the subject is as above."""
     GATEWAY = "gateway"
-    """It has no default route, or none with a router; the subject is `IPv4` or `IPv6`."""
+    """The node has no default route, or none with a router; the subject is `IPv4` or `IPv6`."""
     DESCRIPTORS = "descriptors"
-    """It has run out of file descriptors."""
+    """The node has run out of file descriptors."""
 
 
 PEER_PATH_CHECKS: Final = frozenset(
@@ -109,31 +113,42 @@ CLIENT_PATH_CHECKS: Final = frozenset({Check.CLIENT_LINK, Check.CLIENT_NETWORK, 
 
 @dataclass(frozen=True, slots=True)
 class CheckRule:
-    """What follows from a failing check."""
+    """The consequences of a failing check, and the conditions for them."""
 
     costs: Duty
-    """The duties that a fitter node takes over; without any, there is only a finding."""
+    """The duties that a healthier node takes over; without any, the fault is only reported."""
     after_s: float = 3.0
-    """How long another node must have been fitter. Nodes notice a common fault at different times,
-    and this covers the difference."""
+    """How long another node must have been healthier before duties move.
+
+    Nodes notice a common fault at different times, and this covers the difference.
+    """
     over_s: float = 30.0
     """How long the check must pass before its fault counts as over, as many faults come and go.
-    It is 0 for checks that explain another finding, and have to end together with it."""
+
+    It is 0 for checks that explain another finding of `meshlb status`, and have to end with it.
+    """
     may_be_load: bool = False
     """Whether clients can cause the fault, which might then follow them to the next node."""
     needs_proof: bool = False
-    """Whether another node counts as fitter only if it reports a pass for the same subject."""
+    """Whether another node counts as healthier only if it passes the check for the same subject."""
     needs_demand: bool = False
-    """Whether `ENTRY_DUTIES` move only if the reading has an amount: the percentage of new clients
-    that fail by it, which is 0 unless they are many."""
+    """Whether `ENTRY_DUTIES` move only if clients are affected, that is, if the amount is not 0.
+
+    The amount is then the percentage of new clients that fail because of the fault, or 0 if they
+    are few.
+    """
     is_shown_unproven: bool = False
     """Whether a failure is reported even if the check `needs_proof` and no node passes it."""
 
 
 _SLOW: Final = CheckRule(MEMBER_DUTIES | Duty.REDIS, may_be_load=True)
 _CUT_OFF: Final = CheckRule(MEMBER_DUTIES | Duty.REDIS | Duty.DNS)
-"""A node that is cut off learns no pins. Its leases decide whether it keeps its addresses."""
+"""The rule for a node that is cut off from its peers, and so learns no new pins.
+
+It does not cost `ADDRESS`, because leases decide whether such a node keeps its addresses.
+"""
 _LOST: Final = CheckRule(ENTRY_DUTIES, needs_proof=True, needs_demand=True)
+"""The rule for a node that has lost its way to clients or backends."""
 
 RULES: Final[Mapping[Check, CheckRule]] = {
     Check.LINE_SLOW: _SLOW,
@@ -148,7 +163,7 @@ RULES: Final[Mapping[Check, CheckRule]] = {
     Check.DISK_FAILED: CheckRule(Duty.REDIS, after_s=1.0, over_s=0.0),
     Check.DISK_HUNG: CheckRule(Duty.REDIS | Duty.AWAITED, over_s=0.0),
     Check.DISK_SLOW: CheckRule(Duty.REDIS | Duty.AWAITED, may_be_load=True, needs_proof=True),
-    # The ways to clients and backends.
+    # The paths to clients and backends.
     Check.POOL: replace(_LOST, over_s=0.0),
     Check.BACKEND: replace(_LOST, over_s=0.0),
     Check.PARENT: replace(_LOST, after_s=5.0),
@@ -166,12 +181,15 @@ RULES: Final[Mapping[Check, CheckRule]] = {
 
 
 def depends_on_load(check: Check) -> bool:
-    """Return whether the judge needs the members' lags; a flood can even silence a link."""
+    """Return whether judging `check` takes the members' event-loop lags into account.
+
+    That includes all checks of paths between members, since a flood can even silence a link.
+    """
     return RULES[check].may_be_load or check in PEER_PATH_CHECKS
 
 
 class Reading(NamedTuple):
-    """What a sensor finds now. A check without a reading passes, unless it `needs_proof`."""
+    """The current result of a check. A check without a reading passes, unless it `needs_proof`."""
 
     member: NodeName
     """The member that was checked. If it is not the reporter, the fault may be at either end."""
@@ -180,9 +198,9 @@ class Reading(NamedTuple):
     """What was checked, under a name that is the same on all nodes, such as that of a pool."""
     is_failing: bool = True
     amount: int = 0
-    """How bad it is, in the check's unit."""
+    """How bad the fault is, in the unit that `Check` names."""
     detail: str = ""
-    """A few words for findings, such as the system's error message."""
+    """A few words for operators, such as the system's error message."""
 
 
 class Diagnosis(NamedTuple):
@@ -195,13 +213,14 @@ class Diagnosis(NamedTuple):
     amount: int = 0
     detail: str = ""
     given_up: Duty = NO_DUTY
-    """The duties that were given up for it; none if no other node is fitter."""
+    """The duties that were given up for this fault; none if no other node is healthier."""
     is_over: bool = False
     """Whether the check has passed for its `over_s`, and the duties have not yet returned."""
 
     @property
     def costs(self) -> Duty:
-        """The duties that a fit node should take over."""
+        """The duties that a healthy node should take over because of this fault."""
         rule = RULES[self.check]
-        may_serve = len(self.members) > 1 or (rule.needs_demand and not self.amount)
-        return rule.costs & ~ENTRY_DUTIES if may_serve else rule.costs
+        # Clients stay if only a link between two members is bad, or if few clients are affected.
+        keeps_clients = len(self.members) > 1 or (rule.needs_demand and not self.amount)
+        return rule.costs & ~ENTRY_DUTIES if keeps_clients else rule.costs

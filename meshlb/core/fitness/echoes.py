@@ -1,4 +1,4 @@
-"""Judges the path to another machine by rounds of small and large pings.
+"""Judges the network path to another machine by rounds of small and large pings (ICMP echoes).
 
 For example, three rounds in which only small pings return suggest a wrong MTU (`SMALL_ONLY`). A
 good path gets one ping of each size per round, and a doubtful path a burst, to measure its loss.
@@ -17,11 +17,13 @@ SURE_ROUNDS: Final = 3
 """How many rounds it takes to call a path faulty, or good."""
 
 BURST: Final = 8
-"""The pings of each size in a round while there is a doubt; otherwise there is one."""
+"""The number of pings of each size in a round on a doubtful path; otherwise there is one."""
 
 BURSTS_MAX: Final = 60
-"""After so many bursts, single pings follow until one fails. A machine that limits the rate of
-pings would otherwise look lossy for ever."""
+"""The most bursts in a row; after that, single pings follow until one of them fails.
+
+A machine that limits the rate of pings would otherwise look lossy for ever.
+"""
 
 LOSS_MIN: Final = 0.1
 """The share of unanswered pings from which a path is lossy."""
@@ -32,7 +34,7 @@ SLOW_S: Final = 0.075
 
 
 class PathState(enum.StrEnum):
-    """What pings say about a path; the values are for findings."""
+    """What pings say about a path; the values are shown to operators."""
 
     UNSURE = ""
     GOOD = "pings are answered"
@@ -53,7 +55,7 @@ class PathState(enum.StrEnum):
 
 
 class EchoRound(NamedTuple):
-    """The round trips of those pings that were answered, out of `sent` of each size."""
+    """The round-trip times of the answered pings of one round, out of `sent` of each size."""
 
     sent: int
     small_s: Sequence[float]
@@ -66,7 +68,10 @@ class EchoRound(NamedTuple):
 
     @property
     def fastest_s(self) -> float:
-        """The shortest round trip of a large ping, which also shows a lack of bandwidth."""
+        """The shortest round trip of a large ping, which also shows a lack of bandwidth.
+
+        Small pings stand in if no large one was answered; with no answer at all it is infinite.
+        """
         return min(self.large_s or self.small_s, default=math.inf)
 
     @property
@@ -76,10 +81,11 @@ class EchoRound(NamedTuple):
 
 
 class EchoRecord:
-    """The latest rounds of one path.
+    """The latest rounds of pings on one path, and the state that follows from them.
 
     Attributes:
-        has_worked: whether it has ever been good. If not, the machine may be far or ignore pings.
+        has_worked: whether the path has ever been good. If not, the machine may just be distant, or
+            ignore pings.
     """
 
     def __init__(self, *, has_worked: bool = False) -> None:
@@ -93,9 +99,13 @@ class EchoRecord:
         self._rounds.append(latest)
         state = self._judge()
         is_faulty = latest.lost or latest.fastest_s > SLOW_S
-        if not (state is PathState.UNSURE and self.state.is_bad and is_faulty):
+        # A bad path keeps its state through inconclusive rounds, as long as they show faults.
+        stays_bad = state is PathState.UNSURE and self.state.is_bad and is_faulty
+        if not stays_bad:
             self.state = state
         self.has_worked |= self.state is PathState.GOOD
+
+        # Bursts are counted anew once the path is good, or a round of single pings is not.
         if self.state is PathState.GOOD or (latest.sent < BURST and not latest.is_good):
             self._bursts = 0
         elif latest.sent == BURST:
@@ -103,22 +113,25 @@ class EchoRecord:
 
     def _judge(self) -> PathState:
         recent = [*self._rounds][-SURE_ROUNDS:]
-        if all(each.is_good for each in recent):
+        if all(echo_round.is_good for echo_round in recent):
             is_enough = len(recent) == SURE_ROUNDS or recent[-1].sent == BURST
             return PathState.GOOD if is_enough else PathState.UNSURE
         if len(recent) < SURE_ROUNDS:
             return PathState.UNSURE
-        if not any(each.large_s or each.small_s for each in recent):
+        if not any(echo_round.large_s or echo_round.small_s for echo_round in recent):
             return PathState.SILENT
-        if all(each.small_s and not each.large_s for each in recent):
+        if all(echo_round.small_s and not echo_round.large_s for echo_round in recent):
             return PathState.SMALL_ONLY
-        if all(SLOW_S < each.fastest_s < math.inf for each in recent):
+        if all(SLOW_S < echo_round.fastest_s < math.inf for echo_round in recent):
             return PathState.SLOW
-        # A machine that stops or starts is silent for whole rounds.
-        heard = [each for each in self._rounds if each.fastest_s < math.inf]
-        lost = [each.lost for each in heard if each.lost]
-        sent = sum(2 * e.sent for e in heard)
-        is_lossy = len(lost) >= SURE_ROUNDS and sum(lost) >= LOSS_MIN * sent
+
+        # A machine that stops or starts is silent for whole rounds, so those do not count as loss.
+        answered_rounds = [
+            echo_round for echo_round in self._rounds if echo_round.fastest_s < math.inf
+        ]
+        losses = [echo_round.lost for echo_round in answered_rounds if echo_round.lost]
+        sent = sum(2 * echo_round.sent for echo_round in answered_rounds)
+        is_lossy = len(losses) >= SURE_ROUNDS and sum(losses) >= LOSS_MIN * sent
         return PathState.LOSSY if is_lossy else PathState.UNSURE
 
     @property

@@ -3,9 +3,10 @@
 Suppose this node's disk is full and another's is not. This node gives up serving Redis clients, and
 resumes a minute after its disk has recovered. If all disks are full, nothing moves.
 
-Such a job is a *duty*; `checks` says which duties a failing check *costs*. A
-node that holds a duty is *fit* if none of its failing checks costs that duty. The hold-down time is
-`HOLD_DOWN_S`, doubled by each relapse up to `HOLD_DOWN_S_MAX`.
+Such a job is a `Duty`, and `checks` says which duties each failing check costs a node. A holder of
+a duty is a node that offers it and has not given it up. The holder is fit if none of its failing
+checks costs that duty. The hold-down time is `HOLD_DOWN_S`, doubled by each relapse up to
+`HOLD_DOWN_S_MAX`.
 
     held      → given up   a check has cost the duty for some seconds, and another holder is fit
     given up  → held       the above has been false for the hold-down time, or no fit holder is left
@@ -51,19 +52,26 @@ ONE_CABLE_S: Final = 7.0
 """How long a single link must be bad before one end gives up duties; others may yet go bad too."""
 
 OUTAGE_S: Final = 8.0
-"""How long a node must have been unable to serve before its clients are led away. That cuts their
-connections, so the restart of a backend, a parent or a network service must fit into it."""
+"""How long a node must have been unable to serve before its clients are moved to other nodes.
+
+That cuts their connections, so the restart of a backend, a parent proxy or a network service must
+fit into this time.
+"""
 
 STEP_S_MAX: Final = 2.0
-"""The most time that one review counts for. After a pause, the reports at hand are outdated."""
+"""The most time that one review adds to the timers; after a pause, the reports are outdated."""
 
 LAGS_AWAITED: Final = 10
-"""The extra wait, in multiples of this node's lag, as a starved machine withdraws readings late."""
+"""The extra wait before a duty is given up, in multiples of the lag of this node's event loop.
+
+A machine that is starved of CPU withdraws its failing readings late.
+"""
 
 ROOM_LAG_MS: Final = 50
-"""The lag up to which a holder has room for more work."""
+"""The event-loop lag up to which another node has the capacity for more work."""
 
 _Key = tuple[tuple[NodeName, ...], Check, str]
+"""What identifies a diagnosis: its members, its check and its subject."""
 
 
 @dataclass(slots=True)
@@ -73,18 +81,22 @@ class _DutyState:
     hold_down_s: float = 0.0
     """The hold-down time that was set when the duty was last given up."""
     quiet_s: float = 0.0
-    """For how long no holder has been fitter, or the duty has been held again."""
+    """While the duty is given up, for how long no other holder has been healthier.
+
+    While it is held, for how long it has been held again.
+    """
     unfit_s: float | None = None
     """For how long the conditions for giving the duty up have been met; None if they are not."""
 
 
 class Judge:
-    """The duties of this node.
+    """Decides which duties this node gives up, and when it takes them back.
 
     Attributes:
-        given_up, reasons: what this node has to report.
-        diagnoses: the lasting failing checks of all live members.
-        blame: the latest failing checks, lasting or not.
+        given_up: the duties that this node has given up.
+        reasons: the failing checks for which it has given them up.
+        diagnoses: the failing checks of all live members that have lasted long enough to be shown.
+        blame: the latest failing checks, however recent.
     """
 
     def __init__(self, me: NodeName) -> None:
@@ -93,7 +105,9 @@ class Judge:
         self._reports: Mapping[NodeName, Report] = {}
         self._members: Mapping[NodeName, Member] = {}
         self._ages_s: dict[_Key, float] = {}
+        """For how long each check has been failing."""
         self._over_at: dict[_Key, float] = {}
+        """When each recent fault counts as over, unless its check fails again."""
         self._reviewed_at = math.inf
         self._is_idle = True
         self.given_up = NO_DUTY
@@ -110,46 +124,58 @@ class Judge:
         may_decide: bool = True,
         only_reports: bool = False,
     ) -> None:
-        """Judge by the live `members`, including this node, and the report of each.
+        """Update the duties and the diagnoses from the report of each live member.
 
-        Without `may_decide`, duties stay as they are. With `only_reports`, this node keeps all.
+        Args:
+            members: the live members, including this node.
+            may_decide: if false, the duties stay as they are.
+            only_reports: if true, this node keeps all its duties, and only reports its faults.
         """
-        step_s = min(max(0.0, now - self._reviewed_at), STEP_S_MAX)
+        elapsed_s = min(max(0.0, now - self._reviewed_at), STEP_S_MAX)
         self._reviewed_at = now
         was_idle = self._is_idle
-        self._is_idle = not any(each.readings or each.reasons for each in reports.values())
+        self._is_idle = not any(report.readings or report.reasons for report in reports.values())
         for state in self._states.values():
-            state.quiet_s += step_s
+            state.quiet_s += elapsed_s
         if was_idle and self._is_idle and not self.given_up:
-            return
+            return  # No member has reported a fault, now or at the last review.
+
         self._members = members
         self._reports = reports
         self.blame = Blame(reports, {name for name in members if members[name].is_witness})
         if may_decide:
-            for duty in Duty.AWAITED if members[self._me].is_witness else Duty:
+            # A witness only votes, so the only duty that it can give up is being waited for.
+            duties: Iterable[Duty] = Duty.AWAITED if members[self._me].is_witness else Duty
+            for duty in duties:
                 state = self._states[duty]
                 if only_reports:
                     self._states[duty] = _DutyState()
                 elif state.reasons:
                     self._consider_return(duty, state)
                 else:
-                    self._consider_giving_up(duty, state, step_s)
+                    self._consider_giving_up(duty, state, elapsed_s)
             self._sum_up()
-        self._diagnose(step_s, now)
+        self._diagnose(elapsed_s, now)
 
-    def _consider_giving_up(self, duty: Duty, state: _DutyState, step_s: float) -> None:
+    def _consider_giving_up(self, duty: Duty, state: _DutyState, elapsed_s: float) -> None:
+        """Give up `duty` once another holder has been healthier for long enough."""
         holders = self._holders(duty) if self._failing_checks(self._me, duty) else []
         for holder in filter(self._is_heard, holders):
-            advantages = self._advantages(holder, duty)
-            if reasons := [each for each in advantages if self._may_move(each, duty, holder)]:
+            candidates = self._advantages(holder, duty)
+            reasons = [reason for reason in candidates if self._may_move(reason, duty, holder)]
+            if reasons:
                 break
-        else:
+        else:  # This node is healthy, or no other holder would do better.
             state.unfit_s = None
             return
-        state.unfit_s = 0.0 if state.unfit_s is None else state.unfit_s + step_s
+
+        state.unfit_s = 0.0 if state.unfit_s is None else state.unfit_s + elapsed_s
+        # A lagging node waits longer, unless its lag is itself a reason.
         lag_s = (self._reports[self._me].load or Load()).lag_ms / 1_000
-        extra_s = 0.0 if any(each.check is Check.CPU for each in reasons) else LAGS_AWAITED * lag_s
-        if round(state.unfit_s - extra_s, 1) >= min(_after_s(each, duty) for each in reasons):
+        extra_s = (
+            0.0 if any(reason.check is Check.CPU for reason in reasons) else LAGS_AWAITED * lag_s
+        )
+        if round(state.unfit_s - extra_s, 1) >= min(_after_s(reason, duty) for reason in reasons):
             doubled_s = 2 * state.hold_down_s if state.quiet_s < RELAPSE_S else 0.0
             state.hold_down_s = min(max(HOLD_DOWN_S, doubled_s), HOLD_DOWN_S_MAX)
             state.reasons = reasons
@@ -157,15 +183,17 @@ class Judge:
             state.unfit_s = None
 
     def _consider_return(self, duty: Duty, state: _DutyState) -> None:
+        """Take `duty` back after the hold-down time, or sooner if no healthy holder is left."""
         holders = self._holders(duty)
         for holder in holders:
             if reasons := self._advantages(holder, duty):
+                # That holder is still healthier, so the hold-down time starts again.
                 state.reasons = reasons
                 state.quiet_s = 0.0
                 return
-        is_needed = all(self._is_unfit(holder, duty) for holder in holders)
+        has_no_fit_holder = all(self._is_unfit(holder, duty) for holder in holders)
         if (
-            is_needed
+            has_no_fit_holder
             or state.quiet_s >= state.hold_down_s
             or all(map(self._is_cleared, state.reasons))
         ):
@@ -175,6 +203,7 @@ class Judge:
     # Comparing nodes.
 
     def _holders(self, duty: Duty) -> list[NodeName]:
+        """Return the other members that offer `duty`, and have not given it up."""
         return [
             name
             for name, report in self._reports.items()
@@ -182,30 +211,44 @@ class Judge:
         ]
 
     def _failing_checks(self, member: NodeName, duty: Duty) -> list[Diagnosis]:
-        return [each for each in self.blame.failing_checks[member] if duty in each.costs]
+        """Return the failing checks of `member` that cost it `duty`."""
+        return [
+            diagnosis for diagnosis in self.blame.failing_checks[member] if duty in diagnosis.costs
+        ]
 
     def _advantages(self, holder: NodeName, duty: Duty) -> list[Diagnosis]:
-        """Return the failing checks for which `holder` should have `duty`; none if it is unfit."""
+        """Return this node's failing checks because of which `holder` should have `duty`.
+
+        The list is empty if `holder` fails a check that costs the duty, too.
+        """
         if self._failing_checks(holder, duty):
             return []
-        proven = {each[:3] for each in self._reports[holder].readings if not each.is_failing}
+        passed_checks = {
+            (reading.member, reading.check, reading.subject)
+            for reading in self._reports[holder].readings
+            if not reading.is_failing
+        }
         return [
-            each
-            for each in self._failing_checks(self._me, duty)
-            if not RULES[each.check].needs_proof or (holder, each.check, each.subject) in proven
+            diagnosis
+            for diagnosis in self._failing_checks(self._me, duty)
+            if not RULES[diagnosis.check].needs_proof
+            or (holder, diagnosis.check, diagnosis.subject) in passed_checks
         ]
 
     def _is_unfit(self, holder: NodeName, duty: Duty) -> bool:
+        """Return whether `holder` has failed a check that costs `duty` for some seconds."""
         # Ignore the holder's load if this node is still sick, or gave the duty up for load itself.
         ignores_load = bool(self._failing_checks(self._me, duty)) or any(
-            RULES[each.check].may_be_load for each in self._states[duty].reasons
+            RULES[diagnosis.check].may_be_load for diagnosis in self._states[duty].reasons
         )
         return any(
-            self._has_lasted(each) and not (ignores_load and RULES[each.check].may_be_load)
-            for each in self._failing_checks(holder, duty)
+            self._has_lasted(diagnosis)
+            and not (ignores_load and RULES[diagnosis.check].may_be_load)
+            for diagnosis in self._failing_checks(holder, duty)
         )
 
     def _has_lasted(self, failing_check: Diagnosis) -> bool:
+        """Return whether the check has been failing for as long as its rule requires."""
         age_s = self._ages_s.get((failing_check.members, *_kind(failing_check)), -1.0)
         return round(age_s, 1) >= RULES[failing_check.check].after_s
 
@@ -221,63 +264,87 @@ class Judge:
         """Return whether the report of `holder` is up to date, as far as this node can tell."""
 
         def is_cut(author: NodeName, other: NodeName) -> bool:
-            return any(r[:2] == (other, Check.LINE_CUT) for r in self._reports[author].readings)
+            return any(
+                (reading.member, reading.check) == (other, Check.LINE_CUT)
+                for reading in self._reports[author].readings
+            )
 
         is_alive = self._members[holder].state is MemberState.ALIVE
+        # If the path is cut, a report that does not say so may be from before the cut.
         return is_alive and (not is_cut(self._me, holder) or is_cut(holder, self._me))
 
     # Load.
 
     def _is_of_start(self, failing_check: Diagnosis) -> bool:
-        """Return whether the load of a member's first table sync explains `failing_check`."""
+        """Return whether the load of a member's first stick-table sync explains the failure."""
         return depends_on_load(failing_check.check) and any(
             not (self._members[name].synced or self._members[name].is_witness)
             for name in failing_check.members
         )
 
     def _may_move(self, failing_check: Diagnosis, duty: Duty, holder: NodeName) -> bool:
-        """Return whether `duty` can go to `holder` without taking `failing_check` with it."""
+        """Return whether `duty` can go to `holder` without the fault following it there."""
         if self._is_of_start(failing_check):
             return False
         if not RULES[failing_check.check].may_be_load:
             return True
-        if (load := self._reports[holder].load) is None or load.lag_ms > ROOM_LAG_MS:
+
+        # Load may move with the duty, so `holder` needs spare capacity, and this node has to be the
+        # only one that drops out, or one of a minority.
+        load = self._reports[holder].load
+        if load is None or load.lag_ms > ROOM_LAG_MS:
             return False
-        are_out = [
+        drops_out = [
             duty in report.given_up
-            or any(RULES[each.check].may_be_load for each in self._failing_checks(name, duty))
+            or any(
+                RULES[diagnosis.check].may_be_load for diagnosis in self._failing_checks(name, duty)
+            )
             for name, report in self._reports.items()
             if duty in report.offered or name == self._me
         ]
-        return sum(are_out) == 1 or 2 * sum(are_out) < len(are_out)
+        return sum(drops_out) == 1 or 2 * sum(drops_out) < len(drops_out)
 
     # Results.
 
     def _sum_up(self) -> None:
+        """Compute `given_up` and `reasons` from the state of each duty."""
         self.given_up = Duty(sum(duty for duty, state in self._states.items() if state.reasons))
+
+        # One failing check may have cost several duties.
         merged: dict[_Key, Diagnosis] = {}
         for duty, state in self._states.items():
-            for each in state.reasons:
-                duties = merged[each[:3]].given_up if each[:3] in merged else NO_DUTY
-                merged[each[:3]] = each._replace(given_up=duties | duty)
-        rows = sorted(merged.values(), key=lambda each: (each.subject, each))
-        self.reasons = tuple(rows[: fitting(rows, REASONS_BYTES_MAX)])
+            for reason in state.reasons:
+                key = (reason.members, reason.check, reason.subject)
+                duties = merged[key].given_up if key in merged else NO_DUTY
+                merged[key] = reason._replace(given_up=duties | duty)
+        sorted_reasons = sorted(merged.values(), key=lambda reason: (reason.subject, reason))
+        self.reasons = tuple(sorted_reasons[: fitting(sorted_reasons, REASONS_BYTES_MAX)])
 
-    def _diagnose(self, step_s: float, now: float) -> None:
-        present = {(each.members, *_kind(each)): each for each in self.blame.diagnoses}
-        self._ages_s = {
-            key: self._ages_s.get(key, -step_s) + step_s
-            for key, each in present.items()
-            if not (_is_of_path_or_cpu(each) and self._is_of_start(each))
+    def _diagnose(self, elapsed_s: float, now: float) -> None:
+        """Update for how long each check has failed, and compute `diagnoses`."""
+        current = {
+            (diagnosis.members, *_kind(diagnosis)): diagnosis for diagnosis in self.blame.diagnoses
         }
-        self._over_at = {key: at for key, at in self._over_at.items() if at > now}
-        self._over_at |= {key: now + RULES[each.check].over_s for key, each in present.items()}
-        shown = {key: each for key, each in present.items() if self._has_lasted(each)}
+        self._ages_s = {
+            key: self._ages_s.get(key, -elapsed_s) + elapsed_s
+            for key, diagnosis in current.items()
+            if not (_is_of_path_or_cpu(diagnosis) and self._is_of_start(diagnosis))
+        }
+        self._over_at = {key: over_at for key, over_at in self._over_at.items() if over_at > now}
+        self._over_at |= {
+            key: now + RULES[diagnosis.check].over_s for key, diagnosis in current.items()
+        }
+
+        # Show the faults that have lasted, and those for which a member has given up duties.
+        shown = {
+            key: diagnosis for key, diagnosis in current.items() if self._has_lasted(diagnosis)
+        }
         for name, report in self._reports.items():
-            for reason in self.reasons if name == self._me else report.reasons:
+            reasons = self.reasons if name == self._me else report.reasons
+            for reason in reasons:
                 key = (reason.members, *_kind(reason))
                 duties = reason.given_up | shown.get(key, reason).given_up
-                latest = present.get(key, reason)
+                latest = current.get(key, reason)
                 shown[key] = latest._replace(given_up=duties, is_over=key not in self._over_at)
         self.diagnoses = sorted(shown.values())
 
@@ -292,9 +359,11 @@ class Judge:
         times = {bit: (hold_down_s, quiet_s) for bit, hold_down_s, quiet_s in timers}
         for duty, state in self._states.items():
             state.hold_down_s, state.quiet_s = times.get(duty, (0.0, 0.0))
-            # Releases up to 0.5.0 give up duties for more checks.
+            # Releases up to 0.5.0 give up duties for more checks; such reasons are dropped.
             state.reasons = [
-                each for each in report.reasons if duty in each.given_up & RULES[each.check].costs
+                reason
+                for reason in report.reasons
+                if duty in reason.given_up & RULES[reason.check].costs
             ]
         self._sum_up()
 
@@ -304,7 +373,10 @@ def _is_of_path_or_cpu(failing_check: Diagnosis) -> bool:
 
 
 def _kind(failing_check: Diagnosis) -> tuple[Check, str]:
-    """Return what identifies a failing check; one bad link may fail one check after another."""
+    """Return the check and the subject that identify a fault.
+
+    One bad link may fail one check after another, so `LINE_SLOW` stands for all of them.
+    """
     return (
         Check.LINE_SLOW if failing_check.check in PEER_PATH_CHECKS else failing_check.check,
         failing_check.subject,
@@ -312,6 +384,8 @@ def _kind(failing_check: Diagnosis) -> tuple[Check, str]:
 
 
 def _after_s(failing_check: Diagnosis, duty: Duty) -> float:
+    """Return how long `failing_check` must have lasted before `duty` is given up."""
+    # If the clients' link is down, the addresses have gone anyway, so waiting would save nothing.
     if duty in ENTRY_DUTIES and failing_check.check is not Check.CLIENT_LINK:
-        return OUTAGE_S  # Without a link, the addresses have gone anyway.
+        return OUTAGE_S
     return ONE_CABLE_S if len(failing_check.members) > 1 else RULES[failing_check.check].after_s

@@ -1,6 +1,7 @@
-"""The sensor of a node's CPU: how late its event loop runs, be it starved or flooded.
+"""Detects that a node is short of CPU, by measuring how late its event loop runs.
 
-The *lag* is how late a timer fires. Repeated lags count as starvation; a single pause does not.
+The lag is how late a timer fires, whether the process gets too little CPU or too much traffic.
+Repeated lags count as starvation; a single pause does not.
 
 Spec: protocol/spec/fitness.md, "Sensors".
 """
@@ -17,10 +18,11 @@ STARVED_S: Final = 0.075
 
 
 class LoadMeter:
-    """The recent lags of this node."""
+    """The recent lags of this node's event loop."""
 
     def __init__(self) -> None:
         self._lags: deque[tuple[float, float]] = deque()
+        """The samples of the last `LAG_WINDOW_S`, as (time, lag in seconds)."""
         self._late_at: float | None = None
 
     def note_lag(self, lag_s: float, now: float) -> None:
@@ -42,6 +44,8 @@ class LoadMeter:
         part_s = LAG_WINDOW_S / LAG_PARTS
         if self._late_at is None or self._late_at < now - part_s:
             return False
+
+        # Each stall is the age of its end and of its beginning, which may lie in different parts.
         stalls = [(now - at, now - at + lag_s) for at, lag_s in self._lags if lag_s >= STARVED_S]
-        parts = {age_s // part_s for stall in stalls for age_s in stall}
-        return parts.issuperset(range(LAG_PARTS)) and self.lag_s >= STARVED_S
+        parts_with_stall = {age_s // part_s for stall in stalls for age_s in stall}
+        return parts_with_stall.issuperset(range(LAG_PARTS)) and self.lag_s >= STARVED_S

@@ -33,7 +33,7 @@ from meshlb.records import dataclass
 from meshlb.wire.versions import Feature
 
 FIRST_TEST_PING: Final = 1 << 40
-"""The first sequence number of these pings; those of the membership never get this far."""
+"""The first sequence number of this sensor's pings; those of the membership never get this far."""
 
 TESTS_MAX: Final = 4
 """The number of paths that are tested at a time; others wait for their next late answer."""
@@ -54,10 +54,10 @@ GOOD_S: Final = 6.0
 """How long a path has to be good for its test to end."""
 
 ROUNDS: Final = 7
-"""The number of rounds of a test that show a fault."""
+"""How many rounds of a test it takes to show a fault."""
 
 SMALL_PINGS: Final = 4
-"""The small datagrams of a round; they show a loss of a few percent within the window."""
+"""The number of small datagrams per round; enough to show a loss of a few percent in the window."""
 
 LOSSES_MIN: Final = 4
 LOSS_SPAN_S: Final = 3.0
@@ -91,12 +91,15 @@ class UsualPath(NamedTuple):
 
     round_trip_s: float = math.inf
     seen_at: float = -math.inf
+    """When a round trip about as short as `round_trip_s` was last measured."""
     large_at: float = -math.inf
-    """When it has last carried a large datagram."""
+    """When the path last carried a large datagram."""
 
 
 @dataclass(slots=True)
 class _Sample:
+    """One ping; its round trip is infinite while it is unanswered."""
+
     way: Way
     seq: int
     sent_at: float
@@ -110,8 +113,9 @@ class _PathTest:
     looked_bad_at: float
     """When the path last looked bad; the test ends `GOOD_S` later."""
     samples: dict[int, _Sample] = field(default_factory=dict)
+    """The pings of the last `WINDOW_S`, by sequence number."""
     unanswered: list[int] = field(default_factory=lambda: [0] * len(Way))
-    """By transport: the rounds since its last answer in which another transport was answered."""
+    """For each transport, the rounds since its last answer in which another one was answered."""
     silent_rounds: int = 0
     """The rounds since the last answer by any transport."""
     rounds: int = 0
@@ -121,45 +125,57 @@ class _PathTest:
 
     def next_round(self, now: float, *, may_pad: bool) -> list[Way]:
         """Return the transport of each ping of this round; `may_pad` allows a large one."""
-        self.samples = {s.seq: s for s in self.samples.values() if s.sent_at > now - WINDOW_S}
-        ways = [*[Way.DATAGRAM] * SMALL_PINGS, Way.STREAM]
+        self.samples = {
+            sample.seq: sample
+            for sample in self.samples.values()
+            if sample.sent_at > now - WINDOW_S
+        }
+        transports = [*[Way.DATAGRAM] * SMALL_PINGS, Way.STREAM]
+        # A large ping goes out every `ROUNDS` rounds, and in every round until it is answered.
         if may_pad and (self.unanswered[Way.LARGE] or not self.rounds % ROUNDS):
-            ways.append(Way.LARGE)
+            transports.append(Way.LARGE)
+
+        # Count this round as unanswered in advance; an answer resets the counters.
         if not self.silent_rounds:
-            for way in set(ways):
-                self.unanswered[way] += 1
+            for transport in set(transports):
+                self.unanswered[transport] += 1
         self.rounds += 1
         self.silent_rounds += 1
-        return ways
+        return transports
 
-    def delay_ms(self, way: Way, slow_s: float) -> int:
+    def delay_ms(self, transport: Way, slow_s: float) -> int:
         """Return the median of the latest round trips if most of them are slow; otherwise 0."""
-        count = ROUNDS * (SMALL_PINGS if way is Way.DATAGRAM else 1)
-        trips = [s.round_trip_s for s in self.samples.values() if s.way is way]
-        trips = sorted([each for each in trips if each < math.inf][-count:])
+        count = ROUNDS * (SMALL_PINGS if transport is Way.DATAGRAM else 1)
+        round_trips = [
+            sample.round_trip_s for sample in self.samples.values() if sample.way is transport
+        ]
+        round_trips = sorted([trip_s for trip_s in round_trips if trip_s < math.inf][-count:])
         # Hysteresis: three quarters must be slow to begin a fault, and half to keep it.
-        if len(trips) < count or trips[count // (2 if self.fault else 4)] < slow_s:
+        if len(round_trips) < count or round_trips[count // (2 if self.fault else 4)] < slow_s:
             return 0
-        return round(1_000 * trips[count // 2])
+        return round(1_000 * round_trips[count // 2])
 
     def losses(self) -> tuple[list[float], int]:
-        """Return when each run of lost datagrams began, and their percentage.
+        """Return when each run of lost datagrams began, and the percentage of lost datagrams.
 
-        A ping is lost once that of a later round is answered, so a late member loses none.
+        A ping counts as lost only once a ping of a later round is answered, so a member that is
+        merely late loses none.
         """
         small = [s for s in self.samples.values() if s.way is Way.DATAGRAM]
-        until = max([s.sent_at for s in small if s.round_trip_s < math.inf], default=-math.inf)
-        small = [s for s in small if s.sent_at < until]
-        groups = itertools.groupby(small, lambda each: each.round_trip_s == math.inf)
+        last_answered_at = max(
+            [s.sent_at for s in small if s.round_trip_s < math.inf], default=-math.inf
+        )
+        small = [s for s in small if s.sent_at < last_answered_at]
+        groups = itertools.groupby(small, lambda sample: sample.round_trip_s == math.inf)
         runs = [list(run) for is_lost, run in groups if is_lost]
         return [run[0].sent_at for run in runs], 100 * sum(map(len, runs)) // max(1, len(small))
 
 
 class PeerPathSensor:
-    """The paths from this node to all other live members.
+    """Measures the network paths from this node to all other live members.
 
     Attributes:
-        usual: what the path to each member is usually like.
+        usual: the baseline of the path to each member.
         tests: the paths that are being tested.
     """
 
@@ -169,10 +185,12 @@ class PeerPathSensor:
         self._is_far = is_far
         self._slow_s = max(SLOW_S_MIN, timings.ping_timeout_s / 2)
         self._dial_rounds = max(ROUNDS, round(2 * timings.contact_max_s))
+        """For how many rounds a stream may be silent: at least the longest wait between dials."""
         self._peers: Mapping[NodeName, Member] = {}
         self._timed: dict[tuple[NodeName, Way], _Sample] = {}
         """The oldest unanswered ping by member and transport, apart from those of tests."""
         self._was_late: dict[NodeName, bool] = {}
+        """Whether the last routine ping was late, for a sample of recently pinged members."""
         self._large_at: dict[NodeName, float] = {}
         """When each member was last sent a routine large ping; -inf if its first one is due."""
         self._next_large_at = -math.inf
@@ -189,39 +207,44 @@ class PeerPathSensor:
                 self.tests.pop(name, None)
                 self._was_late.pop(name, None)
                 self._large_at.pop(name, None)
-                for way in Way:
-                    self._timed.pop((name, way), None)
+                for transport in Way:
+                    self._timed.pop((name, transport), None)
         self._peers = peers
 
     @property
     def is_busy(self) -> bool:
-        """Whether any path is being tested, or is left to others."""
+        """Whether any path is being tested, or its test is left to other members."""
         return bool(self.tests or self._settled)
 
     def leave_to_others(self, members: Collection[NodeName]) -> None:
         """Do not test the paths to `members`, whose fault is known without this node."""
-        is_needed = len(self._peers) <= TESTS_MAX or self._are_most_late()
-        self._settled = () if is_needed else members
+        # This node tests them anyway in a small cluster, or if the fault may be its own.
+        must_test_anyway = len(self._peers) <= TESTS_MAX or self._are_most_late()
+        self._settled = () if must_test_anyway else members
         for name in self._settled:
             self.tests.pop(name, None)
 
-    def pinged(self, peer: NodeName, way: Way, seq: int, now: float) -> None:
-        """Time a ping that is not part of a test."""
-        if (peer, way) not in self._timed and peer in self._peers:
-            self._timed[peer, way] = _Sample(way, seq, now)
+    def pinged(self, peer: NodeName, transport: Way, seq: int, now: float) -> None:
+        """Start timing a routine ping, that is, one that is not part of a test."""
+        if (peer, transport) not in self._timed and peer in self._peers:
+            self._timed[peer, transport] = _Sample(transport, seq, now)
 
-    def answered(self, peer: NodeName, way: Way, seq: int, now: float) -> None:
-        """Record an Ack that came by transport `way`; a large ping's Ack is a small datagram."""
+    def answered(self, peer: NodeName, transport: Way, seq: int, now: float) -> None:
+        """Record an Ack that came by `transport`; the Ack of a large ping is a small datagram."""
         test = self.tests.get(peer)
         sample = None if test is None else test.samples.get(seq)
-        if is_routine := sample is None:
-            key = peer, Way.LARGE if seq >= FIRST_TEST_PING else way
+        is_routine = sample is None
+        if sample is None:
+            # The only routine pings with this sensor's own sequence numbers are the large ones.
+            key = (peer, Way.LARGE if seq >= FIRST_TEST_PING else transport)
             if key in self._timed and self._timed[key].seq == seq:
                 sample = self._timed.pop(key)
         if test is not None:
-            test.silent_rounds = test.unanswered[way if sample is None else sample.way] = 0
+            test.silent_rounds = 0
+            test.unanswered[transport if sample is None else sample.way] = 0
         if sample is None or sample.round_trip_s < math.inf:
-            return
+            return  # The ping is not being timed, or was answered before.
+
         sample.round_trip_s = now - sample.sent_at
         self._learn(peer, sample, now)
         is_late = sample.round_trip_s >= self._slow_s and sample.round_trip_s >= self._limit_s(peer)
@@ -232,29 +255,32 @@ class PeerPathSensor:
 
     def _learn(self, peer: NodeName, sample: _Sample, now: float) -> None:
         """Update the path's baseline, and schedule the first large ping to a new peer."""
-        known = usual = self.usual.get(peer) or UsualPath()
+        previous = baseline = self.usual.get(peer) or UsualPath()
         trip_s = sample.round_trip_s
-        age_s = now - usual.seen_at
-        if trip_s < usual.round_trip_s or age_s > USUAL_KEPT_S:
-            usual = UsualPath(trip_s, now, usual.large_at)
-        elif age_s > WINDOW_S and trip_s < usual.round_trip_s + self._slow_s:
-            usual = usual._replace(seen_at=now)
+        age_s = now - baseline.seen_at
+        if trip_s < baseline.round_trip_s or age_s > USUAL_KEPT_S:
+            baseline = UsualPath(trip_s, now, baseline.large_at)
+        elif age_s > WINDOW_S and trip_s < baseline.round_trip_s + self._slow_s:
+            # The baseline still holds, so it does not expire.
+            baseline = baseline._replace(seen_at=now)
         if sample.way is Way.LARGE:
-            usual = usual._replace(large_at=now)
-        if usual is not known:
-            keep_newest(self.usual, peer, usual, MEMBERS_MAX)
+            baseline = baseline._replace(large_at=now)
+        if baseline is not previous:
+            keep_newest(self.usual, peer, baseline, MEMBERS_MAX)
         if sample.way is Way.DATAGRAM and peer not in self._large_at and self._knows_tests(peer):
             self._large_at[peer] = self._next_large_at = -math.inf
 
     def _knows_tests(self, peer: NodeName) -> bool:
+        """Return whether the release of `peer` supports test pings, including large ones."""
         return Feature.FITNESS in self._peers[peer].versions.features
 
     def _limit_s(self, peer: NodeName) -> float:
-        """Return the round trip from which the path to `peer` is slow."""
+        """Return the round-trip time from which the path to `peer` counts as slow."""
         is_far = self._is_far(self._peers[peer]) and peer in self.usual
         return self._slow_s + (2 * self.usual[peer].round_trip_s if is_far else 0.0)
 
     def _carried_large(self, peer: NodeName, now: float) -> bool:
+        """Return whether the path to `peer` has carried a large datagram within the last day."""
         return peer in self.usual and now < self.usual[peer].large_at + USUAL_KEPT_S
 
     def _keep_testing(self, peer: NodeName, now: float) -> None:
@@ -267,17 +293,22 @@ class PeerPathSensor:
     def _are_most_late(self) -> bool:
         return sum(self._was_late.values()) >= majority_of(len(self._was_late))
 
-    def next_round(self, is_linked: Callable[[NodeName], bool], now: float) -> Sequence[PathPing]:
+    def next_round(self, has_stream: Callable[[NodeName], bool], now: float) -> Sequence[PathPing]:
         """Judge the paths, and return the pings to send; call it about twice a second."""
-        for (peer, way), sample in list(self._timed.items()):
+        # An overdue routine ping starts a test.
+        for (peer, transport), sample in list(self._timed.items()):
             if now - sample.sent_at >= self._limit_s(peer):
-                del self._timed[peer, way]
-                if way is not Way.LARGE or self._carried_large(peer, now):
+                del self._timed[peer, transport]
+                # A lost large ping is no news on a path that does not usually carry any.
+                if transport is not Way.LARGE or self._carried_large(peer, now):
                     keep_newest(self._was_late, peer, True, RECENT_MAX)
                     self._keep_testing(peer, now)
+
+        # So does a missing TCP stream.
         for member in self._peers.values():
-            if not is_linked(member.name) and now >= member.since + DIAL_S:
+            if not has_stream(member.name) and now >= member.since + DIAL_S:
                 self._keep_testing(member.name, now)
+
         pings = self._large_ping(now) if now >= self._next_large_at else []
         for peer, test in list(self.tests.items()):
             had_fault = test.fault is not None
@@ -289,50 +320,59 @@ class PeerPathSensor:
                         self._keep_testing(other, now)
             if now > test.looked_bad_at + GOOD_S:
                 del self.tests[peer]
-            # Releases up to 0.4.1 take these pings for signs of life, even from a deaf node.
+            # Releases up to 0.4.1 take these pings for signs of life, even from a node that
+            # receives nothing. So they get no more pings once they stop answering.
             elif test.silent_rounds < 2 or self._knows_tests(peer):
-                for way in test.next_round(now, may_pad=self._knows_tests(peer)):
+                for transport in test.next_round(now, may_pad=self._knows_tests(peer)):
                     seq = next(self._sequence)
-                    test.samples[seq] = _Sample(way, seq, now)
-                    pings.append(PathPing(self._peers[peer], way, seq))
+                    test.samples[seq] = _Sample(transport, seq, now)
+                    pings.append(PathPing(self._peers[peer], transport, seq))
         return pings
 
     def _large_ping(self, now: float) -> list[PathPing]:
-        """Return a large ping for the member that has had none for longest."""
+        """Return a large ping for the member whose last one is longest ago; empty without any."""
         if not self._large_at:
             return []
         peer = min(self._large_at, key=self._large_at.__getitem__)
         seq = next(self._sequence)
         self._large_at[peer] = now
+        # Members that have never had a large ping get theirs without waiting, one per round.
         if -math.inf not in self._large_at.values():
             self._next_large_at = now + LARGE_EVERY_S
         self.pinged(peer, Way.LARGE, seq, now)
         return [PathPing(self._peers[peer], Way.LARGE, seq)]
 
     def _fault(self, peer: NodeName, test: _PathTest, now: float) -> tuple[Check | None, int]:
-        """Return the fault that explains a test's answers best, and its amount."""
+        """Return the fault that explains a test's answers best (or None), and its amount."""
         if test.silent_rounds > ROUNDS:  # A suspect may simply have died.
             is_alive = self._peers[peer].state is MemberState.ALIVE
             return (Check.LINE_CUT, 0) if is_alive else (test.fault, test.amount)
-        lost_at, percent = test.losses()
+
+        lost_at, loss_percent = test.losses()
         test.looked_bad_at = max([test.looked_bad_at, *lost_at])
         is_lossy = len(lost_at) >= LOSSES_MIN and lost_at[-1] - lost_at[0] >= LOSS_SPAN_S
         has_datagrams = test.unanswered[Way.DATAGRAM] <= ROUNDS
         has_stream = test.unanswered[Way.STREAM] <= self._dial_rounds
+        # Hysteresis: two runs of losses are enough to keep the fault.
         if has_datagrams and (is_lossy or (test.fault is Check.LINE_LOSS and len(lost_at) > 1)):
-            return Check.LINE_LOSS, percent
-        # Some tunnels have never carried large datagrams, while TCP adapts to them.
+            return Check.LINE_LOSS, loss_percent
+
+        # Some tunnels have never carried large datagrams, while TCP adapts to them. So their loss
+        # is a fault only if it is new, or if the stream stalls too.
         lacks_large = test.unanswered[Way.LARGE] - test.unanswered[Way.DATAGRAM] >= ROUNDS
         if lacks_large and (self._carried_large(peer, now) or not has_stream):
             return Check.LARGE_PACKETS, 0
         if not has_stream:
             return Check.NO_STREAM, 0
+
         slow_s = self._limit_s(peer)
         if delay_ms := test.delay_ms(Way.DATAGRAM if has_datagrams else Way.STREAM, slow_s):
             return Check.LINE_SLOW, delay_ms
         if delay_ms := test.delay_ms(Way.STREAM, 2 * slow_s):
-            return Check.LINE_NARROW, delay_ms
-        return None if has_datagrams else Check.NO_DATAGRAMS, 0
+            return Check.LINE_NARROW, delay_ms  # Only the stream is slow.
+        if not has_datagrams:
+            return Check.NO_DATAGRAMS, 0
+        return None, 0
 
     def readings(self) -> list[Reading]:
         """Return the bad paths. In a large cluster, also blame this node if most paths are late."""
@@ -343,6 +383,8 @@ class PeerPathSensor:
         ]
         if len(bad) > 1 and len(self._peers) > TESTS_MAX and self._are_most_late():
             bad.append(typical(bad)._replace(member=self._me))
+        # A test has only one fault, so a slow path that also passes no datagrams gets a second
+        # reading.
         return bad + [
             Reading(peer, Check.NO_DATAGRAMS)
             for peer, test in self.tests.items()
@@ -352,7 +394,7 @@ class PeerPathSensor:
 
 def typical(readings: Sequence[Reading]) -> Reading:
     """Return the reading with the most frequent check, and the median amount of that check."""
-    counts = Counter(each.check for each in readings)
+    counts = Counter(reading.check for reading in readings)
     check = max(Check, key=counts.__getitem__)
-    alike = sorted((each.amount, each) for each in readings if each.check is check)
-    return alike[len(alike) // 2][1]
+    same_check = sorted((reading.amount, reading) for reading in readings if reading.check is check)
+    return same_check[len(same_check) // 2][1]

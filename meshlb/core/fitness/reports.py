@@ -1,6 +1,6 @@
-"""The report in which a member tells the others its readings and its duties.
+"""The report in which a member sends the others its health checks and the work that it gives up.
 
-For example: "my disk is full" (a *reading*), "so I have given up serving Redis clients" (a *duty*);
+For example: "my disk is full" (a `Reading`), "so I have given up serving Redis clients" (a `Duty`);
 see `checks`. Such changes are sent at once, but measured numbers only once they have drifted far.
 
 Spec: protocol/spec/fitness.md, "Reports".
@@ -16,11 +16,14 @@ from meshlb.wire.topics import Topic, pack
 FAILING_BYTES_MAX: Final = 10_000
 PASSING_BYTES_MAX: Final = 3_000
 REASONS_BYTES_MAX: Final = 2_000
-"""The parts of a report, which together fit into a payload. That is room for some 200 failing
-pools; further ones are left out, and move no duty."""
+"""The size limits of a report's failing readings, passing readings and reasons.
+
+Together they fit into a payload. That is enough for some 200 failing pools; further ones are left
+out, and move no duty.
+"""
 
 DETAIL_CHARACTERS_MAX: Final = 160
-"""The length to which a detail is cut; it has to fit into a finding."""
+"""The length to which a reading's detail is cut, to fit into a finding of `meshlb status`."""
 
 NEWS_FACTOR: Final = 1.4
 NEWS_STEP: Final = 5
@@ -28,10 +31,10 @@ NEWS_STEP: Final = 5
 
 
 class Load(NamedTuple):
-    """How late a node's event loop runs.
+    """How late a node's event loop runs (`lag_ms`).
 
-    Only releases up to 0.5.0 measure and read the other fields. The default of 100 % CPU tells them
-    that there is no room here, so they keep their clients when they are merely slow.
+    Only releases up to 0.5.0 measure and read the other fields. The default of 100 % CPU shows them
+    that this node has no spare capacity, so they keep their clients when they are merely slow.
     """
 
     cpu_percent: int = 100
@@ -42,15 +45,16 @@ class Load(NamedTuple):
 
 
 class Report(NamedTuple):
-    """What one member says; the default stands for a member that has said nothing."""
+    """One member's report; the default stands for a member that has not reported."""
 
     offered: Duty = NO_DUTY
+    """The duties that the member could perform if it were healthy."""
     given_up: Duty = NO_DUTY
     readings: tuple[Reading, ...] = ()
     reasons: tuple[Diagnosis, ...] = ()
-    """The failing checks for which it has given up duties."""
+    """The failing checks for which the member has given up duties."""
     load: Load | None = None
-    """None unless some member has a failing check that load might explain."""
+    """The member's lag; None unless some member has a failing check that load might explain."""
 
     def urgent_parts(self) -> object:
         """Return the parts whose changes are sent at once: all but numbers and details."""
@@ -72,19 +76,26 @@ def fitting(rows: Iterable[object], bytes_max: int) -> int:
     """Return how many of the first `rows` fit into `bytes_max` on the wire."""
     count = 0
     for row in rows:
-        if (bytes_max := bytes_max - len(pack(row))) < 0:
+        bytes_max -= len(pack(row))
+        if bytes_max < 0:
             break
         count += 1
     return count
 
 
 def bounded(readings: Iterable[Reading]) -> tuple[Reading, ...]:
-    """Return the readings that fit into a report, those about a whole machine first."""
+    """Return the readings that fit into a report, without duplicates.
+
+    Failing readings come first. Readings about a whole machine have no subject, so they sort ahead
+    of the others, and are the last to be left out.
+    """
     unique = {
-        each[:3]: each._replace(amount=max(0, round(each.amount)), detail=_plain(each.detail))
-        for each in readings
+        (reading.member, reading.check, reading.subject): reading._replace(
+            amount=max(0, round(reading.amount)), detail=_plain(reading.detail)
+        )
+        for reading in readings
     }
-    rows = sorted(unique.values(), key=lambda each: (each.subject, each))
+    rows = sorted(unique.values(), key=lambda reading: (reading.subject, reading))
     failing = [r for r in rows if r.is_failing]
     passing = [r for r in rows if not r.is_failing]
     del failing[fitting(failing, FAILING_BYTES_MAX) :]
@@ -108,17 +119,18 @@ class WireReport(NamedTuple):
     load: Load | None
 
     def report(self) -> Report:
-        """Return the report, without anything that this release does not know."""
-        known = set(Check)
+        """Convert to a `Report`, without the checks and duties that this release does not know."""
+        known_checks = set(Check)
         readings = [
             Reading(member, Check(check), subject, is_failing, amount, _plain(detail))
             for member, check, subject, is_failing, amount, detail in self.readings
-            if check in known
+            if check in known_checks
         ]
         reasons = [
             Diagnosis(members, Check(check), subject, amount, _plain(detail), _duties(duties))
             for members, check, subject, amount, detail, duties, _ in self.reasons
-            if check in known and self.author in members and len(members) <= 2
+            # A valid reason is about the author, or about a link between the author and one peer.
+            if check in known_checks and self.author in members and len(members) <= 2
         ]
         offered = _duties(self.offered)
         given_up = _duties(self.given_up)
@@ -132,8 +144,10 @@ class WireReport(NamedTuple):
         )
 
     def replaces(self, known: "WireReport") -> bool:
-        """Return whether this report is newer than `known`, or a longer copy of the same one."""
-        new, old = ((it.serial, len(it.readings) + len(it.reasons)) for it in (self, known))
+        """Return whether this report is newer than `known`, or a less shortened copy of it."""
+        new, old = (
+            (report.serial, len(report.readings) + len(report.reasons)) for report in (self, known)
+        )
         return self.boot_id != known.boot_id or new > old
 
 

@@ -1,7 +1,8 @@
-"""The events that membership receives, and the effects that it asks for.
+"""The events that the membership state machine receives, and the effects that it returns.
 
-`Membership` does no I/O. Its caller (the *carrier*) passes in events such as `DatagramReceived`,
-and performs effects such as `SendDatagram`. A *stream* is the TCP connection between two members.
+`Membership` does no I/O. Its caller passes in events such as `DatagramReceived`, and performs
+effects such as `SendDatagram`. A stream is the TCP connection between two members, and a boot id
+identifies one start of a member's process.
 
 Spec: protocol/spec/membership.md.
 """
@@ -23,9 +24,9 @@ VIEW_ID_BYTES: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class DatagramReceived:
-    """An authenticated datagram; its seal vouches for `sender` and `boot_id`.
+    """A datagram has arrived; its `sender` and `boot_id` are authenticated.
 
-    The carrier also reports datagrams without messages about membership, because any packet of a
+    The caller also reports datagrams without messages about membership, because any packet from a
     member is a sign of life.
     """
 
@@ -45,7 +46,7 @@ class StreamReceived:
 
 @dataclass(frozen=True, slots=True)
 class StreamOpened:
-    """A new stream to `peer`, whichever side has dialled; both ends get this event.
+    """A stream to `peer` has opened; both ends get this event, whichever has dialled.
 
     A second event without a `StreamClosed` in between means that the stream was replaced.
     """
@@ -55,14 +56,14 @@ class StreamOpened:
 
 @dataclass(frozen=True, slots=True)
 class StreamClosed:
-    """The end of the stream to `peer`: a reason to probe `peer`, but no proof of its death."""
+    """The stream to `peer` has closed: a reason to probe `peer`, but no proof of its death."""
 
     peer: NodeName
 
 
 @dataclass(frozen=True, slots=True)
 class Lagged:
-    """A delay of the event loop by `lag_s`; messages of others may still be in a queue."""
+    """The event loop has run `lag_s` late, so messages from peers may still be in a queue."""
 
     lag_s: float
 
@@ -72,7 +73,7 @@ Event = DatagramReceived | StreamReceived | StreamOpened | StreamClosed | Lagged
 
 @dataclass(frozen=True, slots=True)
 class SendDatagram:
-    """Messages to seal for `peer` and to send to `to`; they may get lost."""
+    """Messages to encrypt for `peer` and to send to the address `to`; they may get lost."""
 
     to: Address
     peer: NodeName
@@ -89,10 +90,10 @@ class SendStream:
 
 @dataclass(frozen=True, slots=True)
 class MemberChanged:
-    """A change of `member` in the view; `previous_state` is None if it was never seen before.
+    """A member has changed in the view; `previous_state` is None if it was never seen before.
 
     `reason` is the value of a `ReportOutcome`: joined, restarted, returned, updated, suspected,
-    refuted, died or left. The carrier keeps a stream to every ALIVE and SUSPECT member.
+    refuted, died or left. The caller keeps a stream to every ALIVE and SUSPECT member.
     """
 
     member: Member
@@ -102,23 +103,34 @@ class MemberChanged:
 
 @dataclass(frozen=True, slots=True)
 class ViewChanged:
-    """The members that own slots: ALIVE or SUSPECT, synced and not excused, sorted by name.
+    """The members that own slots (ranges of session keys), and whether this node has a quorum.
 
-    `view_id` is a 64-bit hash of their names and boot ids; `quorate` says whether this side has the
-    majority. The agreement on pins gets this effect as well.
+    The state machine that agrees on pins (stick-table entries) gets this effect as well.
     """
 
     owners: tuple[NodeName, ...]
+    """The members that are ALIVE or SUSPECT, have the whole stick table (are synced) and are not
+    `excused`, sorted by name."""
     view_id: int
+    """A 64-bit hash of the names and boot ids of the owners and of the excused member."""
     quorate: bool
+    """Whether this node's side of the cluster has the majority."""
     excused: NodeName | None = None
-    """The member that is not an owner because it is sick and has *resigned* its slots. There is at
-    most one, so that a key's primary and backup before and after the change have a member in
-    common."""
+    """The member that is not an owner because it is sick and has resigned from its slots.
+
+    There is at most one, so that a key's primary and backup before and after the change have a
+    member in common.
+    """
     resigned_owner: NodeName | None = None
-    """The owner that has resigned, if there are only two. It stays, as an agreed pin needs both."""
+    """The owner that has resigned, if there are only two owners.
+
+    It stays an owner, because agreeing on a pin takes both a primary and a backup.
+    """
     other_side: frozenset[NodeName] = frozenset()
-    """The members on the other side of a broken tie, which own no slots in this view."""
+    """The members on the other side of a partial partition, which own no slots in this view.
+
+    The members that stand aside are one side, and all others are the other side; see `ties`.
+    """
 
     @classmethod
     def to(
@@ -129,48 +141,68 @@ class ViewChanged:
         voters: Collection[NodeName] = (),
         stands_aside: bool = False,
     ) -> "ViewChanged":
-        """Return the effect that reports these members; `stands_aside` is about this node."""
+        """Compute the owners and the view id from all known `members`.
+
+        Args:
+            voters: the members that count towards the quorum; empty until the cluster has any.
+            stands_aside: whether this node has left the majority after a partial partition.
+        """
         other_side = frozenset(
             m.name for m in members if m.stands_aside != stands_aside and m.is_live and m.synced
         )
         members = [m for m in members if m.name not in other_side]
         synced = sorted((m for m in members if m.is_live and m.synced), key=lambda m: m.name)
-        has_terms = any(m.term for m in synced) and all(
+
+        # A member's term is odd while it has resigned. Terms are ignored unless every synced
+        # member supports resigning.
+        uses_terms = any(m.term for m in synced) and all(
             Feature.RESIGNING in m.versions.features for m in synced
         )
-        sick = [m.name for m in synced if has_terms and m.has_resigned]
-        spared = (name for name in sick if len(synced) > 2 and _is_spare(name, members, voters))
-        excused = next(spared, None)
+        resigned = [m.name for m in synced if uses_terms and m.has_resigned]
+        # Two owners have to remain, as the primary and the backup of each key.
+        excusable = (
+            name for name in resigned if len(synced) > 2 and _is_spare(name, members, voters)
+        )
+        excused = next(excusable, None)
+
         digest = hashlib.blake2b(digest_size=VIEW_ID_BYTES)
         for member in synced:
             digest.update(member.name.encode() + b"\0" + member.boot_id.to_bytes(8, "big"))
-            # With the term, markers from before a resignation are not valid after it.
-            term = member.term if member.name == excused else member.term - member.has_resigned
-            if has_terms and term:
+            # The term is hashed so that a message which names the view id from before a
+            # resignation (a `ViewMarker`) is not valid after it.
+            term = member.term
+            if member.name != excused and member.has_resigned:
+                term -= 1  # The member is still an owner, so its resignation has no effect.
+            if uses_terms and term:
                 digest.update(b"\0" + term.to_bytes(2, "big"))
+
         owners = tuple(m.name for m in synced if m.name != excused)
-        resigned_owner = sick[0] if len(synced) == 2 and len(sick) == 1 else None
+        resigned_owner = resigned[0] if len(synced) == 2 and len(resigned) == 1 else None
         view_id = int.from_bytes(digest.digest(), "big")
         return cls(owners, view_id, quorate, excused, resigned_owner, other_side)
 
 
 def _is_spare(name: NodeName, members: Collection[Member], voters: Collection[NodeName]) -> bool:
-    """Return whether the others are a majority; if not, `name` could make two sides quorate."""
-    counted = voters or [m.name for m in members if m.state is not MemberState.LEFT]
+    """Return whether the synced members and the witnesses are a majority even without `name`.
+
+    If they are not, excusing `name` could make both sides of a partition quorate. Until there are
+    voters, all members that have not left count.
+    """
+    electorate = voters or [m.name for m in members if m.state is not MemberState.LEFT]
     present = {m.name for m in members if m.is_live and (m.synced or m.is_witness)} - {name}
-    return len(present.intersection(counted)) >= majority_of(len(counted))
+    return len(present.intersection(electorate)) >= majority_of(len(electorate))
 
 
 @dataclass(frozen=True, slots=True)
 class Contact:
-    """An address to dial, of a seed or a dead member; it is repeated forever with backoff."""
+    """A request to dial a seed or a member; it is repeated with backoff until a stream opens."""
 
     address: Address
 
 
 @dataclass(frozen=True, slots=True)
 class PeerRefused:
-    """A refusal by this node or by `peer`: NAME_TAKEN or CLUSTER_FULL."""
+    """This node has refused `peer`, or `peer` this node, with NAME_TAKEN or CLUSTER_FULL."""
 
     peer: NodeName
     reason: Refusal

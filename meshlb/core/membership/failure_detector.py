@@ -1,24 +1,28 @@
 """SWIM's failure detector: it probes one member per interval, and declares suspects dead in time.
 
+One probe takes these steps:
+
     0                 ping by datagram
-    ping_timeout_s    ping requests through three other members, and a ping on the stream
+    ping_timeout_s    ping requests through three other members, and a ping on the TCP stream
     probe_interval_s  no answer: the probe has failed, and the next probe begins
 
-*Probes.* The order is random, and every member has its turn once per round, so the time until a
-crashed member is probed is bounded; a suspect is probed next.
+Members are probed in random order, each once per round, so the time until a crashed member is
+probed is bounded. A suspect is probed next.
 
-*Rest.* In a small cluster, a member pings all others anyway to renew its majority, and more often
-than it would probe each. While all of them answer in time, those pings take the place of the first
-step, and a probe by datagram is rare. A late answer, or any news, ends the rest.
+Small clusters probe less. There, a node pings all other members anyway, to renew the lease that
+keeps it in the majority (see `majority`), and more often than it would probe each. While all of
+them answer in time, these lease pings replace the first step, and a probe by datagram is rare. A
+late answer, or any change of a member, ends this reduced probing.
 
-*Suspicions* (Lifeguard). A suspicion begins with one accuser and the long timeout. Every further
-accuser shortens it logarithmically, down to the short timeout: a node whose own network is faulty
-accuses alone, and has to wait. A suspect that was heard from meanwhile gets one more chance, with a
-new probe, before it is given up; only one, because it may be able to send but not to receive.
+Suspicions follow Lifeguard, HashiCorp's extension of SWIM. A suspicion begins with one accuser and
+the long timeout. Every further accuser shortens it logarithmically, down to the short timeout: a
+node whose own network is faulty accuses alone, and has to wait. A suspect that has sent a packet
+meanwhile gets a second chance, with a new probe, before it is declared dead. It gets no third
+chance, because it may be able to send but not to receive.
 
-*Local health* (Lifeguard). This node's own slowness must not be blamed on others. Its score
-multiplies the times of all probes. Missing Nacks indicate that this node is the one that is cut
-off.
+Local health is from Lifeguard too. This node's own slowness must not be blamed on others, so its
+health score multiplies the times of all probes. Missing Nacks indicate that this node is the one
+that is cut off.
 
 Spec: protocol/spec/membership.md, "Probe" and "Suspicion and local health".
 """
@@ -43,20 +47,21 @@ if TYPE_CHECKING:
 
 
 SCORE_MAX: Final = 8
-"""The worst score; probes then take nine times as long."""
+"""The worst score of local health; probes then take nine times as long."""
 
 LAG_NOTED_S: Final = 0.05
 """The shortest delay considered a lag of the event loop; less is ordinary scheduler jitter."""
 
 
 class LocalHealth:
-    """The health of this node: a score from 0 (well) to SCORE_MAX, and the lag already credited."""
+    """The health of this node, as a score from 0 (healthy) to SCORE_MAX."""
 
     def __init__(self, *, lag_ill_s: float) -> None:
         self.score = 0
         self._lag_ill_s = lag_ill_s
-        """The lag that raises the score, because pings of others go unanswered for this long."""
+        """The lag that raises the score, because peers' pings go unanswered for this long."""
         self._credited_until = float("-inf")
+        """The end of the last lag that was counted."""
 
     @property
     def scale(self) -> int:
@@ -67,7 +72,12 @@ class LocalHealth:
         self._add(-1)
 
     def probe_failed(self, *, nacks_missing: int, helpers: int) -> None:
-        """Record a failed probe; if the helpers are silent too, this node is the likely culprit."""
+        """Record a failed probe; if the helpers are silent too, this node is the likely culprit.
+
+        Args:
+            nacks_missing: how many helpers have sent neither an Ack nor a Nack.
+            helpers: how many members were asked to ping the target.
+        """
         self._add(nacks_missing if helpers else 1)
 
     def was_accused(self) -> None:
@@ -75,10 +85,10 @@ class LocalHealth:
         self._add(1)
 
     def credit_lag(self, *, since: float, now: float) -> float:
-        """Record that this node was late from `since` to `now`; return how much of that is new.
+        """Record that this node was late from `since` to `now`; return the seconds not yet counted.
 
-        The ticker of the event loop and a late timer report the same standstill, which is credited
-        only once.
+        The event loop's periodic tick and a late timer may both report the same stall, which is
+        counted only once.
         """
         lag_s = now - max(since, self._credited_until)
         if now - since < LAG_NOTED_S or lag_s <= 0:
@@ -99,23 +109,28 @@ HELPERS_MAX: Final = 3
 """The most members that are asked to ping the target of a probe on behalf of this node."""
 
 CALM_INTERVALS: Final = 6
-"""How many probe intervals have to pass without a late answer or news before a rest begins."""
+"""How many probe intervals must pass without a late answer or a change before probing is reduced.
+"""
 
 REST_INTERVALS: Final = 7
-"""How many probe intervals pass between two probes during a rest; they show that datagrams pass."""
+"""How many probe intervals pass between two probes while probing is reduced.
+
+Lease pings travel on the TCP streams, so these probes are needed to show that datagrams pass.
+"""
 
 
 class ProbeRotation:
     """The order in which members are probed; each member of the view is in it at most once.
 
     From round to round, the two halves of the order are shuffled separately. A member then waits at
-    most one and a half rounds for its next turn, instead of two if the whole order were shuffled;
-    and the slowest detections are those of members that wait longest.
+    most one and a half rounds for its next probe, instead of two if the whole order were shuffled.
+    The longest wait matters, because it causes the slowest detection of a crash.
     """
 
     def __init__(self, rng: "Random") -> None:
         self._rng = rng
         self._urgent: dict[NodeName, None] = {}
+        """The members to probe ahead of the regular order, as an ordered set."""
         self._order: list[NodeName] = []
         self._turn = 0
 
@@ -124,17 +139,19 @@ class ProbeRotation:
         self._urgent[name] = None
 
     def insert(self, name: NodeName) -> None:
-        """Give a new member a random place in the rest of this round."""
+        """Give a new member a random position in the remainder of this round."""
         if name not in self._order:
             self._order.insert(self._rng.randint(self._turn, len(self._order)), name)
 
     def next(self, view: View) -> Member | None:
-        """Return the live member whose turn it is, or None if there is no other member."""
+        """Return the live member to probe next, or None if there is no other live member."""
         while self._urgent:
             name = next(iter(self._urgent))
             del self._urgent[name]
             if (member := _live(view, name)) is not None:
                 return member
+
+        # Search the remainder of this round, and then one new round.
         for _ in range(2):
             while self._turn < len(self._order):
                 self._turn += 1
@@ -146,33 +163,40 @@ class ProbeRotation:
     def _begin_round(self, view: View) -> None:
         live = [name for name in self._order if _live(view, name)]
         middle = len(live) // 2
-        first, second = live[:middle], live[middle:]
-        self._rng.shuffle(first)
-        self._rng.shuffle(second)
-        self._order = first + second
+        first_half, second_half = live[:middle], live[middle:]
+        self._rng.shuffle(first_half)
+        self._rng.shuffle(second_half)
+        self._order = first_half + second_half
         self._turn = 0
 
 
 def _live(view: View, name: NodeName) -> Member | None:
-    """Return the member called `name` if it can be probed; this node itself cannot."""
+    """Return the member called `name` if it is live (ALIVE or SUSPECT), and is not this node."""
     member = view.get(name)
     return member if member is not None and member.is_live and member is not view.me else None
 
 
 @dataclass(slots=True)
 class _Probe:
+    """A probe that has not been answered yet."""
+
     seq: int
     target: NodeName
     escalate_at: float
+    """When the direct ping times out, and other members (the helpers) are asked to ping."""
     helpers: dict[NodeName, bool] = field(default_factory=dict)
     """The helpers that were asked, and whether each of them has sent a Nack."""
     escalated: bool = False
     heard: bool = False
-    """Whether another packet of the target has come meanwhile."""
+    """Whether a packet other than the Ack has arrived from the target during the probe."""
 
 
 class MemberProber:
-    """The current probe, if any, and the time of the next one."""
+    """Probes one member at a time, and schedules the next probe.
+
+    In a small, stable cluster it probes less often, because the pings that renew this node's lease
+    of the majority (the lease pings) already show that all members are alive.
+    """
 
     def __init__(
         self, outbox: Outbox, health: LocalHealth, timings: Timings, rng: "Random", now: float
@@ -185,36 +209,43 @@ class MemberProber:
         self._probe: _Probe | None = None
         self._next_at = now + timings.probe_interval_s * rng.random()
         self._begun_at = self._disturbed_at = now
+        """When the last probe began, and when there was last a late answer or a change."""
         self.rotation = ProbeRotation(rng)
         self.rests_until = math.inf
-        """When the pings that replace the probes have to be answered; infinity without a rest."""
+        """When the lease pings that replace probes time out; infinity during normal probing."""
         self.relay_to: Callable[[NodeName], NodeName | None] = lambda target: None
-        """Returns a member that is known to reach a target which this node does not reach."""
+        """A callback that names a member known to reach a target which this node cannot reach."""
 
     def rest(self, now: float, *, pinged_at: float) -> None:
-        """Begin or extend a rest, unless there has been recent trouble.
+        """Let the next lease pings replace the probes, unless there has been recent trouble.
 
-        Call it once all members have answered the majority's pings; the next go out at `pinged_at`.
+        Call this once all members have answered the latest lease pings. The next lease pings are
+        sent at `pinged_at`.
         """
         interval_s = self._timings.probe_interval_s
-        is_calm = now >= self._disturbed_at + CALM_INTERVALS * interval_s
-        if is_calm and self._probe is None and not self._health.score:
+        is_stable = now >= self._disturbed_at + CALM_INTERVALS * interval_s
+        if is_stable and self._probe is None and not self._health.score:
             self.rests_until = pinged_at + self._timings.ping_timeout_s
-            is_due = pinged_at >= self._begun_at + REST_INTERVALS * interval_s
-            self._next_at = pinged_at if is_due else self.rests_until
+            is_probe_due = pinged_at >= self._begun_at + REST_INTERVALS * interval_s
+            # If no probe is due, none begins before the lease pings have timed out.
+            self._next_at = pinged_at if is_probe_due else self.rests_until
 
     def end_rest(self, now: float, silent: Sequence[NodeName] = ()) -> None:
-        """Probe in every interval again; `silent` members have let a ping time out just now."""
+        """Probe in every interval again, because of a late answer or a change.
+
+        Args:
+            silent: the members whose lease ping has just timed out; they are probed first.
+        """
         self._disturbed_at = now
         if self.rests_until == math.inf:
-            return
+            return  # Probing was not reduced.
         self.rests_until = math.inf
         timings = self._timings
         for name in silent:
             if self._probe is None or self._probe.target != name:
                 self.rotation.expedite(name)
         if self._probe is None and silent:
-            # Backdate the probe: the ping that has timed out was its first step.
+            # Backdate the probe: the lease ping that has timed out was its first step.
             self._begin(now - timings.ping_timeout_s)
         elif self._probe is None:
             self._next_at = min(self._next_at, now + timings.probe_interval_s * self._rng.random())
@@ -225,7 +256,7 @@ class MemberProber:
         return min(self._next_at, self.rests_until)
 
     def advance(self, now: float) -> NodeName | None:
-        """Do what is due; return the member whose probe has failed, if one has."""
+        """Escalate the probe or begin the next, if due; return the target of a failed probe."""
         failed: NodeName | None = None
         if now >= self._next_at:
             failed = self._conclude()
@@ -236,6 +267,7 @@ class MemberProber:
         return failed
 
     def acked(self, seq: int, sender: NodeName) -> bool:
+        """Handle an Ack; return whether it has completed the current probe."""
         probe = self._probe
         if probe is None or probe.seq != seq:
             return False
@@ -246,12 +278,12 @@ class MemberProber:
         return True
 
     def nacked(self, seq: int, sender: NodeName) -> None:
-        """Record that a helper found the target silent too, so both it and this node are well."""
+        """Record that a helper got no answer from the target either, but does reach this node."""
         if self._probe and self._probe.seq == seq and sender in self._probe.helpers:
             self._probe.helpers[sender] = True
 
     def heard_from(self, name: NodeName) -> None:
-        """Record a packet of `name` that does not answer a probe, but shows that it is alive."""
+        """Record a packet from `name` that does not answer a probe, but shows that it is alive."""
         if self._probe and self._probe.target == name:
             self._probe.heard = True
 
@@ -277,21 +309,24 @@ class MemberProber:
         self._probe = _Probe(seq, target.name, escalate_at)
 
     def _escalate(self, probe: _Probe) -> None:
+        """Ping the target of `probe` through helpers and on the stream, as no Ack has come."""
         probe.escalated = True
         target = self._view.get(probe.target)
         if target is None:
             return
-        able = [m for m in self._view.others(MemberState.ALIVE) if m.name != target.name]
+
+        candidates = [m for m in self._view.others(MemberState.ALIVE) if m.name != target.name]
+        # A member that is known to reach the target is the only helper.
         relay = self.relay_to(target.name)
-        able = [m for m in able if m.name == relay] or able
-        for helper in self._rng.sample(able, min(HELPERS_MAX, len(able))):
+        candidates = [m for m in candidates if m.name == relay] or candidates
+        for helper in self._rng.sample(candidates, min(HELPERS_MAX, len(candidates))):
             probe.helpers[helper.name] = False
             request = PingRequest(probe.seq, target.name, target.address)
             self._outbox.datagram(helper.address, helper.name, request)
         self._outbox.stream(target.name, Ping(probe.seq, target.name))
 
     def _conclude(self) -> NodeName | None:
-        """End the current probe; return its target if that has stayed silent."""
+        """End the current probe; return its target if no packet has arrived from that member."""
         probe = self._probe
         self._probe = None
         if probe is None or probe.heard:
@@ -318,28 +353,26 @@ class _Relayed:
 
 
 class PingRelay:
-    """The helper's side of indirect probes: pings on behalf of others, the oldest first.
-
-    They are stored by the sequence numbers that this node gave them.
-    """
+    """The helper's side of indirect probes: it pings a target on behalf of another member."""
 
     def __init__(self, outbox: Outbox, timings: Timings) -> None:
         self._outbox = outbox
         self._timings = timings
         self._relayed: dict[int, _Relayed] = {}
+        """The unanswered pings by the sequence number that this node gave them, oldest first."""
 
     def __len__(self) -> int:
         return len(self._relayed)
 
-    def requested(self, request: PingRequest, asker: ReturnPath, now: float) -> None:
-        """Ping `request.target` for `asker`."""
+    def requested(self, request: PingRequest, requester: ReturnPath, now: float) -> None:
+        """Ping `request.target` on behalf of `requester`."""
         if len(self._relayed) >= RELAYS_MAX:
             return
         seq = self._outbox.ping(request.address, request.target)
-        self._relayed[seq] = _Relayed(request, asker, now + self._timings.ping_timeout_s)
+        self._relayed[seq] = _Relayed(request, requester, now + self._timings.ping_timeout_s)
 
     def acked(self, seq: int, sender: NodeName) -> None:
-        """Pass on an Ack to the member that asked, if it answers a relayed ping."""
+        """Forward an Ack to the member that requested the ping, if it answers a relayed ping."""
         relayed = self._relayed.get(seq)
         if relayed is not None and relayed.request.target == sender:
             del self._relayed[seq]
@@ -349,7 +382,7 @@ class PingRelay:
         return next(iter(self._relayed.values())).expires_at if self._relayed else math.inf
 
     def expire(self, now: float) -> None:
-        """Send a Nack to each member whose target has stayed silent."""
+        """Send a Nack to each requester whose target has not answered in time."""
         for seq, relayed in list(self._relayed.items()):
             if relayed.expires_at > now:
                 break
@@ -372,9 +405,11 @@ CONFIRMATIONS_MAX: Final = 3
 class _Suspicion:
     started_at: float
     accusers: dict[NodeName, None] = field(default_factory=dict)
+    """The members that have reported the suspect, as an ordered set."""
     heard: bool = False
-    """Whether a packet of the suspect has come since `started_at`."""
+    """Whether a packet has arrived from the suspect since `started_at`."""
     reprieved: bool = False
+    """Whether the suspicion has already expired once, and was restarted."""
 
 
 class Suspicions:
@@ -383,14 +418,14 @@ class Suspicions:
     def __init__(self, timings: Timings, members: Callable[[], int]) -> None:
         self._timings = timings
         self._members = members
-        """The number of live members, including this node and the suspects."""
+        """A callback that counts the live members, including this node and the suspects."""
         self._pending: dict[NodeName, _Suspicion] = {}
 
     def __contains__(self, name: NodeName) -> bool:
         return name in self._pending
 
     def accuse(self, suspect: NodeName, accuser: NodeName, now: float) -> bool:
-        """Begin or confirm a suspicion; return whether to tell others of the accusation."""
+        """Begin or confirm a suspicion; return whether to spread the accusation to others."""
         suspicion = self._pending.get(suspect)
         if suspicion is None:
             self._pending[suspect] = _Suspicion(now, {accuser: None})
@@ -401,7 +436,7 @@ class Suspicions:
         return True
 
     def restart(self, suspect: NodeName, accuser: NodeName, now: float) -> None:
-        """Replace the suspicion of `suspect` with one of its newer incarnation or boot."""
+        """Start a new suspicion of `suspect`, in place of any of an older incarnation or boot."""
         self._pending[suspect] = _Suspicion(now, {accuser: None})
 
     def clear(self, suspect: NodeName) -> None:
@@ -413,7 +448,7 @@ class Suspicions:
             suspicion.heard = True
 
     def is_silent(self, suspect: NodeName) -> bool:
-        """Return whether `suspect` is suspected and has not been heard from since."""
+        """Return whether `suspect` is suspected, and has sent no packet since then."""
         suspicion = self._pending.get(suspect)
         return suspicion is not None and not suspicion.heard
 
@@ -421,9 +456,13 @@ class Suspicions:
         return min(map(self._deadline, self._pending.values())) if self._pending else math.inf
 
     def pop_expired(self, now: float) -> tuple[list[NodeName], list[NodeName]]:
-        """Return (suspects to declare dead, which are removed; suspects to probe once more)."""
-        given_up: list[NodeName] = []
-        reprieved: list[NodeName] = []
+        """End the expired suspicions, or restart them once if the suspect has sent a packet.
+
+        Return two lists: the suspects to declare dead, whose suspicions are removed, and the
+        suspects to probe once more.
+        """
+        dead: list[NodeName] = []
+        to_probe_again: list[NodeName] = []
         for name, suspicion in self._pending.items():
             if self._deadline(suspicion) > now:
                 continue
@@ -431,12 +470,12 @@ class Suspicions:
                 suspicion.started_at = now
                 suspicion.heard = False
                 suspicion.reprieved = True
-                reprieved.append(name)
+                to_probe_again.append(name)
             else:
-                given_up.append(name)
-        for name in given_up:
+                dead.append(name)
+        for name in dead:
             del self._pending[name]
-        return given_up, reprieved
+        return dead, to_probe_again
 
     def postpone(self, lag_s: float) -> None:
         """Extend all suspicions, because this node was late and refutations may be in a queue."""
@@ -444,17 +483,26 @@ class Suspicions:
             suspicion.started_at += lag_s
 
     def start_over(self, me: NodeName, now: float) -> list[NodeName]:
-        """Restart every suspicion with `me` as the only accuser, after a pause of this process."""
+        """Restart every suspicion after a pause of this process, and return the suspects.
+
+        This node, `me`, becomes the only accuser.
+        """
         for name in self._pending:
             self._pending[name] = _Suspicion(now, {me: None})
         return list(self._pending)
 
     def _deadline(self, suspicion: _Suspicion) -> float:
-        members = self._members()
-        shortest_s = self._timings.suspicion_for(members)
+        """Return when `suspicion` expires; the more members confirm it, the sooner that is."""
+        live_count = self._members()
+        shortest_s = self._timings.suspicion_for(live_count)
         longest_s = shortest_s * self._timings.suspicion_stretch
-        # Members that could still confirm: the live ones except this node and its suspects.
-        needed = min(CONFIRMATIONS_MAX, max(0, members - 1 - len(self._pending)))
-        given = min(len(suspicion.accusers) - 1, needed)
-        share = math.log(given + 1) / math.log(needed + 1) if needed else 1.0
-        return suspicion.started_at + longest_s - (longest_s - shortest_s) * share
+
+        # The members that could confirm are the live ones, except this node and its suspects.
+        confirmations_needed = min(CONFIRMATIONS_MAX, max(0, live_count - 1 - len(self._pending)))
+        confirmations = min(len(suspicion.accusers) - 1, confirmations_needed)
+        progress = (
+            math.log(confirmations + 1) / math.log(confirmations_needed + 1)
+            if confirmations_needed
+            else 1.0
+        )
+        return suspicion.started_at + longest_s - (longest_s - shortest_s) * progress

@@ -1,10 +1,10 @@
-"""The size of a new cluster, determined once in its life, before anybody has a vote.
+"""Works out how many members a new cluster is to have, so that only a majority can bootstrap it.
 
-Suppose three nodes have each other as join addresses, and one starts first. It must not mistake
-itself for the whole cluster. So until there are voters, each join address at which it has met
-nobody counts as an unreachable member. Some addresses lead nowhere: they are second addresses of
-members, or belong to machines without a node. If their port stays closed, they are *vacant*, and
-can be disregarded.
+Suppose three nodes have each other as join addresses (seeds), and one starts first. It must not
+mistake itself for the whole cluster. So until the cluster has chosen its first voters, each seed at
+which this node has not met a member counts as an unreachable member. Some seeds lead nowhere: they
+are second addresses of members, or belong to machines without a node. If the port of a seed stays
+closed, the seed is considered vacant, and is disregarded.
 
 Spec: protocol/spec/membership.md, "Founding".
 """
@@ -16,56 +16,74 @@ from typing import Final
 from meshlb.model import Address
 
 VACANT_S: Final = 3.5
-"""How long a machine has to report that no node listens before its address is disregarded.
+"""How long the port of a seed has to stay closed before the seed is disregarded.
 
-This is longer than the nodes of one machine room need to start one by one.
+This is longer than the nodes of one data centre need to start one by one.
 """
 
 COMPANY_MIN: Final = 2
-"""How many members must be live before vacant addresses are disregarded.
+"""How many members must be live before seeds with a closed port are disregarded.
 
-A single one may just be the first to start.
+A node that is alone may just be the first to start.
 """
 
 
 class Founding:
-    """The members that this node expects until it knows voters."""
+    """The members that this node expects, until it learns who the cluster's voters are."""
 
     def __init__(self, me: Address, *, size: int = 0, size_before: int = 0) -> None:
-        """Take this node's address `me`; for `size` and `size_before`, see `Membership`."""
+        """Start without seeds.
+
+        Args:
+            me: this node's address.
+            size: the cluster size that the operator has configured, or 0.
+            size_before: the size of the cluster when this node was last in the majority under
+                0.1.0 without voters, or 0.
+        """
         self._me = me
         self._size = size
         self._size_before = size_before
         self._unmet: set[Address] = set()
         self._met: set[Address] = set()
         self._vacant: dict[Address, tuple[float, float]] = {}
-        """When machines first and last reported that nobody listens at an unmet address."""
+        """When the port of each unmet seed was first and last found closed."""
         self._has_unresolved = False
         self.is_known = False
-        """Whether a member of 0.1.0 without voters has said that it knows the members.
+        """Whether a peer has reported that its view is quorate.
 
-        Addresses are no longer counted then.
+        Unmet seeds are no longer counted then. This is for peers of 0.1.0 without voters.
         """
 
     def expect(
         self,
         seeds: Iterable[Address],
-        known: Collection[Address],
+        known_addresses: Collection[Address],
         *,
         has_unresolved: bool,
         size: int | None,
     ) -> None:
-        """Expect members at `seeds` instead of those expected before; see `Membership`."""
+        """Expect members at `seeds`, which replace the previous seeds.
+
+        Args:
+            known_addresses: the addresses of the members that this node already knows.
+            has_unresolved: whether a host name that has not resolved yet may add more seeds.
+            size: the configured cluster size; 0 if there is none, None to leave it unchanged.
+        """
         self._has_unresolved = has_unresolved
         if size is not None:
             self._size = size
-        wanted = {seed for seed in seeds if not self._is_private(seed)}
-        self._met = wanted & (self._met | set(known))
-        self._unmet = wanted - self._met
-        self._vacant = {at: said for at, said in self._vacant.items() if at in self._unmet}
+        usable_seeds = {seed for seed in seeds if not self._is_private(seed)}
+        self._met = usable_seeds & (self._met | set(known_addresses))
+        self._unmet = usable_seeds - self._met
+        self._vacant = {
+            seed: period for seed, period in self._vacant.items() if seed in self._unmet
+        }
 
     def _is_private(self, address: Address) -> bool:
-        """Return whether `address` is loopback, as a host's own name often is, and ours is not."""
+        """Return whether `address` is a loopback address, although this node's own is not.
+
+        A host's own name often resolves to such an address.
+        """
         return _is_loopback(address) and not _is_loopback(self._me)
 
     def meet(self, address: Address) -> None:
@@ -76,30 +94,37 @@ class Founding:
             self._met.add(address)
 
     def sought(self, address: Address, now: float, *, is_vacant: bool) -> None:
-        """Record that no node answered at `address`; `is_vacant`: its port is closed."""
+        """Record that no node answered at `address`; `is_vacant` says that its port is closed."""
+        # Silence may hide a member, unless the address is of the other IP version.
         if not is_vacant and _version(address) == _version(self._me):
             self._vacant.pop(address, None)
         elif address in self._unmet:
             since, _ = self._vacant.get(address, (now, now))
             self._vacant[address] = since, now
 
-    def unmet(self, live: int) -> frozenset[Address]:
-        """Return the addresses that each count as a missing member if `live` members are live."""
+    def unmet(self, live_count: int) -> frozenset[Address]:
+        """Return the seeds that each count as a missing member if `live_count` members are live."""
         if self._size or self.is_known:
+            # The size is configured, or a peer knows the members, so seeds do not matter.
             return frozenset()
-        if live < max(COMPANY_MIN, self._size_before):
+        if live_count < max(COMPANY_MIN, self._size_before):
             return frozenset(self._unmet)
-        vacant = {at for at, (since, until) in self._vacant.items() if until - since >= VACANT_S}
+        vacant = {
+            seed
+            for seed, (first_at, last_at) in self._vacant.items()
+            if last_at - first_at >= VACANT_S
+        }
         return frozenset(self._unmet - vacant)
 
     def count(self, *, known: int, live: int) -> int:
         """Return the expected size of the cluster, given the numbers of known and live members."""
         if self._size:
             return max(known, self._size)
-        # A node that knows no other must not be the majority because a name does not resolve yet; a
-        # node that knows others does not need the name to count them.
-        is_lost = self._has_unresolved and known == 1
-        return max(known + len(self.unmet(live)) + is_lost, self._size_before)
+
+        # A node that is alone must not become the majority just because a host name does not
+        # resolve yet, so it expects one more member. A node that knows others can count them.
+        unresolved_count = 1 if self._has_unresolved and known == 1 else 0
+        return max(known + len(self.unmet(live)) + unresolved_count, self._size_before)
 
 
 def _version(address: Address) -> int:

@@ -1,14 +1,15 @@
-"""Gossip: how news of members spreads, and which addresses are dialled to find members.
+"""Gossip: how updates about members spread, and which addresses are dialled to find members.
 
-*News*, such as "B is suspected", is piggybacked on datagrams that are sent anyway, as far as each
-has room. The news that was sent least often goes first; among equals, the newest. Each piece is
-sent a fixed number of times, which grows with the logarithm of the cluster and is never below 12:
-with fewer, small clusters miss a member too often (a limit of 4 among 8 members misses one in 4.5 %
-of broadcasts). News that this node is the first to have is also sent over all open streams at once,
-so that every member learns it within a round trip. A datagram to a suspect first tells the suspect
-that it is suspected.
+An update, such as "B is suspected", is piggybacked on datagrams that are sent anyway, as far as
+they have space. The update that was sent least often goes first; among equals, the newest. Each
+update is sent a fixed number of times, which grows with the logarithm of the cluster's size and is
+never below 12: with fewer, small clusters miss a member too often (a limit of 4 among 8 members
+misses one in 4.5 % of broadcasts). An update that this node is the first to have is also sent over
+all open TCP streams at once, so that every member learns it within a round trip. A datagram to a
+suspect carries the suspicion ahead of any other gossip.
 
-*Seeds and dead members* are dialled forever, so that a healed partition merges automatically.
+Seeds (the join addresses) and dead members are dialled forever, so that a healed partition merges
+automatically.
 
 Spec: protocol/spec/membership.md, "Dissemination".
 """
@@ -34,19 +35,20 @@ TRANSMISSIONS_PER_DOUBLING: Final = 3
 """How many transmissions each doubling of the cluster adds, above 15 members."""
 
 _FIXED_BYTES: Final = 32
+"""An upper bound for the encoded size of a message without its names, address and versions."""
 _ADDRESS_BYTES: Final = 6
-"""The size of the port and the lengths around an address."""
+"""The encoded size of an address without its host: the port and the length prefixes."""
 
 _VERSIONS_BYTES: Final = 27
-"""The size of three integers, whatever their values."""
+"""An upper bound for three integers: the lowest and highest protocol version, and the features."""
 
 
 def size_bound_bytes(message: Message) -> int:
     """Return an upper bound for the size of a small membership message, whatever the codec."""
     match message:
         case MemberUpdate(name=name, address=address, reporter=reporter):
-            names = len(name) + len(address.host) + len(reporter)
-            return _FIXED_BYTES + _ADDRESS_BYTES + _VERSIONS_BYTES + names
+            strings_bytes = len(name) + len(address.host) + len(reporter)
+            return _FIXED_BYTES + _ADDRESS_BYTES + _VERSIONS_BYTES + strings_bytes
         case PingRequest(target=target, address=address):
             return _FIXED_BYTES + _ADDRESS_BYTES + len(target) + len(address.host)
         case Ping(target=target):
@@ -57,9 +59,9 @@ def size_bound_bytes(message: Message) -> int:
             return _FIXED_BYTES
 
 
-def transmissions_for(members: int) -> int:
-    """Return how often a piece of news is sent among `members`."""
-    return max(TRANSMISSIONS_MIN, TRANSMISSIONS_PER_DOUBLING * members.bit_length())
+def transmissions_for(member_count: int) -> int:
+    """Return how often an update is sent in a cluster of `member_count` members."""
+    return max(TRANSMISSIONS_MIN, TRANSMISSIONS_PER_DOUBLING * member_count.bit_length())
 
 
 @dataclass(slots=True)
@@ -67,11 +69,12 @@ class _News:
     update: MemberUpdate
     size_bytes: int
     queued: int
+    """The update's position in the order of queueing; a newer update has a higher number."""
     told: int = 0
 
 
 class BroadcastQueue:
-    """The latest news of each member; bounded, as the view is, by one piece per member."""
+    """The updates to gossip; it holds only the latest of each member, so the view bounds it."""
 
     def __init__(self) -> None:
         self._news: dict[NodeName, _News] = {}
@@ -81,24 +84,27 @@ class BroadcastQueue:
         return len(self._news)
 
     def push(self, update: MemberUpdate) -> None:
-        """Spread `update` from now on, in place of older news of the same member."""
+        """Spread `update` from now on, in place of any older update about the same member."""
         self._queued += 1
         self._news[update.name] = _News(update, size_bound_bytes(update), self._queued)
 
     def pop(self, *, budget_bytes: int, members: int) -> list[MemberUpdate]:
-        """Return the news to add to one packet with `budget_bytes` to spare."""
+        """Return the updates to add to one packet that has `budget_bytes` to spare.
+
+        An update stays queued until it has been sent often enough for `members` live members.
+        """
         if not self._news:
             return []
         chosen: list[MemberUpdate] = []
         limit = transmissions_for(members)
-        for news in sorted(self._news.values(), key=lambda news: (news.told, -news.queued)):
-            if news.size_bytes > budget_bytes:
+        for entry in sorted(self._news.values(), key=lambda entry: (entry.told, -entry.queued)):
+            if entry.size_bytes > budget_bytes:
                 continue
-            budget_bytes -= news.size_bytes
-            chosen.append(news.update)
-            news.told += 1
-            if news.told >= limit:
-                del self._news[news.update.name]
+            budget_bytes -= entry.size_bytes
+            chosen.append(entry.update)
+            entry.told += 1
+            if entry.told >= limit:
+                del self._news[entry.update.name]
         return chosen
 
 
@@ -111,7 +117,7 @@ class ReturnPath:
 
 
 class Outbox:
-    """The effects of the current event, in order."""
+    """Collects the effects of the current event in order, and adds gossip to datagrams."""
 
     def __init__(self, view: View) -> None:
         self.view = view
@@ -119,14 +125,15 @@ class Outbox:
         self._pings = itertools.count(1)
         self._effects: list[Effect] = []
         self.streams: dict[NodeName, None] = {}
-        """The peers with an open stream, in the order of opening."""
+        """The peers with an open TCP stream, as a set in the order of opening."""
 
     @property
     def has_gossip(self) -> bool:
-        """Whether news waits for datagrams to carry it."""
+        """Whether updates are waiting for datagrams to carry them."""
         return bool(self._news)
 
     def drain(self) -> list[Effect]:
+        """Return the effects collected so far, and forget them."""
         effects = self._effects
         self._effects = []
         return effects
@@ -136,12 +143,15 @@ class Outbox:
 
     def datagram(self, to: Address, peer: NodeName, *messages: Message) -> None:
         """Send `messages` to `peer`, together with as much gossip as fits."""
-        known = self.view.get(peer)
-        if known and known.state is MemberState.SUSPECT and known.update() not in messages:
-            messages += (known.update(),)
+        member = self.view.get(peer)
+        # A suspect has to learn that it is suspected, so that it can refute that.
+        if member and member.state is MemberState.SUSPECT and member.update() not in messages:
+            messages += (member.update(),)
         if self._news:
-            spare = DATAGRAM_PLAIN_BYTES_MAX - sum(map(size_bound_bytes, messages))
-            messages += tuple(self._news.pop(budget_bytes=spare, members=self.view.live_count()))
+            spare_bytes = DATAGRAM_PLAIN_BYTES_MAX - sum(map(size_bound_bytes, messages))
+            messages += tuple(
+                self._news.pop(budget_bytes=spare_bytes, members=self.view.live_count())
+            )
         self._effects.append(SendDatagram(to, peer, messages))
 
     def ping(self, to: Address, peer: NodeName) -> int:
@@ -173,15 +183,15 @@ class Outbox:
             self._effects.append(SendStream(peer, (update,)))
 
     def announce_last(self, update: MemberUpdate, members: Iterable[NodeName]) -> None:
-        """Announce `update` when no later packet follows.
+        """Announce `update` as this node's last message, so no later datagram can carry it.
 
-        Members without a stream get a datagram of their own.
+        Those of `members` that have no stream get a datagram of their own.
         """
         self.announce(update)
         for name in members:
-            known = self.view.get(name)
-            if known is not None and name not in self.streams:
-                self._effects.append(SendDatagram(known.address, name, (update,)))
+            member = self.view.get(name)
+            if member is not None and name not in self.streams:
+                self._effects.append(SendDatagram(member.address, name, (update,)))
 
 
 HURRIED: Final = 4
@@ -195,14 +205,17 @@ class _Attempt:
 
 
 DIAL_SECOND_S: Final = 0.5
-"""How long a live member waits before it dials another one whose name is lower than its own.
+"""How long this node waits before it dials a live member whose name sorts before its own.
 
-This way, two members seldom dial each other at the same time.
+That member dials at once, so two members seldom dial each other at the same time.
 """
 
 
 class Contacts:
-    """The addresses to dial because no stream reaches them; bounded by the view and the seeds."""
+    """The addresses to dial because no stream reaches them, each with its backoff.
+
+    The view and the seeds (the join addresses) bound their number.
+    """
 
     def __init__(self, seeds: Iterable[Address], timings: Timings, rng: "Random") -> None:
         self.seeds = tuple(seeds)
@@ -211,23 +224,28 @@ class Contacts:
         self._attempts: dict[Address, _Attempt] = {}
 
     def follow(self, view: View, streams: Iterable[NodeName], now: float) -> None:
-        """Dial the seeds and all members, but no address that a stream to a live member reaches.
+        """Schedule dials to the seeds and all members, except to live members with a stream.
 
         Members that have left are dialled as well: they may be starting again, and their own seeds
         may all be gone.
 
-        A new address is due at once, or after `DIAL_SECOND_S`; a known one keeps its time.
+        A new address is due at once, or after `DIAL_SECOND_S`. An address that is already scheduled
+        keeps its time.
         """
-        linked = [view.me, *filter(None, map(view.get, streams))]
-        reached = {member.address for member in linked if member.is_live}
-        due = dict.fromkeys(self.seeds, now)
+        connected = [view.me, *filter(None, map(view.get, streams))]
+        connected_addresses = {member.address for member in connected if member.is_live}
+
+        first_dial_at = dict.fromkeys(self.seeds, now)
         for member in view.all():
-            is_second = member.is_live and member.name < view.me.name
-            due.setdefault(member.address, now + DIAL_SECOND_S * is_second)
+            peer_dials_first = member.is_live and member.name < view.me.name
+            first_dial_at.setdefault(
+                member.address, now + DIAL_SECOND_S if peer_dials_first else now
+            )
+
         self._attempts = {
-            address: self._attempts.get(address) or _Attempt(at, self._timings.contact_first_s)
-            for address, at in due.items()
-            if address not in reached
+            address: self._attempts.get(address) or _Attempt(due_at, self._timings.contact_first_s)
+            for address, due_at in first_dial_at.items()
+            if address not in connected_addresses
         }
 
     def hurry(self, address: Address) -> None:
@@ -236,12 +254,12 @@ class Contacts:
             attempt.wait_s = min(attempt.wait_s, HURRIED * self._timings.contact_first_s)
 
     def next_deadline(self) -> float:
-        return min(each.due_at for each in self._attempts.values()) if self._attempts else math.inf
+        return min(dial.due_at for dial in self._attempts.values()) if self._attempts else math.inf
 
     def pop_due(self, now: float) -> list[Address]:
         """Return the addresses to dial now; each is due again after a longer wait.
 
-        Each wait is drawn from the upper half of its length, so that members do not dial in step.
+        Each wait is shortened at random by up to half, so that members do not dial in step.
         """
         due = [address for address, attempt in self._attempts.items() if attempt.due_at <= now]
         for address in due:

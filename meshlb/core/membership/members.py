@@ -3,11 +3,11 @@
 Suppose gossip brings "B is suspect, incarnation 5" after B's refutation "alive, incarnation 6".
 Every node's `View` (its member list) must still end with B alive.
 
-*Reports.* Only the subject of a report raises its incarnation, so a report with a higher
-incarnation is newer, whatever state it names. Within one life, which is a pair (incarnation,
-boot_id), the state only advances: alive, suspect, dead, left. Reports are therefore totally ordered
-by (incarnation, boot_id, state), and the merge keeps the greatest: any order, duplication or delay
-gives the same view.
+A report is a `MemberUpdate`. Only the member that a report is about raises its incarnation, so a
+report with a higher incarnation is newer, whatever state it names. The boot id identifies one start
+of the member's process (a boot). For the same incarnation and boot id, the state only advances:
+alive, suspect, dead, left. Reports are therefore totally ordered by (incarnation, boot_id, state),
+and the merge keeps the greatest: any order, duplication or delay gives the same view.
 
 Spec: protocol/spec/membership.md, "Merge" and "View".
 """
@@ -25,21 +25,24 @@ from meshlb.wire.refusal import Refusal
 from meshlb.wire.versions import OURS, TERM_SHIFT, Feature, Versions
 
 INCARNATION_MAX: Final = 2**48 - 1
-"""The highest incarnation that is believed; a wall clock in milliseconds is far below it.
+"""The highest incarnation that is accepted; the wall clock in ms, where it starts, is far below.
 
 A higher one is a fault of its sender, and a node that refuted it would soon run out of numbers.
 """
 
 _WITNESS: Final = int(Feature.WITNESS)
-"""A plain int, because it is tested for each frame with pins, and `enum` flags are slow."""
+"""The flag as a plain int: it is tested for each frame with pins, and `enum` flags are slow."""
 
-_ASIDE: Final = 1 << TERM_SHIFT - 1
-"""The bit of the features in a MemberUpdate that carries `Member.stands_aside`."""
+_ASIDE: Final = 1 << (TERM_SHIFT - 1)
+"""The bit of `MemberUpdate.features` that carries `Member.stands_aside`.
+
+The bits above it carry `Member.term`.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One member; `since` is when this node learned of its state, in monotonic seconds."""
+    """One member of the cluster, as this node knows it."""
 
     name: NodeName
     address: Address
@@ -47,28 +50,45 @@ class Member:
     incarnation: int
     state: MemberState
     synced: bool
+    """Whether the member has the whole stick table, so that it can own slots (ranges of keys)."""
     reporter: NodeName
+    """The member that first reported this state; for a suspect, that is its accuser."""
     since: float
+    """When this node learned of the member's state, in monotonic seconds."""
     versions: Versions = OURS
-    """The versions that the member speaks, which stay the same for a whole boot."""
+    """The protocol versions and features of the member, which are fixed for a whole boot."""
     term: int = 0
-    """How often the member has given up its slots or taken them back in this boot."""
+    """A counter that is odd while the member has resigned from its slots.
+
+    It starts at 0 in each boot, and rises by one when the member gives up its slots or takes them
+    back. It rises by two when the member stands aside or returns.
+    """
     stands_aside: bool = False
-    """Whether the member has lost a tie, and leaves the majority to others; see `ties`."""
+    """Whether the member leaves the majority to others after a partial partition; see `ties`."""
 
     @classmethod
     def from_update(cls, update: MemberUpdate, now: float) -> "Member":
         """Return the member that `update` describes."""
-        life = (update.name, update.address, update.boot_id, update.incarnation, update.state)
-        if stands_aside := bool(update.features & _ASIDE):
+        common_fields = (
+            update.name,
+            update.address,
+            update.boot_id,
+            update.incarnation,
+            update.state,
+        )
+        # `features` also carries `stands_aside` and `term`, which are not features.
+        stands_aside = bool(update.features & _ASIDE)
+        if stands_aside:
             update = replace(update, features=update.features ^ _ASIDE)
         versions = Versions.from_update(update)
         term = update.features >> TERM_SHIFT
-        return cls(*life, update.synced, update.reporter, now, versions, term, stands_aside)
+        return cls(
+            *common_fields, update.synced, update.reporter, now, versions, term, stands_aside
+        )
 
     @property
     def is_live(self) -> bool:
-        """Whether the member is alive, or suspected and not yet given up."""
+        """Whether the member is alive, or suspected but not yet declared dead."""
         return self.state <= MemberState.SUSPECT
 
     @property
@@ -83,11 +103,11 @@ class Member:
 
     def update(self) -> MemberUpdate:
         """Return the report on this member for others; it keeps the name of the first reporter."""
-        life = (self.name, self.address, self.boot_id, self.incarnation, self.state)
-        spoken = self.versions
-        features = int(spoken.features) | self.stands_aside * _ASIDE | self.term << TERM_SHIFT
-        versions = (spoken.lowest, spoken.highest, features)
-        return MemberUpdate(*life, self.synced, self.reporter, *versions)
+        common_fields = (self.name, self.address, self.boot_id, self.incarnation, self.state)
+        aside_bit = _ASIDE if self.stands_aside else 0
+        features = int(self.versions.features) | aside_bit | (self.term << TERM_SHIFT)
+        versions = (self.versions.lowest, self.versions.highest, features)
+        return MemberUpdate(*common_fields, self.synced, self.reporter, *versions)
 
 
 # Reports -----------------------------------------------------------------------------------
@@ -100,7 +120,7 @@ class ReportOutcome(enum.StrEnum):
     RESTARTED = "restarted"
     """A known name has a new boot."""
     RETURNED = "returned"
-    """A boot that was considered dead or gone is alive."""
+    """A member that was considered dead or to have left is alive, without a restart."""
     UPDATED = "updated"
     """A newer incarnation has the same state, for example because the member is synced now."""
     SUSPECTED = "suspected"
@@ -119,7 +139,7 @@ class ReportOutcome(enum.StrEnum):
 
 
 class ReportAge(enum.Enum):
-    """The life that a report is about, compared with the known life of that name."""
+    """How a report's incarnation and boot id compare with those known for the member."""
 
     OLDER = enum.auto()
     SAME = enum.auto()
@@ -157,14 +177,14 @@ _TRANSITIONS: Final[Mapping[tuple[ReportAge, MemberState | None], tuple[ReportOu
 
 
 def age_of(update: MemberUpdate, known: Member | None) -> ReportAge:
-    """Return how the life that `update` is about relates to the life of `known`."""
+    """Compare the incarnation and boot id of `update` with those of the `known` member."""
     if known is None:
         return ReportAge.FIRST
     reported = (update.incarnation, update.boot_id)
-    held = (known.incarnation, known.boot_id)
-    if reported == held:
+    current = (known.incarnation, known.boot_id)
+    if reported == current:
         return ReportAge.SAME
-    if reported < held:
+    if reported < current:
         return ReportAge.OLDER
     return ReportAge.RAISED if update.boot_id == known.boot_id else ReportAge.REBORN
 
@@ -180,13 +200,16 @@ def merge(
     if age is ReportAge.OLDER:
         return known, ReportOutcome.STALE
     outcome = _TRANSITIONS[age, known.state if known else None][update.state]
-    is_as_before = outcome is ReportOutcome.UPDATED and known is not None and known.is_live
-    since = known.since if is_as_before and known is not None else now
-    return Member.from_update(update, since) if outcome.replaces else known, outcome
+
+    # A live member whose state is unchanged keeps the time since which it has had that state.
+    keeps_state = outcome is ReportOutcome.UPDATED and known is not None and known.is_live
+    since = known.since if keeps_state and known is not None else now
+    member = Member.from_update(update, since) if outcome.replaces else known
+    return member, outcome
 
 
 def is_contested(known: Member, boot_id: BootId, address: Address) -> bool:
-    """Return whether a boot at `address` is another node with the name of the live member `known`.
+    """Return whether a different node, at `address`, uses the name of the live member `known`.
 
     The live member keeps the name until it is dead or has left; but a restart at the same address
     takes the name over at once.
@@ -207,8 +230,8 @@ stay alike.
 MEMBERS_MAX: Final = 256
 """The most members in all states.
 
-A newcomer to a full view takes the place of the member that left longest ago, or else of the one
-that has been dead for longest; if all are live, the newcomer is refused.
+In a full view, a new member replaces the member that left longest ago, or else the one that has
+been dead for longest. If all members are live, the new member is refused.
 """
 
 
@@ -216,7 +239,7 @@ that has been dead for longest; if all are live, the newcomer is refused.
 class MemberChange:
     """The effect of a report; `before` and `after` are equal if it has changed nothing.
 
-    `after` is None only for a newcomer that the full view had no room for.
+    `before` is None for a new member. `after` is None only if the view was too full to add it.
     """
 
     outcome: ReportOutcome
@@ -228,7 +251,11 @@ class View:
     """All known members by name, including this node."""
 
     def __init__(self, me: Member, met: Mapping[NodeName, float] = MappingProxyType({})) -> None:
-        """Start with this node; `met` has the `since` of members known to the previous process."""
+        """Start with this node as the only member.
+
+        Args:
+            met: the `Member.since` of each member that the previous process of this node knew.
+        """
         self._my_name = me.name
         self._met = met
         self._members: dict[NodeName, Member] = {me.name: me}
@@ -258,11 +285,13 @@ class View:
         return sum(member.is_live for member in self._members.values())
 
     def apply(self, update: MemberUpdate, now: float) -> MemberChange:
+        """Merge the report `update` into the view, and return what it has changed."""
         before = self._members.get(update.name)
         after, outcome = merge(before, update, now)
         if after is None or (before is None and not self._make_room()):
             return MemberChange(outcome, before, None)
         if before is None and after.state is MemberState.ALIVE:
+            # If the previous process knew the member, its time in this state goes on.
             after = replace(after, since=min(self._met.get(after.name, now), now))
         self._members[update.name] = after
         return MemberChange(outcome, before, after)
@@ -274,10 +303,11 @@ class View:
                 del self._members[member.name]
 
     def count(self) -> int:
+        """Return the number of members that have not left, including the dead ones."""
         return sum(member.state is not MemberState.LEFT for member in self._members.values())
 
     def refusal(self, name: NodeName, boot_id: BootId, address: Address) -> Refusal | None:
-        """Return why this node must refuse a handshake from such a node; None if it need not."""
+        """Return why this node must refuse a handshake from the given node; None to accept it."""
         if name == self._my_name:
             return Refusal.SELF if boot_id == self.me.boot_id else Refusal.NAME_TAKEN
         if (known := self.get(name)) is None:
@@ -285,14 +315,15 @@ class View:
         return Refusal.NAME_TAKEN if is_contested(known, boot_id, address) else None
 
     def has_room(self) -> bool:
-        """Return whether a newcomer may be admitted, if need be in place of a lost member."""
+        """Return whether a new member may join, if need be in place of one that is dead or left."""
         return self.live_count() < MEMBERS_LIVE_MAX
 
     def _make_room(self) -> bool:
+        """Evict a member that is not live if the view is full; return whether one more fits."""
         if len(self._members) < MEMBERS_MAX:
             return True
-        gone = self.others(MemberState.LEFT) or self.others(MemberState.DEAD)
-        if not gone:
+        evictable = self.others(MemberState.LEFT) or self.others(MemberState.DEAD)
+        if not evictable:
             return False
-        del self._members[min(gone, key=lambda member: member.since).name]
+        del self._members[min(evictable, key=lambda member: member.since).name]
         return True

@@ -1,7 +1,7 @@
-"""Membership as one state machine, which receives events and returns effects.
+"""Cluster membership (SWIM) as one state machine, which receives events and returns effects.
 
-    receive(event, now)   events of the network, the streams, the ticker of the event loop
-    handle_timer(now)     probes, suspicions, relayed pings, contacts, push-pull
+    receive(event, now)   datagrams, events of the TCP streams, lags of the event loop
+    handle_timer(now)     probes, suspicions, relayed pings, dials, push-pull
     leave, set_synced, set_voters, …   decisions of the node, its cluster and its operator
 
 It joins the parts of SWIM. If B crashes, for example, a probe fails, B is gossiped as suspect, and
@@ -11,14 +11,15 @@ is declared dead unless it refutes in time. `ViewChanged` then gives B's session
   follows. Only `_announce_me` raises the incarnation of this node. `Membership` sends the whole
   view on each new stream, and from time to time to a random peer. This push-pull is the safety net
   under gossip: it carries whatever no packet has carried.
-* `Majority` is a lease from the members that have a vote. Until there are any, `Founding` counts
-  the members that a new cluster is to have.
-* `TieBreaker` takes a strict node out of the majority if a side that it cannot reach has one too.
+* `Majority` is a lease from the voters, the members that count towards the quorum. Until there are
+  voters, `Founding` counts the members that a new cluster is to have.
+* `TieBreaker` handles a tie: a partial partition in which both sides still have a majority. With
+  `mode = "strict"`, the nodes of the losing side stand aside, that is, they leave the majority.
 
-A member is *synced* once it has the whole stick table. The *owners* are the synced, live members
-among which session keys are divided. A sick member *resigns* to give up its keys, and the loser of
-a tie *stands aside* (see `ties`). A *boot* is one run of a node's process. A *report* (`told`) is a
-`MemberUpdate`; `_apply` merges it into the view, and `_review` then emits any `ViewChanged`.
+A member is synced once it has the whole stick table. The session keys are divided, in ranges called
+slots, among the synced, live members: the owners. A sick member resigns to give up its slots. A
+boot is one run of a node's process. A report is a `MemberUpdate`; `_apply` merges it into the view,
+and `_review` then emits any `ViewChanged`.
 
 Spec: protocol/spec/membership.md.
 """
@@ -72,26 +73,28 @@ if TYPE_CHECKING:
 
 
 SOUGHT_MORE_S: Final = 1.0
-"""How much longer than the longest wait between two attempts it may take to find a member."""
+"""How much longer than the longest wait between two dials it may take to find a member."""
 
 
 class Membership:
     """One node's part in membership; the module's docstring lists its methods.
 
     Args:
-        name, address, boot_id: this node, the address at which it is reached, and the id of this
-            start.
+        name, address, boot_id: this node's name, the address at which it is reached, and the id of
+            this start of its process.
         incarnation: the wall clock in milliseconds at the start, so that it is above that of an
-            earlier life; if it is not, because the clock went back, the others say so.
-        timings, rng: one of the profiles, and the only source of randomness.
+            earlier boot. If the clock went back, peers report the higher one, and this node
+            raises its own.
+        timings: one of the timing profiles.
+        rng: the only source of randomness.
         now: the time in monotonic seconds; no timer is due before it.
-        seeds, has_unresolved: addresses to join by, and whether there is a name that may lead to
-            more of them; this node's own address is skipped.
-        size: how many members found the cluster; 0 if no operator has set it.
+        seeds: the addresses to join by; this node's own address is skipped.
+        has_unresolved: whether a host name that has not resolved yet may add more seeds.
+        size: how many members bootstrap the cluster; 0 if no operator has set it.
         size_before: how many members the cluster had when this node was last in the majority,
             under 0.1.0 without voters.
         met: the `Member.since` of each member that the previous process knew.
-        is_strict: whether `mode = "strict"`.
+        is_strict: whether `mode = "strict"`, in which only the majority agrees on new pins.
     """
 
     def __init__(
@@ -113,12 +116,15 @@ class Membership:
         is_strict: bool = False,
     ) -> None:
         alive = MemberState.ALIVE
-        life = (name, address, boot_id, incarnation, alive)
-        me = Member(*life, synced=False, reporter=name, since=met.get(name, now), versions=versions)
+        common_fields = (name, address, boot_id, incarnation, alive)
+        me = Member(
+            *common_fields, synced=False, reporter=name, since=met.get(name, now), versions=versions
+        )
         self._name = name
         self._timings = timings
         self._rng = rng
         self._view = View(me, met)
+
         self._founding = Founding(address, size=size, size_before=size_before)
         seeds = tuple(seeds)
         self._founding.expect(seeds, (address,), has_unresolved=has_unresolved, size=size)
@@ -127,7 +133,8 @@ class Membership:
         self._majority = Majority(name, self._outbox, lease_s=timings.suspicion_s)
         quorate = self._is_quorate(now, was_quorate=False)
         self.ownership = ViewChanged.to(self._view.all(), quorate=quorate)
-        """The owners and the quorum as last reported."""
+        """The latest `ViewChanged`: the owners of slots, and whether this node is quorate."""
+
         self._suspicions = Suspicions(timings, self._view.live_count)
         self._relay = PingRelay(self._outbox, timings)
         self._prober = MemberProber(self._outbox, self._health, timings, rng, now)
@@ -162,20 +169,20 @@ class Membership:
 
     @property
     def proven_voters(self) -> frozenset[NodeName]:
-        """The voters whose votes count; see `Majority.set_voters`."""
+        """The voters that still have the data that they vote with; see `Majority.set_voters`."""
         return self._majority.proven
 
     @property
     def may_be_sought_s(self) -> float:
-        """How long after its start members may take to find this node, if they look for it.
+        """How long after this node's start the members of an existing cluster may take to dial it.
 
-        They look for it if it replaces one of them. The value is 0 if this node knows its cluster.
+        They dial it if it replaces one of them. The value is 0 if this node knows its cluster.
         """
         return 0.0 if self._majority.voters else self._timings.contact_max_s + SOUGHT_MORE_S
 
     @property
     def has_majority(self) -> bool:
-        """Whether most voters have recently confirmed that they hear this node."""
+        """Whether most voters have recently acknowledged a ping from this node."""
         return self._majority.is_held
 
     @property
@@ -183,25 +190,35 @@ class Membership:
         return self._suspicions.next_deadline() < math.inf
 
     def silent(self, now: float) -> set[NodeName]:
-        """Return the voters that owe this node an answer; it may be cut off from them."""
+        """Return the voters whose Ack is overdue; this node may be cut off from them."""
         return self._majority.silent(now)
 
     def may_lose_tie(self, now: float) -> bool:
-        """Return whether a group that is out of reach needs only one more vote for a majority."""
-        missed = self._majority.out_of_reach(now)
-        enough = max(2, self._majority.needed - 1)
-        if len(missed) < enough:
+        """Return whether a group of unreachable voters needs only one more vote for a majority.
+
+        A member that reaches both sides could supply that vote, and this node would then have to
+        stand aside if that group wins the tie (spec: T8).
+        """
+        unreachable = self._majority.out_of_reach(now)
+        group_size_min = max(2, self._majority.needed - 1)
+        if len(unreachable) < group_size_min:
             return False
         live = self._view.others(MemberState.ALIVE, MemberState.SUSPECT)
-        rivals = sum(each.name in missed and each.synced and not each.stands_aside for each in live)
-        return rivals >= enough and all(Feature.TIES in each.versions.features for each in live)
+        group_size = sum(
+            member.name in unreachable and member.synced and not member.stands_aside
+            for member in live
+        )
+        # Ties are only broken if all live members have the feature for it.
+        return group_size >= group_size_min and all(
+            Feature.TIES in member.versions.features for member in live
+        )
 
     @property
     def is_whole(self) -> bool:
-        """Whether no member is dead or stands aside, and all voters are live."""
+        """Whether no member is dead or on the other side of a tie, and all voters are live."""
         live = {member.name for member in self._view.all() if member.is_live}
-        away = self._view.others(MemberState.DEAD) or self.ownership.other_side
-        return not (away or self.unmet) and self._majority.voters <= live
+        absent = self._view.others(MemberState.DEAD) or self.ownership.other_side
+        return not (absent or self.unmet) and self._majority.voters <= live
 
     @property
     def count(self) -> int:
@@ -221,12 +238,13 @@ class Membership:
         return member is not None and member.is_witness
 
     def refusal(self, *, name: NodeName, boot_id: BootId, address: Address) -> Refusal | None:
-        """Return why a handshake from such a node must be refused; None if it need not."""
+        """Return why a handshake from the given node must be refused; None to accept it."""
         return self._view.refusal(name, boot_id, address)
 
     # Events and timers.
 
     def receive(self, event: Event, now: float) -> list[Effect]:
+        """Handle `event`, and return the effects that the caller has to perform."""
         if self._has_left:
             return []
         match event:
@@ -243,6 +261,7 @@ class Membership:
                 self._outbox.streams.pop(peer, None)
                 self._majority.stream_closed(peer, now)
                 self._prober.end_rest(now)
+                # The peer may have crashed, so probe it next.
                 if self._view.get(peer):
                     self._prober.rotation.expedite(peer)
                 self._contacts.follow(self._view, self._outbox.streams, now)
@@ -251,9 +270,10 @@ class Membership:
         return self._outbox.drain()
 
     def heard_on_stream(self, peer: NodeName) -> bool:
-        """Note a frame of `peer` without membership messages; return whether `peer` is ALIVE here.
+        """Record a frame from `peer` without membership messages; return whether `peer` is ALIVE.
 
-        If not, the caller has to pass a `StreamReceived`, so that `peer` learns its state.
+        If it is not ALIVE in this view, the caller has to pass a `StreamReceived`, so that `peer`
+        learns its state.
         """
         self._prober.heard_from(peer)
         known = self._view.get(peer)
@@ -273,22 +293,27 @@ class Membership:
         )
 
     def handle_timer(self, now: float) -> list[Effect]:
-        """Do all that is due; if that is far too late, first allow for this node's own lag."""
+        """Do all that is due; if the timer is late, first compensate for this node's own lag."""
         if (due_at := self.next_deadline()) is None:
             return []
         self._allow_for_lag(since=due_at, now=now)
+
         if now >= self._prober.rests_until:
+            # The pings that renew the lease stood in for probes, and have timed out.
             self._prober.end_rest(now, self._majority.awaited)
-        if (failed := self._prober.advance(now)) is not None:
-            self._accuse(failed, MemberState.SUSPECT, now)
+        if (failed_target := self._prober.advance(now)) is not None:
+            self._accuse(failed_target, MemberState.SUSPECT, now)
+
         if now >= self._majority.next_deadline():
             self._majority.handle_timer(now)
             self._review_lease(now)
-        given_up, reprieved = self._suspicions.pop_expired(now)
-        for name in given_up:
+
+        dead, to_probe_again = self._suspicions.pop_expired(now)
+        for name in dead:
             self._accuse(name, MemberState.DEAD, now)
-        for name in reprieved:
+        for name in to_probe_again:
             self._prober.rotation.expedite(name)
+
         self._relay.expire(now)
         for address in self._contacts.pop_due(now):
             self._outbox.emit(Contact(address))
@@ -299,7 +324,7 @@ class Membership:
     # Decisions of the node.
 
     def leave(self, now: float) -> list[Effect]:
-        """Leave permanently, and tell everybody at once; from then on this machine is inert."""
+        """Leave the cluster, and announce that at once; later events and timers are ignored."""
         if self._has_left:
             return []
         peers = [m.name for m in self._view.others(MemberState.ALIVE, MemberState.SUSPECT)]
@@ -310,33 +335,37 @@ class Membership:
         return self._outbox.drain()
 
     def set_synced(self, now: float) -> list[Effect]:
-        """Announce that this node has the whole table and may own slots."""
+        """Announce that this node has the whole stick table, and may own slots (key ranges)."""
         if not (self._has_left or self.me.synced):
             me = replace(self.me, synced=True, stands_aside=self.ties.joins_losers())
             self._announce_me(me.update(), now)
         return self._outbox.drain()
 
-    def review_ties(self, cut: Collection[NodeName], now: float) -> list[Effect]:
-        """Stand aside or return if that is due; see `TieBreaker.review`."""
+    def review_ties(self, silent_peers: Collection[NodeName], now: float) -> list[Effect]:
+        """Leave the majority after losing a tie (a partial partition), or rejoin it, if due.
+
+        `silent_peers` do not answer although they have a stream. See `TieBreaker.review`.
+        """
         if self._has_left:
             return []
-        stands_aside = self.ties.review(cut, now, has_majority=self.has_majority)
+        stands_aside = self.ties.review(silent_peers, now, has_majority=self.has_majority)
         if stands_aside != self.me.stands_aside:
             # An odd term means "resigned", so adding 2 starts a new term without changing that.
             me = replace(self.me, stands_aside=stands_aside, term=(self.me.term + 2) % TERMS)
-            # If the other side returns at the same time, a voter says so ahead of its answer.
+            # Only Acks for new pings may make this node quorate again. If the other side rejoins at
+            # the same time, a common voter then reports that ahead of its Ack.
             self._majority.disregard_answers()
             self._announce_me(me.update(), now)
             self._majority.ask(now)
         return self._outbox.drain()
 
     def receive_tie_report(self, sender: NodeName, report: TieReport, now: float) -> list[Effect]:
-        """Handle a report that its author or a relay has sent."""
+        """Handle a member's list of unreachable peers, sent by that member or by a relay."""
         self.ties.receive(sender, report, now)
         return self._outbox.drain()
 
     def set_resigned(self, now: float, *, has_resigned: bool) -> list[Effect]:
-        """Ask the others to agree on pins without this node, or with it again."""
+        """Ask the others to agree on pins without this sick node, or with it again."""
         me = self.me
         if not self._has_left and me.has_resigned != has_resigned:
             self._announce_me(replace(me, term=(me.term + 1) % TERMS).update(), now)
@@ -361,9 +390,9 @@ class Membership:
     def seed_met(self, address: Address, now: float) -> None:
         """Record that a dial to `address` found a member or this node.
 
-        The address is only considered met once all peers are known: a peer that dies before its
-        first report must still count as a missing member. The effects are returned with those of
-        the next event.
+        The address only counts as met if all connected peers are in the view: a peer that dies
+        before its first report must still count as a missing member. The effects are returned with
+        those of the next event.
         """
         if all(self._view.get(peer) is not None for peer in self._outbox.streams):
             self._founding.meet(address)
@@ -378,7 +407,7 @@ class Membership:
     def set_voters(
         self, voters: Collection[NodeName], proven: Collection[NodeName], now: float
     ) -> list[Effect]:
-        """Set the members that have a vote from now on; see `Majority.set_voters`."""
+        """Set the members that have a vote from now on; `Majority.set_voters` explains `proven`."""
         is_founder = not self._majority.voters and self.ownership.quorate
         self._majority.set_voters(voters, proven, now, is_founder=is_founder)
         self._prober.end_rest(now)
@@ -405,22 +434,27 @@ class Membership:
         messages: tuple[Message, ...],
         now: float,
     ) -> None:
+        """Handle the messages of one datagram or stream frame; a frame has no `boot_id`."""
         if path.peer == self._name:
+            # The packet is from this node itself, or from another process that uses its name.
             if boot_id not in (None, self.me.boot_id):
                 self._outbox.emit(PeerRefused(path.peer, Refusal.NAME_TAKEN))
             return
-        if (known := self._view.get(path.peer)) is not None:
-            self._note_life(known, boot_id, path)
+
+        known_sender = self._view.get(path.peer)
+        if known_sender is not None:
+            self._note_life(known_sender, boot_id, path)
         for message in messages:
             match message:
                 case MemberUpdate():
                     self._report_received(message, path, now)
                 case Ping() if message.target == self._name:
-                    introduction = () if known else (self.me.update(),)
+                    introduction = () if known_sender else (self.me.update(),)
                     self._outbox.answer(path, Ack(message.seq), *introduction)
-                case PingRequest() if known:
+                case PingRequest() if known_sender:
                     self._relay.requested(message, path, now)
                 case Ack(seq):
+                    # The Ack answers a ping for the lease, a probe, or a ping for another member.
                     if self._majority.acked(seq, path.peer, now):
                         self._review_lease(now)
                     elif not self._prober.acked(seq, path.peer):
@@ -441,34 +475,42 @@ class Membership:
                     """A message that is not about membership, or is for another member."""
 
     def _may_rest(self) -> bool:
-        """Return whether the pings for the majority reach all members as often as probes would."""
-        proven = self._majority.proven
-        others = 0
-        for member in self._view.all()[1:]:
-            if member.state is MemberState.ALIVE and member.name in proven:
-                others += 1
+        """Return whether the pings that renew the majority's lease can replace SWIM's probes.
+
+        They can if they reach all live members as often as probes would, and no gossip is waiting
+        for a probe's datagram to carry it.
+        """
+        proven_voters = self._majority.proven
+        peer_count = 0
+        for member in self._view.all()[1:]:  # The first member is this node.
+            if member.state is MemberState.ALIVE and member.name in proven_voters:
+                peer_count += 1
             elif member.is_live:
-                return False
-        round_s = others * self._timings.probe_interval_s
-        return self._timings.suspicion_s / RENEWALS <= round_s and not self._outbox.has_gossip
+                return False  # The member is suspected, or gets no pings for the lease.
+
+        probe_round_s = peer_count * self._timings.probe_interval_s
+        lease_ping_interval_s = self._timings.suspicion_s / RENEWALS
+        return lease_ping_interval_s <= probe_round_s and not self._outbox.has_gossip
 
     def _note_life(self, known: Member, boot_id: BootId | None, path: ReturnPath) -> None:
-        """Handle a packet of the member `known`, or of another boot with its name."""
+        """Record a packet from the member `known`, or from another boot with its name."""
         same_boot = boot_id is None or boot_id == known.boot_id
         if same_boot:
             self._suspicions.heard_from(known.name)
             self._prober.heard_from(known.name)
         if not same_boot or known.state is not MemberState.ALIVE:
+            # Show the sender what this node believes about it, so that it can refute that.
             self._outbox.answer(path, known.update())
 
     # This node's own lag.
 
     def _allow_for_lag(self, *, since: float, now: float) -> None:
-        """Allow for this node's lag from `since` to `now`: no other member is to blame for it."""
+        """Delay probes and suspicions after this node's own lag, so that no peer is blamed."""
         lag_s = self._health.credit_lag(since=since, now=now)
         if lag_s > 0:
             self._prober.end_rest(now)
         if lag_s >= self._timings.pause_s:
+            # The whole process was paused, so what it believed about others is out of date.
             self._prober.start_over(now)
             self._relay.clear()
             for suspect in self._suspicions.start_over(self._name, now):
@@ -481,69 +523,80 @@ class Membership:
 
     # Reports on members.
 
-    def _report_received(self, told: MemberUpdate, path: ReturnPath, now: float) -> None:
-        """Merge a peer's report, and spread any news: at once if it is urgent, else by gossip."""
-        if told.incarnation > INCARNATION_MAX:
+    def _report_received(self, update: MemberUpdate, path: ReturnPath, now: float) -> None:
+        """Merge a peer's report, and spread it if it is new: at once if urgent, else by gossip."""
+        if update.incarnation > INCARNATION_MAX:
             return
-        if told.name == self._name:
-            self._receive_about_me(told, path, now)
+        if update.name == self._name:
+            self._receive_about_me(update, path, now)
             return
-        known = self._view.get(told.name)
-        first_hand = told.name == path.peer
-        if known is not None and is_contested(known, told.boot_id, told.address):
-            if first_hand:
-                self._outbox.emit(PeerRefused(told.name, Refusal.NAME_TAKEN))
+
+        known = self._view.get(update.name)
+        is_about_sender = update.name == path.peer
+        if known is not None and is_contested(known, update.boot_id, update.address):
+            # Two nodes use one name, and the member that is already live keeps it.
+            if is_about_sender:
+                self._outbox.emit(PeerRefused(update.name, Refusal.NAME_TAKEN))
                 self._outbox.answer(path, known.update())
             return
-        told = self._tempered(told, known)
-        change = self._apply(told, now)
+
+        update = self._tempered(update, known)
+        change = self._apply(update, now)
         if change.after is None:
-            if first_hand:
-                self._outbox.emit(PeerRefused(told.name, Refusal.CLUSTER_FULL))
-        elif change.outcome is ReportOutcome.CONFIRMED:
-            if self._suspicions.accuse(told.name, told.reporter, now):
-                self._outbox.gossip(told)
+            if is_about_sender:
+                self._outbox.emit(PeerRefused(update.name, Refusal.CLUSTER_FULL))
+        elif change.outcome is ReportOutcome.CONFIRMED:  # Another member accuses a suspect.
+            if self._suspicions.accuse(update.name, update.reporter, now):
+                self._outbox.gossip(update)
         elif change.outcome is ReportOutcome.STALE:
-            if first_hand and told.incarnation < change.after.incarnation:
+            # Correct a sender whose own incarnation is behind, as when its clock was set back.
+            if is_about_sender and update.incarnation < change.after.incarnation:
                 self._outbox.answer(path, change.after.update())
-        elif first_hand and change.outcome in (
+        elif is_about_sender and change.outcome in (
             ReportOutcome.JOINED,
             ReportOutcome.RESTARTED,
             ReportOutcome.RETURNED,
         ):
-            self._outbox.announce(told)
+            self._outbox.announce(update)
         elif change.before is not None and change.before.term != change.after.term:
-            # New pins wait until all know the new term, and that member's own link may be bad.
-            self._outbox.announce(told)
-        elif change.before is not None or told.state is not MemberState.LEFT:
-            self._outbox.gossip(told)
+            # The member has resigned, stood aside or returned. New pins wait until all members know
+            # that, and the member's own link may be too bad to spread it.
+            self._outbox.announce(update)
+        elif change.before is not None or update.state is not MemberState.LEFT:
+            self._outbox.gossip(update)
 
-    def _tempered(self, told: MemberUpdate, known: Member | None) -> MemberUpdate:
-        """Treat a reported death as an accusation, unless the member is suspected and silent.
+    def _tempered(self, update: MemberUpdate, known: Member | None) -> MemberUpdate:
+        """Turn a report of a death into a suspicion, unless the member is suspected and silent.
 
         So a node that receives nothing cannot kill the others by its reports, and after a partition
-        each half checks the findings of the other, instead of adopting them.
+        each half checks the deaths that the other reports, instead of adopting them.
         """
-        if told.state is not MemberState.DEAD or known is None or not known.is_live:
-            return told
-        if self._suspicions.is_silent(told.name):
-            return told
-        return replace(told, state=MemberState.SUSPECT)
+        if update.state is not MemberState.DEAD or known is None or not known.is_live:
+            return update
+        if self._suspicions.is_silent(update.name):
+            return update
+        return replace(update, state=MemberState.SUSPECT)
 
-    def _receive_about_me(self, told: MemberUpdate, path: ReturnPath, now: float) -> None:
+    def _receive_about_me(self, update: MemberUpdate, path: ReturnPath, now: float) -> None:
         """Refute a report that accuses this node, or that describes an earlier boot of it."""
         me = self.me
-        earlier_boot = told.boot_id != me.boot_id
-        if earlier_boot and told.address != me.address and told.state <= MemberState.SUSPECT:
+        is_other_boot = update.boot_id != me.boot_id
+        if is_other_boot and update.address != me.address and update.state <= MemberState.SUSPECT:
+            # Another live node, at another address, has this node's name.
             self._outbox.emit(PeerRefused(path.peer, Refusal.NAME_TAKEN))
             return
-        if not earlier_boot and told.state is MemberState.ALIVE:
-            return
-        if (told.incarnation, told.boot_id, told.state) > (me.incarnation, me.boot_id, me.state):
-            if not earlier_boot:
+        if not is_other_boot and update.state is MemberState.ALIVE:
+            return  # There is nothing to refute.
+
+        # A report that beats this node's own is refuted with an incarnation above the report's.
+        reported = (update.incarnation, update.boot_id, update.state)
+        if reported > (me.incarnation, me.boot_id, me.state):
+            if not is_other_boot:
                 self._health.was_accused()
-            self._announce_me(replace(me.update(), incarnation=told.incarnation), now)
-        accuser = self._view.get(told.reporter)
+            self._announce_me(replace(me.update(), incarnation=update.incarnation), now)
+
+        # The accuser and the sender get the current report, even if theirs was outdated.
+        accuser = self._view.get(update.reporter)
         if accuser is not None and accuser.name not in (path.peer, self._name):
             self._outbox.datagram(accuser.address, accuser.name, self.me.update())
         self._outbox.answer(path, self.me.update())
@@ -557,26 +610,28 @@ class Membership:
         self._outbox.announce(raised)
 
     def _accuse(self, name: NodeName, state: MemberState, now: float) -> None:
-        """Report first-hand that the member called `name` is in `state`."""
+        """Declare on this node's own evidence that the member called `name` is in `state`."""
         if (known := self._view.get(name)) is None:
             return
-        told = replace(known.update(), state=state, reporter=self._name)
-        change = self._apply(told, now)
+        update = replace(known.update(), state=state, reporter=self._name)
+        change = self._apply(update, now)
+        # Announce a new state, or this node as a further accuser of a suspect.
         if change.outcome.replaces or (
             change.outcome is ReportOutcome.CONFIRMED
             and self._suspicions.accuse(name, self._name, now)
         ):
-            self._outbox.announce(told)
+            self._outbox.announce(update)
 
     # Consequences of a change.
 
-    def _apply(self, told: MemberUpdate, now: float) -> MemberChange:
-        """Merge a report into the view, and update suspicions, probes and contacts accordingly."""
-        change = self._view.apply(told, now)
+    def _apply(self, update: MemberUpdate, now: float) -> MemberChange:
+        """Merge a report into the view, and update suspicions, probes and dials accordingly."""
+        change = self._view.apply(update, now)
         before = change.before
         after = change.after
         if after is None or not change.outcome.replaces:
             return change
+
         self._prober.end_rest(now)
         if after.state is MemberState.SUSPECT:
             self._suspicions.restart(after.name, after.reporter, now)
@@ -611,49 +666,52 @@ class Membership:
     # Reports to the node.
 
     def _is_quorate(self, now: float, *, was_quorate: bool) -> bool:
-        """Return whether this node is in the majority; to gain it, members must be synced.
+        """Return whether this node is in the majority.
 
-        Pins that a majority has agreed on may be on the disks of members that are not synced yet; a
-        witness has none.
+        To become quorate it needs a majority of synced members, because pins that a majority has
+        agreed on may be on the disks of members that are not synced yet. A witness (a member that
+        only votes) has no pins, so it counts as synced.
         """
         if self.me.stands_aside:
-            return False
+            return False  # This node has lost a tie, and leaves the majority to the other side.
         present = {
             member.name
             for member in self._view.all()
             if member.is_live and (member.synced or member.is_witness or was_quorate)
         }
+        # Without working voters there is no lease, so the members of the view are counted.
         if not self._majority.voters or self._are_voters_of_an_earlier_release():
             return len(present) >= majority_of(self.count)
-        is_known = len(present & self._majority.confirmed(now)) >= self._majority.needed
-        return self._majority.is_held and (was_quorate or is_known)
+        has_synced_majority = len(present & self._majority.confirmed(now)) >= self._majority.needed
+        return self._majority.is_held and (was_quorate or has_synced_majority)
 
     def _are_voters_of_an_earlier_release(self) -> bool:
         """Return whether most voters were downgraded to a build of 0.1.0 without votes."""
-        mute = {
+        unable_to_vote = {
             member.name
             for member in self._view.all()
             if member.is_live and Feature.VALUES not in member.versions.features
         }
-        return len(self._majority.voters - mute) < self._majority.needed
+        return len(self._majority.voters - unable_to_vote) < self._majority.needed
 
     def _report(self, before: Member | None, after: Member, reason: str, now: float) -> None:
-        """Report a changed member to the node, and the owners if they have changed with it."""
+        """Emit `MemberChanged`, and also `ViewChanged` if the owners or the quorum have changed."""
         self._founding.meet(after.address)
         if after.state is MemberState.LEFT:
             self._majority.left(after.name)
+            # The majority may have depended on that member's vote.
             self._majority.handle_timer(now)
         if _is_visible(before, after):
             self._outbox.emit(MemberChanged(after, before.state if before else None, reason))
         self._review(now)
 
     def _review_lease(self, now: float) -> None:
-        """Call `_review` after a change of the lease, unless that was a mere renewal."""
+        """Emit any `ViewChanged` after a change of the lease, unless that was a mere renewal."""
         if not (self._majority.is_held and self.ownership.quorate):
             self._review(now)
 
     def _review(self, now: float) -> None:
-        """Report the owners and the quorum to the node if they have changed."""
+        """Emit `ViewChanged` if the owners of slots or the quorum have changed."""
         quorate = self._is_quorate(now, was_quorate=self.ownership.quorate)
         ownership = ViewChanged.to(
             self._view.all(), quorate=quorate, voters=self.voters, stands_aside=self.me.stands_aside
@@ -664,10 +722,14 @@ class Membership:
 
 
 def _is_visible(before: Member | None, after: Member) -> bool:
-    """Return whether more than the reporter has changed; a newcomer that has left is ignored."""
+    """Return whether the change of a member is worth a `MemberChanged`.
+
+    It is not if only the incarnation, the reporter or the time have changed, or if a member that
+    was unknown has left.
+    """
     if before is None:
         return after.state is not MemberState.LEFT
-    same_report = replace(
+    comparable_before = replace(
         before, incarnation=after.incarnation, reporter=after.reporter, since=after.since
     )
-    return same_report != after
+    return comparable_before != after

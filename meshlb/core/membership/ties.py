@@ -1,13 +1,15 @@
 """Chooses a side when members cannot reach each other, although a third one reaches both.
 
-Suppose the link between two sites fails, and both still reach the witness. The witness passes on
-their probes and confirms both, so nobody dies, and most keys have a primary or backup that is out
-of reach. This is a *tie*. Members then report which others they miss, and the witness relays the
-reports. From these, all compute the same two sides.
+Suppose the link between two sites fails, and both still reach the witness (a member that only
+votes). The witness relays their probes and votes for both, so nobody is declared dead, and both
+sites have a majority. But most session keys have a primary or a backup that is out of reach. Such a
+partial partition is called a tie. Members then report which others they cannot reach, and the
+witness relays the reports. From these, all members compute the same winners and losers.
 
 In the default mode both sides go on serving, and choose the backends of new keys by hash. With
-`mode = "strict"` neither could make pins, so the losers *stand aside*: they become a minority for
-pins, and the others take their slots. They still vote, so values commit on both sides.
+`mode = "strict"` neither side could agree on pins (stick-table entries), so the losers stand aside:
+they become a minority for pins, and the winners take over their slots (ranges of keys). The losers
+still vote, so replicated values can be written on both sides.
 
 A member decides only about itself, and has left the majority before anybody goes on without it. So
 a wrong or late report costs availability at worst, and the witness has nothing to remember.
@@ -31,22 +33,24 @@ REPORT_EVERY_S: Final = 0.9
 REPORT_VALID_S: Final = 4.0
 
 SETTLE_S: Final = 2.0
-"""The time in which a stream is replaced, and in which all reports of one fault arrive."""
+"""The time allowed for a closed stream to be replaced, and for all reports of a fault to arrive."""
 
 HOLD_DOWN_S: Final = 20.0
 HOLD_DOWN_S_MAX: Final = 640.0
-"""The first and the longest time for which the link must work before the losers return. A relapse
-within the longest time doubles it."""
+"""The first and the longest hold-down time, for which a link must work before the losers return.
+
+The hold-down time doubles if this node stands aside again within `HOLD_DOWN_S_MAX`.
+"""
 
 
 class TieReport(NamedTuple):
-    """The members that `author` cannot reach, and what it could do without them."""
+    """The members that `author` cannot reach, and how well it could serve without them."""
 
     author: NodeName
     unreached: tuple[NodeName, ...]
     has_majority: bool
     pools: int
-    """The number of pools in which it can serve clients."""
+    """The number of pools in which the author can serve clients."""
 
 
 UNREACHED: Final = Topic("unreached", TieReport, in_lockdown=True)
@@ -70,13 +74,14 @@ class _Absence(NamedTuple):
 
 
 class TieBreaker:
-    """Decides whether this node stands aside.
+    """Decides whether this node stands aside, that is, leaves the majority to the other side.
 
     Attributes:
-        tie: the result of the latest reports.
-        relays: the member that has last passed on each author's report, and so can probe it.
-        count_pools: returns `TieReport.pools` for this node.
-        is_serving: returns whether a member within reach takes new clients.
+        tie: the winners and losers according to the latest reports.
+        relays: for each author of a report, the member that last forwarded it, and so can probe
+            that author.
+        count_pools: a callback that returns `TieReport.pools` for this node.
+        is_serving: a callback that returns whether a reachable member accepts new clients.
     """
 
     def __init__(self, outbox: Outbox, timings: Timings, *, is_strict: bool) -> None:
@@ -84,11 +89,16 @@ class TieBreaker:
         self._view = outbox.view
         self._is_strict = is_strict
         self._dial_s = timings.contact_max_s + SETTLE_S
-        """The time in which members that can reach each other have a stream."""
+        """The time within which two members that can reach each other open a stream."""
         self._reports: dict[NodeName, tuple[TieReport, float]] = {}
+        """The latest report of each author, and when it arrived."""
         self._absences: dict[NodeName, _Absence] = {}
-        self._report_at = self._aside_at = self._mended_at = -math.inf
+        self._report_at = -math.inf
+        self._aside_at = -math.inf
+        self._mended_at = -math.inf
+        """When a report last showed that one side reaches a member of the other side again."""
         self._losing_since = self._majority_since = math.inf
+        """Since when this node has been a loser, and in the majority; infinity while it is not."""
         self._hold_down_s = HOLD_DOWN_S
         self.tie = NO_TIE
         self.relays: dict[NodeName, NodeName] = {}
@@ -96,70 +106,90 @@ class TieBreaker:
         self.is_serving: Callable[[NodeName], bool] = lambda member: True
 
     def receive(self, sender: NodeName, report: TieReport, now: float) -> None:
-        """Keep a report, and pass it on to the members that its author cannot reach."""
+        """Store a report; if it comes from its author, forward it to the members that it names."""
         self._keep(report, now)
         if sender != report.author:
             self.relays[report.author] = sender
         elif author := self._view.get(sender):
-            # Gossip through a single member loses refutations, and the author would be given up.
+            # Add the author's membership state. Gossip through a single member loses refutations,
+            # so the author would otherwise be declared dead.
             self._post(report, report.unreached, author.update())
 
     def _keep(self, report: TieReport, now: float) -> None:
-        earlier, _ = self._reports.get(report.author, (report, now))
-        if self._reports.keys() & ({*earlier.unreached} - {*report.unreached}):
+        previous, _ = self._reports.get(report.author, (report, now))
+        reached_again = {*previous.unreached} - {*report.unreached}
+        if self._reports.keys() & reached_again:
             self._mended_at = now
         self._reports[report.author] = report, now
 
-    def _post(self, report: TieReport, peers: Collection[NodeName], *news: MemberUpdate) -> None:
+    def _post(self, report: TieReport, peers: Collection[NodeName], *updates: MemberUpdate) -> None:
         message = Broadcast(POSTED, UNREACHED.name, UNREACHED.pack(report))
         for peer in peers:
-            self._outbox.stream(peer, *news, message)
+            self._outbox.stream(peer, *updates, message)
 
     def joins_losers(self) -> bool:
-        """Return whether this node, which gets in sync now, has started on the losing side."""
+        """Return whether this node, which has just become synced, has started on the losing side.
+
+        It has if it is connected to a member that stands aside, but not to one of the others.
+        """
         if not self._is_strict:
             return False
-        others = [each for each in self._view.all()[1:] if each.is_live and each.synced]
-        linked = self._outbox.streams
-        return any(each.stands_aside and each.name in linked for each in others) and any(
-            not each.stands_aside and each.name not in linked for each in others
+        synced_peers = [peer for peer in self._view.all()[1:] if peer.is_live and peer.synced]
+        connected = self._outbox.streams
+        return any(peer.stands_aside and peer.name in connected for peer in synced_peers) and any(
+            not peer.stands_aside and peer.name not in connected for peer in synced_peers
         )
 
     def review(self, cut: Collection[NodeName], now: float, *, has_majority: bool) -> bool:
-        """Return whether to stand aside; `cut` are peers that are silent in spite of a stream."""
+        """Update the tie, send this node's report if due, and return whether to stand aside.
+
+        Args:
+            cut: the peers that do not answer although they have a stream.
+            has_majority: whether most voters acknowledge this node's pings.
+        """
         me = self._view.me
         live = self._view.others(MemberState.ALIVE, MemberState.SUSPECT)
         self._majority_since = min(self._majority_since, now) if has_majority else math.inf
-        keepers = {each.name: each for each in (me, *live) if each.synced}
-        unreached = self._note_absences(keepers, cut, now) if me.synced else ()
+        # Only the members that have the whole stick table take part in a tie.
+        synced_members = {member.name: member for member in (me, *live) if member.synced}
+        unreached = self._note_absences(synced_members, cut, now) if me.synced else ()
+
         self._reports = {
-            name: (report, at)
-            for name, (report, at) in self._reports.items()
-            if name in keepers and now < at + REPORT_VALID_S
+            name: (report, received_at)
+            for name, (report, received_at) in self._reports.items()
+            if name in synced_members and now < received_at + REPORT_VALID_S
         }
-        self.relays = {name: by for name, by in self.relays.items() if name in self._reports}
-        is_idle = not (unreached or self._reports or me.stands_aside)
-        # Members with SITES pass reports on, whatever their mode.
-        needed = Feature.TIES if self._is_strict else Feature.SITES
-        if is_idle or any(needed not in each.versions.features for each in (me, *live)):
+        self.relays = {name: relay for name, relay in self.relays.items() if name in self._reports}
+
+        is_all_well = not (unreached or self._reports or me.stands_aside)
+        # Standing aside needs the feature TIES at all members. Reporting only needs SITES, since
+        # members with that feature forward reports whatever their mode.
+        required_feature = Feature.TIES if self._is_strict else Feature.SITES
+        if is_all_well or any(
+            required_feature not in member.versions.features for member in (me, *live)
+        ):
             self.tie = NO_TIE
             self._losing_since = math.inf
             return False
+
         if unreached and now >= self._report_at:
             report = TieReport(me.name, unreached, has_majority, self.count_pools())
             self._report_at = now + REPORT_EVERY_S
             self._keep(report, now)
             self._post(report, self._outbox.streams)
-        self.tie = self._choose(keepers)
+        self.tie = self._choose(synced_members)
         if not self._is_strict:
-            return False
+            return False  # In the default mode both sides go on serving.
+
         is_losing = me.name in self.tie.losers
         self._losing_since = min(self._losing_since, now) if is_losing else math.inf
         if me.stands_aside:
             self._aside_at = now
-            return is_losing or not self._may_return(keepers, now)
-        if not (is_losing and self._must_yield(keepers, now)):
+            return is_losing or not self._may_return(synced_members, now)
+        if not (is_losing and self._must_yield(synced_members, now)):
             return False
+
+        # This node begins to stand aside. If the link flaps, it stays aside for longer each time.
         is_relapse = now < self._aside_at + HOLD_DOWN_S_MAX
         self._hold_down_s = (
             min(2 * self._hold_down_s, HOLD_DOWN_S_MAX) if is_relapse else HOLD_DOWN_S
@@ -167,33 +197,48 @@ class TieBreaker:
         return True
 
     def _note_absences(
-        self, keepers: Collection[NodeName], cut: Collection[NodeName], now: float
+        self, synced_members: Collection[NodeName], silent_peers: Collection[NodeName], now: float
     ) -> tuple[NodeName, ...]:
-        """Return the members to report; keep absences for the hold-down time, as links flap."""
+        """Record which members are out of reach, and return those to name in this node's report.
+
+        An absence is remembered for the hold-down time after its end, because links flap.
+        """
         me = self._view.me.name
         unreached = []
         self._absences = {
             name: absence
             for name, absence in self._absences.items()
-            if name in keepers and now < absence.until + self._hold_down_s
+            if name in synced_members and now < absence.until + self._hold_down_s
         }
-        for name in keepers:
-            if name != me and (name in cut or name not in self._outbox.streams):
+        for name in synced_members:
+            if name != me and (name in silent_peers or name not in self._outbox.streams):
                 since = self._absences[name].since if name in self._absences else now
                 self._absences[name] = _Absence(since, now)
-                if name in cut or now >= since + SETTLE_S:
+                # A stream that has only just closed may be about to be replaced.
+                if name in silent_peers or now >= since + SETTLE_S:
                     unreached.append(name)
         return tuple(unreached)
 
-    def _choose(self, keepers: dict[NodeName, Member]) -> Tie:
-        """Go through the members, best first; one loses if it is cut off from an earlier winner."""
+    def _choose(self, synced_members: dict[NodeName, Member]) -> Tie:
+        """Divide the members that cannot reach each other into winners and losers.
+
+        Members are taken in order of rank, best first. A member loses if it is cut off from an
+        earlier winner; otherwise it wins if it has the majority.
+        """
         reports = {name: report for name, (report, _) in self._reports.items()}
-        missed = {name: reports.keys() & report.unreached for name, report in reports.items()}
-        rivals = {name: {it for it in missed[name] if name in missed[it]} for name in missed}
+        unreached_by = {name: reports.keys() & report.unreached for name, report in reports.items()}
+        # Two members are rivals if the report of each names the other.
+        rivals = {
+            name: {other for other in unreached_by[name] if name in unreached_by[other]}
+            for name in unreached_by
+        }
 
         def rank(name: NodeName) -> tuple[bool, bool, bool, int, int, NodeName]:
+            """Return a sort key that puts the member with the best claim to win first."""
             _, _, has_majority, pools = reports[name]
-            has_lost = keepers[name].stands_aside  # Only the first two reasons reverse a decision.
+            # A member that already stands aside ranks behind a rival that does not, unless that
+            # rival has no majority or can serve no pool at all.
+            has_lost = synced_members[name].stands_aside
             return not has_majority, not pools, has_lost, -pools, len(rivals[name]), name
 
         winners = set[NodeName]()
@@ -203,27 +248,33 @@ class TieBreaker:
                 losers.add(name)
             elif reports[name].has_majority:
                 winners.add(name)
-        # A single member that still reaches an owner resigns instead, and claims through that one.
-        if len(losers) == 1 and len(winners) + 1 < len(keepers) and not self._is_strict:
+
+        # In the default mode, a single loser that still reaches a member outside the tie gives up
+        # its slots instead, and has its pins agreed through that member.
+        if len(losers) == 1 and len(winners) + 1 < len(synced_members) and not self._is_strict:
             return NO_TIE
         return Tie(frozenset(winners), frozenset(losers))
 
-    def _must_yield(self, keepers: dict[NodeName, Member], now: float) -> bool:
-        """Return whether this loser has waited long enough for the link to some winner."""
+    def _must_yield(self, synced_members: dict[NodeName, Member], now: float) -> bool:
+        """Return whether this losing node has waited long enough for a stream to some winner."""
         if now < self._mended_at + self._dial_s:
             return False  # The link may be back, and its streams return one by one.
         for name in self.tie.winners - self._outbox.streams.keys():
-            wait_s = self._dial_s if keepers[name].stands_aside else SETTLE_S
+            wait_s = self._dial_s if synced_members[name].stands_aside else SETTLE_S
             if now >= max(self._absences[name].since + self._dial_s, self._losing_since + wait_s):
                 return True
         return False
 
-    def _may_return(self, keepers: dict[NodeName, Member], now: float) -> bool:
-        """Return whether all winners are within reach: for the hold-down time, if one serves."""
+    def _may_return(self, synced_members: dict[NodeName, Member], now: float) -> bool:
+        """Return whether this node may stop standing aside, because it reaches all winners again.
+
+        If a winner accepts clients, they must all have been reachable for the hold-down time.
+        """
         if now < self._majority_since + self._dial_s:
             return False  # The witness may be just back, so not all members have been met.
-        winners = [name for name, each in keepers.items() if not each.stands_aside]
+        winners = [name for name, member in synced_members.items() if not member.stands_aside]
         absences = [self._absences[name] for name in winners if name in self._absences]
         if any(map(self.is_serving, winners)):
+            # An absence is only forgotten once the hold-down time has passed.
             return not absences
-        return all(each.until < now for each in absences)
+        return all(absence.until < now for absence in absences)

@@ -42,7 +42,7 @@ class Timings:
     """How long a suspect has to refute once enough members agree, among up to ten members.
 
     Range: at least two `probe_interval_s`. Choose it longer than the longest pause (garbage
-    collection, a live migration) that should not cost a member its slots.
+    collection, a live migration) that should not cost a member its share of the session keys.
     """
 
     suspicion_stretch: float
@@ -59,31 +59,31 @@ class Timings:
     """
 
     contact_first_s: float
-    """The wait after the first attempt to reach a seed or a dead member; it doubles each time."""
+    """The wait after the first dial to a seed or a dead member; it doubles with each attempt."""
 
     contact_max_s: float
-    """The longest wait between such attempts, and so the time that a healed partition needs.
+    """The longest wait between such dials, and so the time that a healed partition needs to merge.
 
-    A node without a history also waits this long for members that look for it.
+    A new node that knows no cluster yet also waits this long for existing members to dial it.
     """
 
     pause_s: float
-    """A timer this late shows that the whole process was paused, as in a stopped VM.
+    """The delay of a timer which shows that the whole process was paused, as in a stopped VM.
 
-    Its beliefs about others are then worthless, and suspicions start again. Range: above any normal
-    delay of the event loop, below `suspicion_s`.
+    What the node believes about others is then out of date, and suspicions start again. Range:
+    above any normal delay of the event loop, below `suspicion_s`.
     """
 
     left_kept_s: float
     """How long a member that left is remembered, so that late gossip cannot bring it back."""
 
-    def suspicion_for(self, members: int) -> float:
-        """Return the shortest suspicion among `members`; gossip is slower in a larger cluster."""
-        return self.suspicion_s * max(1.0, math.log10(max(members, 1)))
+    def suspicion_for(self, member_count: int) -> float:
+        """Return the shortest suspicion in seconds; gossip is slower in a larger cluster."""
+        return self.suspicion_s * max(1.0, math.log10(max(member_count, 1)))
 
-    def push_pull_for(self, members: int) -> float:
-        """Return the mean interval among `members`; it grows with the views to limit traffic."""
-        return self.push_pull_interval_s * max(1.0, members / PUSH_PULL_MEMBERS)
+    def push_pull_for(self, member_count: int) -> float:
+        """Return the mean push-pull interval in seconds; larger views are exchanged less often."""
+        return self.push_pull_interval_s * max(1.0, member_count / PUSH_PULL_MEMBERS)
 
 
 LAN: Final = Timings(
@@ -125,7 +125,7 @@ LOCAL: Final = Timings(
 )
 """The profile for demonstrations and tests on one machine.
 
-A machine that is overloaded for a second is already noticed.
+Its timings are so short that an overload of one second is already noticed.
 """
 
 PROFILES: Final = MappingProxyType({"lan": LAN, "wan": WAN, "local": LOCAL})
