@@ -1,9 +1,11 @@
-"""Regular expressions of users, which RE2 matches in linear time.
+"""Regular expressions from the configuration, which RE2 matches in linear time.
 
 With backtracking, one crafted URL could stall a node on an expression such as `(a+)+$`. An
-expression is searched for in bytes, as nginx does, so a text need not be UTF-8. Decision 63 has the
-reasons. The module also reads an expression's tokens, to estimate the worst cost of a search, and
-to find a literal prefix that rules out most texts without a search.
+expression is searched for in bytes, as nginx does, so a text need not be UTF-8.
+docs/adr/0063-regular-expressions-are-matched-by-re2.md has the reasons.
+
+The module also reads an expression's tokens, to estimate the worst cost of a search, and to find a
+literal prefix that rules out most texts without a search.
 """
 
 import re
@@ -15,26 +17,29 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 EXPRESSION_BYTES_MAX: Final = 4_096
-"""The longest expression. The longest in use are lists of crawlers; nginx takes 4 KiB."""
+"""The longest expression. The longest real ones are lists of crawlers; nginx allows 4 KiB."""
 
 INSTRUCTIONS_MAX: Final = 4_096
 """The largest compiled expression. A usual one has ten instructions, and `a{1000}` a thousand."""
 
 GROUPS_MAX: Final = 32
-"""The most groups that capture. RE2 copies all of them in each step of its slowest search.
+"""The most capturing groups. RE2 copies all of them in each step of its slowest search.
 
-Further ones only group, unless they have names: the usual list of mobile browsers has dozens.
+Further unnamed groups are made non-capturing rather than refused, because the usual expression for
+mobile browsers has dozens.
 """
 
 MEMORY_BYTES_MAX: Final = 64 << 10
-MEMORY_BYTES_PER_BYTE: Final = 64
-"""The memory that RE2 may use for an expression, and how much more for each byte of its text.
-
-Beyond that, it searches without its cache of states.
+"""The memory that RE2 may use for the shortest expression. Beyond its memory limit, RE2 searches
+without its cache of states.
 """
+MEMORY_BYTES_PER_BYTE: Final = 64
+"""How much more memory RE2 may use for each byte of the expression's text."""
 
 UNUSED_MAX: Final = 256
-"""The most expressions that stay compiled without a route, such as those just checked."""
+"""The most expressions that stay compiled although no route uses them, such as those of a
+configuration that has just been validated.
+"""
 
 Span = tuple[int, int]
 """Where a group begins and ends; both are -1 if it has no part in the match."""
@@ -42,13 +47,23 @@ Span = tuple[int, int]
 _TOKEN: Final = re.compile(
     r"\\Q.*?(?:\\E|\Z)|\\.|\[\^?\]?(?:\[:\^?[a-z]+:\]|\\.|[^\]\\])*\]?|.", re.DOTALL
 )
+r"""One token of an expression: a `\Q…\E` quotation, an escape, a character class or a character."""
 _BEGINNING: Final = re.compile(r"(?:\(\?i\))?\^((?:(?:[\w/~-]|\\[./-])(?![*?{]))*)", re.ASCII)
+"""A leading `^`, and in group 1 the literal characters after it that are not made optional."""
 _REPETITION: Final = re.compile(r"\{(?:\d{1,4},)?(\d{1,4}),?\}", re.ASCII)
+"""A counted repetition such as `{3}` or `{1,9}`; group 1 is its last number."""
 _LITERAL: Final = re.compile(r"[\w /%=,;@~&-]|\\[ ./-]", re.ASCII)
+"""A token that matches only one character, itself."""
 _ANCHOR: Final = re.compile(r"(?:\(\?i\))?\^(?![*?{]|\\Q|\(\?[\w-]*\))")
+"""A leading `^` that no following repetition can make optional."""
 _LOOP: Final = re.compile(r"[*+]|,\}")
+"""A repetition without an upper limit: `*`, `+` or `{n,}`."""
 _PAIR_OR_ESCAPE: Final = re.compile(r"\\[^%]|\\?%(?!2[Ff])([0-9A-Fa-f]{2})", re.DOTALL)
+"""In an expression: a backslash escape, or a percent escape other than `%2F`, whose digits are
+group 1.
+"""
 _ESCAPE: Final = re.compile(rb"%(?!2F)([0-9A-F]{2})")
+"""In a normalised path: a percent escape other than `%2F`."""
 
 _LACKING: Final = {
     r"invalid perl operator: \(\?<?[=!]": (
@@ -74,12 +89,14 @@ class ExpressionError(ValueError):
 
 class _Program(NamedTuple):
     groups: int
+    """The number of capturing groups."""
     size: int
+    """The number of RE2 instructions."""
     search: Callable[[bytes, int, int], Sequence[Span]]
 
 
 def _compile(source: bytes, memory_bytes: int) -> _Program:
-    import re2  # Few nodes need it.
+    import re2  # Imported late, because few nodes need it.
 
     options = re2.Options()
     options.encoding = re2.Options.Encoding.LATIN1
@@ -90,7 +107,7 @@ def _compile(source: bytes, memory_bytes: int) -> _Program:
 
 
 def _compile_directly(source: bytes, options: Any) -> _Program:
-    """Use RE2's private binding; its `re`-style wrapper takes five times as long as a search."""
+    """Compile with RE2's private binding; the public wrapper makes a search five times slower."""
     from re2._re2 import RE2
 
     compiled = RE2(source, options)
@@ -102,25 +119,27 @@ def _compile_directly(source: bytes, options: Any) -> _Program:
 
 
 def _compile_publicly(source: bytes, options: Any) -> _Program:
+    """Compile with RE2's public `re`-style wrapper, in case the private binding has changed."""
     import re2
 
     try:
         compiled = re2.compile(source, options)
     except re2.error as error:
-        why = error.args[0]
-        text = why.decode(errors="replace") if isinstance(why, bytes) else str(why)
+        reason = error.args[0]
+        text = reason.decode(errors="replace") if isinstance(reason, bytes) else str(reason)
         raise ExpressionError(_explained(text)) from None
     groups = range(compiled.groups + 1)
 
     def search(text: bytes, start: int, end: int) -> Sequence[Span]:
-        found = compiled.search(text, start, end)
-        return [(-1, -1) if found is None else found.span(group) for group in groups]
+        match = compiled.search(text, start, end)
+        return [(-1, -1) if match is None else match.span(group) for group in groups]
 
     return _Program(compiled.groups, compiled.programsize, search)
 
 
 @cache
 def _has_binding() -> bool:
+    """Return whether RE2's private binding exists, and gets a trial search right."""
     import re2
 
     try:
@@ -130,7 +149,10 @@ def _has_binding() -> bool:
 
 
 def missing_names() -> tuple[str, ...]:
-    """Return the private names that RE2's package lacks; none while no expression is in use."""
+    """Return the private names that the installed `re2` lacks, for a warning that it is slower.
+
+    The result is empty while no expression is in use.
+    """
     return ("re2._re2.RE2",) if _in_use and not _has_binding() else ()
 
 
@@ -138,10 +160,12 @@ class Expression:
     """A compiled expression; `expression_of` returns one.
 
     Attributes:
-        groups: how many groups capture.
+        groups: the number of capturing groups.
         size: the number of instructions, which is the most work for each byte of a text.
-        beginning: all texts that match begin with this in lower case; it may be empty.
-        search: returns the `Span` of the match and of each group, for a text, a start and an end.
+        beginning: a literal prefix in lower case. Each matching text begins with it, apart from
+            case. It may be empty.
+        search: takes a text, a start and an end, and returns the `Span` of the match and of each
+            group.
     """
 
     beginning: bytes
@@ -152,6 +176,7 @@ class Expression:
     def __init__(self, text: str) -> None:
         source = text.encode(errors="replace")
         _check_before_compiling(text, source)
+
         memory_bytes = MEMORY_BYTES_MAX + MEMORY_BYTES_PER_BYTE * len(source)
         compiled = _compile(source, memory_bytes)
         if compiled.groups > GROUPS_MAX:
@@ -164,9 +189,12 @@ class Expression:
                 f"expected at most {GROUPS_MAX} groups, but found {self.groups}; write `(?:…)` for "
                 "those that are not used"
             )
+
         self.beginning = _beginning_of(text)
         self._is_bounded = _is_anchored(text) and _LOOP.search(text) is None
+        """Whether a search reads at most `size` bytes, however long the text is."""
         self._width: int = self.size if "{" in text else min(self.size, _width_of(text))
+        """The most instructions that run for one byte. With a counted repetition it may be all."""
 
     def matches(self, text: bytes) -> bool:
         """Return whether the expression is found anywhere in `text`."""
@@ -177,45 +205,53 @@ class Expression:
         return self._width * (min(size_bytes, self.size) if self._is_bounded else size_bytes)
 
     def may_match(self, path: bytes) -> bool:
-        """Return whether `path` has the `beginning`, without which it is not searched."""
+        """Return whether `path` has the expression's literal prefix, and so is worth a search."""
         return path[: len(self.beginning)].lower() == self.beginning
 
     def search_path(self, path: bytes) -> Sequence[Span]:
-        """Like `search`, for a `compared_path`; its percent escapes are decoded first.
+        """Search a path in the form that routes compare (`compared_path`), with escapes decoded.
 
-        Only `%2F` stays, because it separates no segments. The spans refer to `path` itself.
+        Only `%2F` stays encoded, because it does not separate segments. The spans refer to `path`
+        itself.
         """
         if b"%" not in path:
             return self.search(path, 0, len(path))
         decoded, offsets = _decode(path)
         spans = self.search(decoded, 0, len(decoded))
-        if spans[0][0] < 0 and decoded.endswith(b"\n"):  # A backend's `$` may match before it.
+        if spans[0][0] < 0 and decoded.endswith(b"\n"):
+            # No match. But a backend's `$` may also match before a final newline, as PCRE's does.
             spans = self.search(decoded[:-1], 0, len(decoded) - 1)
         return [(offsets[start], offsets[end]) for start, end in spans]
 
     def groups_in(self, path: bytes) -> list[bytes] | None:
-        """Return the groups as `path` spells them, or None if it does not match."""
+        """Return the captured groups as they appear in `path`, or None if it does not match."""
         if not self.may_match(path):
             return None
-        whole, *spans = self.search_path(path)
-        return None if whole[0] < 0 else [path[start:end] for start, end in spans]
+        match_span, *spans = self.search_path(path)
+        return None if match_span[0] < 0 else [path[start:end] for start, end in spans]
 
 
 @lru_cache(1)  # Hundreds of expressions may read the same path, one after the other.
 def _decode(path: bytes) -> tuple[bytes, Sequence[int]]:
-    """Percent-decode `path`; also return each byte's offset in it, then its length, and -1."""
+    """Percent-decode `path`; return the result, and the offset in `path` of each of its bytes.
+
+    Two more offsets follow: the length of `path`, for the end of a match, and -1, so that the span
+    (-1, -1) of an unmatched group maps to itself.
+    """
     decoded = bytearray()
     offsets = list[int]()
-    at = 0
-    for number, part in enumerate(_ESCAPE.split(path)):
-        is_escape = number % 2
+    offset = 0
+    # `split` alternates between literal text and the two digits of an escape.
+    for index, part in enumerate(_ESCAPE.split(path)):
+        is_escape = index % 2
         decoded += bytes.fromhex(part.decode()) if is_escape else part
-        offsets += (at,) if is_escape else range(at, at + len(part))
-        at += len(part) + is_escape
-    return bytes(decoded), (*offsets, at, -1)
+        offsets += (offset,) if is_escape else range(offset, offset + len(part))
+        offset += len(part) + is_escape  # An escape has one more byte, its `%`.
+    return bytes(decoded), (*offsets, offset, -1)
 
 
 _in_use: Final[WeakValueDictionary[str, Expression]] = WeakValueDictionary()
+"""The compiled expressions that something still refers to, by their text."""
 
 
 @lru_cache(UNUSED_MAX)
@@ -232,14 +268,14 @@ def expression_of(text: str) -> Expression:
 
 
 def path_expression_of(text: str) -> Expression:
-    """Like `expression_of`, for paths: an escape such as `%20` matches the decoded byte."""
+    """Compile `text` for paths, in which an escape such as `%20` matches the decoded byte."""
     return expression_of(
-        _PAIR_OR_ESCAPE.sub(lambda found: rf"\x{found[1]}" if found[1] else found[0], text)
+        _PAIR_OR_ESCAPE.sub(lambda match: rf"\x{match[1]}" if match[1] else match[0], text)
     )
 
 
 def host_expression_of(text: str) -> Expression:
-    """Do as `expression_of` for host names, whose case makes no difference."""
+    """Compile `text` for host names, whose case makes no difference."""
     return expression_of(f"(?i){text}")
 
 
@@ -250,19 +286,22 @@ def _check_before_compiling(text: str, source: bytes) -> None:
             f"expected a regular expression of at most {EXPRESSION_BYTES_MAX:,} bytes, but found "
             f"{len(source):,}; divide it among several routes"
         )
+    # Remove escaped backslashes first, so that `\\p` is not taken for a Unicode class.
     if re.search(r"\\[pP]", text.replace("\\\\", "")):
         raise ExpressionError(
             r"expressions match bytes, so there are no Unicode classes such as `\pL`; write "
             r"`[A-Za-z\x80-\xff]` for letters"
         )
+    # Each repetition is compiled as copies, so their counts give the size in advance.
     if sum(map(int, _REPETITION.findall(text))) > INSTRUCTIONS_MAX:
         raise ExpressionError(_TOO_LARGE)
 
 
 def _explained(error: str) -> str:
+    """Return the message for the user for RE2's `error`, with advice if there is any."""
     if error.startswith("pattern too large"):
         return _TOO_LARGE
-    advice = next((text for known, text in _LACKING.items() if re.match(known, error)), "")
+    advice = next((text for pattern, text in _LACKING.items() if re.match(pattern, error)), "")
     return advice or f"expected a regular expression in the syntax of RE2, but found: {error[:80]}"
 
 
@@ -270,37 +309,43 @@ def _with_fewer_groups(text: str) -> str:
     """Make the unnamed groups after the first `GROUPS_MAX` non-capturing; `text` must be valid."""
     tokens = _TOKEN.findall(text)
     groups = 0
-    for at, token in enumerate(tokens):
+    for index, token in enumerate(tokens):
         if token == "(":
-            is_plain = tokens[at + 1] != "?"
-            groups += is_plain or tokens[at + 2] in "P<"
-            if is_plain and groups > GROUPS_MAX:
-                tokens[at] = "(?:"
+            is_unnamed_group = tokens[index + 1] != "?"
+            if is_unnamed_group or tokens[index + 2] in "P<":  # `(?P<name>` and `(?<name>` capture.
+                groups += 1
+            if is_unnamed_group and groups > GROUPS_MAX:
+                tokens[index] = "(?:"
     return "".join(tokens)
 
 
 def _width_of(text: str) -> int:
     """Return how many instructions can be active at once, if `text` has no counted repetitions.
 
-    A plain character that follows another is compared only if the last byte was that other one. So
-    most of a long list of words is idle at any byte.
+    A literal character that follows another is compared only if the previous byte of the searched
+    text was that other character. So most of a long list of words is idle at any byte.
     """
-    always, followers = 4, Counter[str]()  # RE2 adds a loop in front, and the ends of a search.
-    for before, token in pairwise(["", *_TOKEN.findall(text)]):
+    always_active = 4  # RE2 adds a loop in front, and the start and end of a search.
+    # By character: how many literals directly follow it. Only one character's are active at once.
+    followers = Counter[str]()
+    for previous, token in pairwise(["", *_TOKEN.findall(text)]):
         if not _LITERAL.fullmatch(token):
-            always += 0 if token == "|" else 3 * len(token.encode(errors="replace"))
-        elif _LITERAL.fullmatch(before):
-            followers[before[-1].lower()] += 1
+            always_active += 0 if token == "|" else 3 * len(token.encode(errors="replace"))
+        elif _LITERAL.fullmatch(previous):
+            followers[previous[-1].lower()] += 1
         else:
-            always += 1
-    return always + max(followers.values(), default=0)
+            always_active += 1
+    return always_active + max(followers.values(), default=0)
 
 
 def _has_alternatives(text: str) -> bool:
     """Return whether a valid expression has a `|` outside of its groups."""
     depth = 0
     for token in _TOKEN.findall(text):
-        depth += (token == "(") - (token == ")")
+        if token == "(":
+            depth += 1
+        elif token == ")":
+            depth -= 1
         if token == "|" and not depth:
             return True
     return False
@@ -313,9 +358,10 @@ def _is_anchored(text: str) -> bool:
 
 def _beginning_of(text: str) -> bytes:
     """Return the literal prefix in lower case, such as `/api/` for `^/api/.*`; empty if none."""
-    found = _BEGINNING.match(text)
-    if found is None or _has_alternatives(text):
+    match = _BEGINNING.match(text)
+    if match is None or _has_alternatives(text):
         return b""
-    beginning = found[1].replace("\\", "").lower().encode()
-    # A repetition behind `(?i)` or an empty `\Q\E` applies to the character before them.
-    return beginning[:-1] if text.startswith(("(?", r"\Q"), found.end()) else beginning
+    prefix = match[1].replace("\\", "").lower().encode()
+    # A repetition after `(?i)` or an empty `\Q\E` applies to the character before them, which may
+    # make that character optional.
+    return prefix[:-1] if text.startswith(("(?", r"\Q"), match.end()) else prefix

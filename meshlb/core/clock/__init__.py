@@ -1,4 +1,4 @@
-"""Time that survives wrong wall clocks: across a restart, in a cluster, and in expiry times.
+"""Clocks for expiry times that survive wrong wall clocks, across a restart and in a cluster.
 
-`ticks` has the moments of periodic work.
+Two helpers live here too: `ticks` aligns periodic work, and `timers` keeps a timer for each key.
 """

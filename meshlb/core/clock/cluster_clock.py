@@ -1,19 +1,24 @@
 """Gives the cluster a common time for expiry, which no minority of wrong wall clocks can change.
 
-Suppose a value has ten minutes left, and one wall clock of three jumps an hour ahead. That member
-must not delete the value for everybody. So members keep two times, and neither moves in this case.
+Suppose a replicated value, such as a Redis key, has ten minutes left, and one wall clock of three
+jumps an hour ahead. That member must not delete the value for everybody. So members keep two times,
+and neither moves in this case:
+
+* Values expire by the cluster clock ("the clock" below). It is set once by a majority of the
+  voters, and then runs by monotonic time for as long as any member does.
+* The date is what clients mean by a point in time, as in EXPIREAT. It follows the wall clocks of a
+  majority. The offset is the clock minus the date, usually 0.
+
 If all three wall clocks jump, the date follows them, and the value still has its ten minutes.
 
-* Values expire by the *clock*. It is set once by a majority of the voters, and then runs by
-  monotonic time for as long as any member does.
-* The *date* is what clients mean by a point in time. It follows the wall clocks of a majority. The
-  *offset* is the clock minus the date, usually 0.
-* A member that has just started only *guesses* the clock, until it hears one that is set, or enough
-  wall clocks to set one. It assumes a downtime meanwhile (`doubt_ms`), which it cannot verify.
-* Each cluster has its own clock. A member that joins another cluster *switches* to its clock.
-* The *generation* grows each time that a majority sets the clock, as after a restart of all
-  members. Of two clocks, the later generation normally wins; see `rank`.
-* A *step* is a jump of this member's clock, for which stored expiry times may need a correction.
+A member that has just started can only guess the clock: it adds the downtime that its wall clock
+shows (`doubt_ms`), which it cannot verify, to the saved time. It guesses until a peer reports a
+clock that is set, or enough voters report their wall clocks to set one. When the guess is replaced,
+the clock may step (jump), and stored expiry times may need a correction. The same happens when a
+member joins another cluster, because each cluster has its own clock.
+
+The clock's generation grows each time that a majority sets it, as after a restart of all members.
+Of two clocks, the later generation normally wins; see `rank`.
 
 The caller sends `report` to the peers, passes their reports to `hear`, and calls `review`. It then
 stores `to_save` together with `take_steps`.
@@ -31,39 +36,53 @@ from meshlb.core.majorities import majority_of
 from meshlb.model import NodeName
 
 DISPUTE_S: Final = 5.0
-"""How long a majority whose wall clocks disagree waits for further voters to say which is right."""
+"""How long a majority of voters whose wall clocks disagree waits for further voters to say which is
+right. Other waits for a peer's clock are derived from it.
+"""
 
 LONG_PAUSE_MS: Final = 900_000
-"""A downtime so long that the wall clock may be ahead instead, as with a wrong time zone."""
+"""An apparent downtime so long that the wall clock may be ahead instead, as with a wrong time zone.
+"""
 
 PROBATION_S: Final = 600.0
-"""How long a sole voter puts off deleting values after such a downtime, in case it is wrong."""
+"""How long a sole voter puts off setting the clock, and so deleting values, after an apparent
+downtime above `LONG_PAUSE_MS`. That leaves time to correct its wall clock.
+"""
 
 CORRECT_AFTER_S: Final = 3.0
-"""How long the date has to seem wrong before it is corrected; a late report looks the same."""
+"""How long the date has to seem wrong before it is corrected, because a delayed report looks like a
+wrong date too.
+"""
 
 DATE_OFF_MS: Final = 500
-"""How far the date may be from the wall clocks of the majority."""
+"""How far the date may be from the wall clocks of the majority. Smaller steps of the clock are
+disregarded too.
+"""
 
 REPORT_VALID_S: Final = 10.0
-"""How long a member's wall clock counts after its last report."""
+"""How long a member's report of its clocks is used after it has arrived."""
 
 PROVEN_AFTER_S: Final = 60.0
 """How long the clock of a release up to 0.3.1 must have run to be adopted without a majority."""
 
 GENERATION_S: Final = 1e10
-"""The seconds of age added per generation for releases up to 0.3.1: they adopt the oldest clock."""
+"""The seconds that each generation adds to a clock's age in a `ClockReport`. Releases up to 0.3.1
+know no generations, and adopt the oldest clock.
+"""
 
 READING_MAX: Final = 2**48
-"""The largest number in a report: as a time, the year 10889. Other reports are refused."""
+"""The largest number in a report; as a time, it is the year 10889. A report with a larger number is
+refused.
+"""
 
 
 class TimeReport(NamedTuple):
-    """A member's clock and wall clock, as it reports them to its peers."""
+    """A member's cluster clock and wall clock, as it reports them to its peers."""
 
     name: int
     """The clock's id, which is the time it showed when it was set; 0 while the member guesses."""
     known: SavedClock
+    """The clock's generation, a time that it has certainly reached, and the date at that time."""
     wall_ms: int
 
 
@@ -71,50 +90,57 @@ class ClockReport(NamedTuple):
     """A member's clock in the form of releases up to 0.3.1."""
 
     name: float
+    """The clock's id."""
     age_s: float
+    """The seconds since the clock was set, plus `GENERATION_S` for each generation."""
     clock_ms: float
 
 
 class ClockPeers(NamedTuple):
-    """The members whose time counts."""
+    """The members whose reports `ClusterClock` takes into account."""
 
     voters: Collection[NodeName]
     related: Mapping[NodeName, bool]
-    """Whether a peer is of this member's cluster; it is missing while that is unknown."""
+    """For each peer, whether it is of this member's cluster; no entry while that is unknown."""
     has_former_clock: bool = False
     """Whether this member still has the clock of a cluster that it has left."""
 
 
 class _Reading(NamedTuple):
-    """A report, and when it arrived."""
+    """A member's report, and the monotonic time at which it arrived."""
 
     report: TimeReport
     at: float
     is_legacy: bool = False
+    """Whether it was converted from the `ClockReport` of a release up to 0.3.1."""
 
     def wall_ms(self, now: float) -> float:
+        """Return what the member's wall clock shows at `now`."""
         return self.report.wall_ms + (now - self.at) * 1000
 
     def clock_ms(self, now: float) -> float:
-        """Return what the member's clock or its guess shows."""
+        """Return what the member's cluster clock, or its guess of that clock, shows at `now`."""
         clock_id, known, wall_ms = self.report
         guess_ms = resumed_ms(wall_ms, last_ms=known.last_ms, offset_ms=known.offset_ms)
         return (known.last_ms if clock_id else guess_ms) + (now - self.at) * 1000
 
     def wall_only(self) -> "_Reading":
-        """Return the reading without its clock, which is that of another cluster."""
+        """Return the reading without its cluster clock, for a member of another cluster."""
         return self._replace(report=TimeReport(0, SavedClock(), self.report.wall_ms))
 
 
 class ClusterClock:
-    """One member's view of the clock and the date; `review` draws conclusions from reports.
+    """One member's cluster clock, by which values expire, and the date that its clients see.
+
+    `review` updates both from the peers' reports. In all methods, `now` is monotonic time in
+    seconds, and `wall_ms` is this member's wall clock.
 
     Attributes:
         frame: how the clock relates to the date, and how certain it is.
     """
 
     def __init__(self, me: NodeName, stored: StoredTime, now: float, wall_ms: float) -> None:
-        """Start with a guess."""
+        """Start with a guess of the clock, from the `stored` time and the wall clock."""
         saved = stored.known
         self._me = me
         self._saved = saved
@@ -122,21 +148,26 @@ class ClusterClock:
         guess_ms = resumed_ms(wall_ms, last_ms=saved.last_ms, offset_ms=saved.offset_ms)
         self._ahead_ms = guess_ms - now * 1000
         """How far the clock is ahead of monotonic time."""
-        doubt_ms = round(guess_ms - stored.certain_ms)
+        doubt_ms = round(guess_ms - stored.certain_ms)  # The downtime that the guess assumes.
         self._steps: list[ClockStep] = []
-        # The previous process assumed a longer downtime, so the guess has stepped back.
         if doubt_ms < stored.doubt_ms - DATE_OFF_MS:
-            by_ms = doubt_ms - stored.doubt_ms
-            self._steps.append(ClockStep(StepCause.NEW_GUESS, by_ms, int(guess_ms), doubt_ms))
+            # The previous process assumed a longer downtime, so the guess has stepped back.
+            step_ms = doubt_ms - stored.doubt_ms
+            self._steps.append(ClockStep(StepCause.NEW_GUESS, step_ms, int(guess_ms), doubt_ms))
+
         self.is_former = False
         """Whether this is the clock of a cluster that the member has left."""
-        self._generation, self._id = saved.generation, 0  # The id is 0 until the clock is set.
+        self._generation = saved.generation
+        self._id = 0
+        """The clock's id, which is the time it showed when it was set; 0 while it is a guess."""
         self._readings: dict[NodeName, _Reading] = {}
         self._disputed_since = self._wrong_since = math.inf
+        """Since when a majority has been present without settling the clock, and since when the
+        date has seemed wrong. Each is infinity while that is not the case."""
         self._confirmed_offset_ms: int | None = None
         """The latest offset on which the wall clocks of a majority have agreed."""
         self._lowest_offset_ms = saved.offset_ms
-        """The lowest offset that may be right, as of the last time that a majority was heard."""
+        """The lowest offset that may be right, as of the last reports of a majority."""
         self.frame = TimeFrame(
             offset_ms=_snap(guess_ms - wall_ms, (0, saved.offset_ms)),
             doubt_ms=doubt_ms,
@@ -151,18 +182,20 @@ class ClusterClock:
         return int(now * 1000 + self._ahead_ms)
 
     def known(self, now: float) -> SavedClock:
-        """Return what is certain about the clock now."""
+        """Return the latest time that the clock has certainly reached, and the date then."""
         if self._id:
             return SavedClock(self._generation, self._clock_ms(now), max(0, self.date_ms(now)))
         if not self._saved.last_ms:
-            return self._saved
+            return self._saved  # This member has never had a clock, so all fields are zero.
+        # The clock is a guess, so leave out the downtime that it merely assumes.
         last_ms = self._clock_ms(now) - self.frame.doubt_ms
         return SavedClock(self._generation, last_ms, max(0, last_ms - self._saved.offset_ms))
 
     def to_save(self, now: float) -> StoredTime:
-        """Return what the next start needs, with the latest date that may be right.
+        """Return the time to store for the next start.
 
-        If the date came from a slow clock, its correction would otherwise look like a pause.
+        Until a majority has confirmed the date, this has the latest date that may be right. If the
+        date came from a slow wall clock, its correction would otherwise look like downtime.
         """
         known = self.known(now)
         if self._id and known.offset_ms != self._confirmed_offset_ms:
@@ -172,25 +205,27 @@ class ClusterClock:
         return StoredTime(known, self._clock_ms(now) - self.frame.doubt_ms, self.frame.doubt_ms)
 
     def take_steps(self) -> list[ClockStep]:
-        """Return the steps since the last call; they have to be stored together with the time."""
+        """Return the clock's jumps since the last call; store them together with `to_save`."""
         steps = self._steps
         self._steps = []
         return steps
 
     @property
     def rank(self) -> tuple[int, int]:
-        """The precedence of the clock: a later generation wins, and within one the first clock."""
+        """The precedence of the clock: the later generation wins, then the one set earlier."""
         return self._generation, -self._id
 
     # Reports -----------------------------------------------------------------------------
 
     def report(self, now: float, wall_ms: float) -> TimeReport:
+        """Return the report to send to the peers."""
         if self.is_former:
+            # The new cluster must not adopt the former one's clock, so report only the wall clock.
             return TimeReport(0, SavedClock(), int(wall_ms))
         return TimeReport(self._id, self.known(now), int(wall_ms))
 
     def hear(self, member: NodeName, report: TimeReport, now: float) -> None:
-        """Note the report of `member`; raise `ValueError` if it is impossible."""
+        """Record the report of `member`; raise `ValueError` if a number is out of range."""
         if max(map(abs, (report.name, *report.known, report.wall_ms))) > READING_MAX:
             raise ValueError("a number in the time report is out of range")
         self._readings[member] = _Reading(report, now)
@@ -202,7 +237,7 @@ class ClusterClock:
         """Drop the report of a member whose stream has closed."""
         self._readings.pop(member, None)
 
-    # Conclusions -------------------------------------------------------------------------
+    # Setting the clock and the date ------------------------------------------------------
 
     def review(self, now: float, wall_ms: float, peers: ClockPeers) -> bool:
         """Adopt or set the clock, and correct the date; return whether anything has changed.
@@ -210,142 +245,193 @@ class ClusterClock:
         A member that knows no voters sets no clock, as it may be about to join a cluster that has
         one.
         """
-        before = self.frame, self.rank, self.is_former
+        previous_state = self.frame, self.rank, self.is_former
         self._review(now, wall_ms, peers)
-        return bool(self._steps) or (self.frame, self.rank, self.is_former) != before
+        return bool(self._steps) or (self.frame, self.rank, self.is_former) != previous_state
 
     def _review(self, now: float, wall_ms: float, peers: ClockPeers) -> None:
-        voters, related, self.is_former = peers
-        fresh = {n: each for n, each in self._readings.items() if now < each.at + REPORT_VALID_S}
-        readings = {n: e if related[n] else e.wall_only() for n, e in fresh.items() if n in related}
+        voters, in_same_cluster, self.is_former = peers
+        fresh = {
+            name: reading
+            for name, reading in self._readings.items()
+            if now < reading.at + REPORT_VALID_S
+        }
+        # Of a peer in another cluster, only the wall clock counts.
+        readings = {
+            name: reading if in_same_cluster[name] else reading.wall_only()
+            for name, reading in fresh.items()
+            if name in in_same_cluster
+        }
         if self.is_former:
-            present = sum(name == self._me or related.get(name, False) for name in voters)
-            self._switch(readings.values(), now, has_majority=present >= majority_of(len(voters)))
+            voters_present = sum(
+                name == self._me or in_same_cluster.get(name, False) for name in voters
+            )
+            self._switch(
+                readings.values(), now, has_majority=voters_present >= majority_of(len(voters))
+            )
             return
+
         own = readings[self._me] = _Reading(self.report(now, wall_ms), now)
         votes = [readings[name] for name in sorted(voters) if name in readings]
         quorum = majority_of(len(voters))
-        is_sole = tuple(voters) == (self._me,)
-        for name, each in readings.items():
-            is_trusted = each.report.known.generation or name in voters
-            if each is not own and each.report.name and is_trusted:
-                self._adopt(each, votes, quorum, now)
-        if not self._id and is_sole:
+        is_sole_voter = tuple(voters) == (self._me,)
+
+        # First, consider each clock that a peer reports as set, which gives it a `name` (an id).
+        # One of generation 0 was set by a single node, and counts only if it comes from a voter.
+        for name, reading in readings.items():
+            is_trusted = reading.report.known.generation or name in voters
+            if reading is not own and reading.report.name and is_trusted:
+                self._adopt(reading, votes, quorum, now)
+
+        # If there was no clock to adopt, try to set one.
+        if not self._id and is_sole_voter:
             self._set_alone(now, wall_ms, has_peers=len(readings) > 1)
         elif not self._id and len(voters) > 1:
             self._set_by_vote(votes, quorum, now, has_all=len(votes) == len(voters))
-        if self._id:
-            if len(voters) == 1:  # The others are about to become voters.
+
+        if self._id:  # The clock is set, so only the date follows the wall clocks.
+            if len(voters) == 1:  # The other members are about to become voters, so they count.
                 votes = [readings[name] for name in sorted(readings)]
                 quorum = majority_of(len(readings))
             self._correct_date(votes, quorum, now)
             return
+
         # The clock is still a guess, so it follows a jump of this member's wall clock.
-        if not is_sole and abs(own.clock_ms(now) - self._clock_ms(now)) > DRIFT_MS:
+        if not is_sole_voter and abs(own.clock_ms(now) - self._clock_ms(now)) > DRIFT_MS:
             self._step(own.clock_ms(now) - now * 1000, StepCause.NEW_GUESS, now)
-        self._correct_date([own], 1, now)
-        skews_ms = (abs(each.clock_ms(now) - self._clock_ms(now)) for each in fresh.values())
+        self._correct_date([own], 1, now)  # With a quorum of 1, the date is our wall clock's.
+        skews_ms = (abs(reading.clock_ms(now) - self._clock_ms(now)) for reading in fresh.values())
         self.frame = self.frame._replace(is_disputed=max(skews_ms, default=0) > DRIFT_MS)
 
     def _switch(self, readings: Iterable[_Reading], now: float, *, has_majority: bool) -> None:
-        """Take the clock of the cluster that this member has joined, once that is heard.
+        """Take the clock of the cluster that this member has joined, once a peer reports it.
 
-        If a majority names no clock, dates are used: the first builds of 0.1.0 have none, and the
-        members that had one may be lost.
+        If a majority is present for a while and reports no clock, this member's date becomes the
+        clock: the first builds of 0.1.0 have no clock, and the members that had one may be lost.
         """
-        reading = next((each for each in readings if each.report.name), None)
+        reading = next((candidate for candidate in readings if candidate.report.name), None)
         self._disputed_since = min(self._disputed_since, now) if has_majority else math.inf
         if reading is None and now < self._disputed_since + 2 * DISPUTE_S:
-            return
+            return  # A clock may still be reported.
         if reading is None:
+            # Make up the report of a clock of generation 1 that shows the date.
             date_ms = self.date_ms(now)
             reading = _Reading(TimeReport(date_ms, SavedClock(1, date_ms, date_ms), date_ms), now)
-        clock_id, theirs, _ = reading.report
-        if not self._id:  # Of the two dates, the earlier one says how long this member was off.
-            mine = self.known(now)
-            their_date_ms = reading.clock_ms(now) - theirs.offset_ms
-            clock_ms = resumed_ms(their_date_ms, last_ms=mine.last_ms, offset_ms=mine.offset_ms)
-            self._set(min(clock_ms - now * 1000, self._ahead_ms), mine.offset_ms, now)
-        self._step(theirs.last_ms - reading.at * 1000, StepCause.OTHER_CLUSTER, now)
-        self._set(self._ahead_ms, theirs.offset_ms, now)
-        self._generation = max(1, theirs.generation)
+
+        clock_id, new_clock, _ = reading.report
+        if not self._id:
+            # Settle this member's guess first. Its own date and the cluster's each imply a
+            # downtime, and the shorter one is used.
+            own_clock = self.known(now)
+            cluster_date_ms = reading.clock_ms(now) - new_clock.offset_ms
+            clock_ms = resumed_ms(
+                cluster_date_ms, last_ms=own_clock.last_ms, offset_ms=own_clock.offset_ms
+            )
+            self._set(min(clock_ms - now * 1000, self._ahead_ms), own_clock.offset_ms, now)
+
+        self._step(new_clock.last_ms - reading.at * 1000, StepCause.OTHER_CLUSTER, now)
+        self._set(self._ahead_ms, new_clock.offset_ms, now)
+        self._generation = max(1, new_clock.generation)
         self._id = clock_id
         self.is_former = False
         self._confirmed_offset_ms = None
-        self._lowest_offset_ms = theirs.offset_ms
+        self._lowest_offset_ms = new_clock.offset_ms
 
     def _adopt(self, reading: _Reading, votes: list[_Reading], quorum: int, now: float) -> None:
-        """Adopt a peer's clock if it wins by its rank, or because a majority uses it (E51)."""
+        """Adopt a peer's clock if it wins by its `rank`, or because a majority uses it.
+
+        `votes` are the readings of the voters. Spec: protocol/spec/values.md, E51.
+        """
         clock_id, (generation, clock_ms, date_ms), _ = reading.report
         ahead_ms = clock_ms - reading.at * 1000
-        used = [each.report.name for each in votes]
-        users = used.count(clock_id)
-        own_users = used.count(self._id)
-        is_far = abs(ahead_ms - self._ahead_ms) > DRIFT_MS
+        clock_ids = [vote.report.name for vote in votes]
+        peer_votes = clock_ids.count(clock_id)
+        own_votes = clock_ids.count(self._id)
+        is_far_apart = abs(ahead_ms - self._ahead_ms) > DRIFT_MS
+
         if not self._id:
-            is_better = max(1, generation) >= self._generation or users >= quorum
-        elif is_far and max(users, own_users) >= quorum > 1:
-            is_better = users > own_users  # A newcomer's generation may be of another cluster.
+            # A set clock beats a guess, unless this member has saved a later generation.
+            is_better = max(1, generation) >= self._generation or peer_votes >= quorum
+        elif is_far_apart and max(peer_votes, own_votes) >= quorum > 1:
+            # The majority decides, because a newcomer's generation may be of another cluster.
+            is_better = peer_votes > own_votes
         else:
             is_better = (generation, -clock_id) > self.rank
+
         if is_better:
-            self._generation = max(1, generation)
+            self._generation = max(1, generation)  # A clock that members share has at least 1.
             self._id = clock_id
             self._set(ahead_ms, clock_ms - date_ms, now)
         elif clock_id == self._id and max(1, generation) >= self._generation:
-            # Reports are delayed, and machines suspended, so the latest time is the most accurate.
+            # Both use the same clock. Delayed reports and suspended machines only make it lag, so
+            # the later reading is the more accurate one.
             self._generation = max(1, generation)
             self._set(max(ahead_ms, self._ahead_ms), self.frame.offset_ms, now)
 
     def _set_by_vote(
         self, votes: list[_Reading], quorum: int, now: float, *, has_all: bool
     ) -> None:
-        """Set the clock to the latest time that the wall clocks of a majority have reached."""
+        """Set the clock to the latest time that the wall clocks of a majority have reached.
+
+        `votes` are the readings of the voters, and `has_all` says that no voter's is missing.
+        """
         if len(votes) < quorum:
             self._disputed_since = math.inf
             return
-        walls = sorted(each.wall_ms(now) for each in votes)
-        earliest_ms, latest_ms = majority_range(walls, quorum)
-        known = max(each.report.known for each in votes)
+
+        walls_ms = sorted(vote.wall_ms(now) for vote in votes)
+        earliest_ms, latest_ms = majority_range(walls_ms, quorum)
+        # Resume from the most recent clock that any of these voters has saved.
+        known = max(vote.report.known for vote in votes)
         generation = known.generation
         last_ms = known.last_ms
         offset_ms = known.offset_ms
-        is_agreed = sum(abs(each - earliest_ms) <= DRIFT_MS for each in walls) >= quorum
+
+        is_agreed = sum(abs(wall_ms - earliest_ms) <= DRIFT_MS for wall_ms in walls_ms) >= quorum
         self._disputed_since = min(self._disputed_since, now)
         if not (is_agreed or has_all or now >= self._disputed_since + DISPUTE_S):
-            return
+            return  # The wall clocks disagree, and a further voter may still say which is right.
+
         clock_ms = resumed_ms(earliest_ms, last_ms=last_ms, offset_ms=offset_ms)
         # A wall clock that is before the last saved time is slow, and must not give the date.
-        is_possible = earliest_ms >= min(last_ms, known.date_ms) - DRIFT_MS
-        date_ms = earliest_ms if is_possible else latest_ms
-        self._generation, self._id = generation + 1, max(1, int(clock_ms))
+        is_plausible = earliest_ms >= min(last_ms, known.date_ms) - DRIFT_MS
+        date_ms = earliest_ms if is_plausible else latest_ms
+        self._generation = generation + 1
+        self._id = max(1, int(clock_ms))  # An id of 0 would mean a guess.
         self._set(clock_ms - now * 1000, _snap(clock_ms - date_ms, (0, offset_ms)), now)
 
     def _set_alone(self, now: float, wall_ms: float, *, has_peers: bool) -> None:
         """Set the clock as the only voter, unless the guess may yet turn out to be wrong."""
         known = self.known(now)
         guess_ms = now * 1000 + self._ahead_ms
-        up_s = now - self._started_at
+        uptime_s = now - self._started_at
         clock_ms = resumed_ms(wall_ms, last_ms=known.last_ms, offset_ms=known.offset_ms)
-        is_suspect = self.frame.doubt_ms > LONG_PAUSE_MS and clock_ms > guess_ms - DRIFT_MS
-        if self._generation and up_s < DISPUTE_S:
-            return  # It has shared its clock with members that may still be running.
-        if is_suspect and known.last_ms and up_s < PROBATION_S and not has_peers:
-            return
+        # The downtime seems very long, and the wall clock has not been set back since the start.
+        may_be_ahead = self.frame.doubt_ms > LONG_PAUSE_MS and clock_ms > guess_ms - DRIFT_MS
+
+        if self._generation and uptime_s < DISPUTE_S:
+            return  # This node has shared its clock with members that may still be running.
+        if may_be_ahead and known.last_ms and uptime_s < PROBATION_S and not has_peers:
+            return  # Leave time to correct the wall clock, before values expire by it.
+
         clock_ms = min(clock_ms, guess_ms)
         self._id = max(1, int(clock_ms))
         self._set(clock_ms - now * 1000, _snap(clock_ms - wall_ms, (0, known.offset_ms)), now)
 
     def _set(self, ahead_ms: float, offset_ms: int, now: float) -> None:
-        """Continue with a clock that is set."""
+        """Set the clock to `ahead_ms` ahead of monotonic time; it is then no longer a guess."""
         self._step(ahead_ms, StepCause.CLOCK_SET if self.frame.is_guess else None, now)
         self.frame = TimeFrame(offset_ms=offset_ms, stepped_ms=self.frame.stepped_ms)
 
     def _step(self, ahead_ms: float, cause: StepCause | None, now: float) -> None:
-        """Step the clock; with a `cause`, stored expiry times have to be corrected for it."""
+        """Make the clock jump, so that it is `ahead_ms` ahead of monotonic time.
+
+        With a `cause`, the step is recorded, because stored expiry times have to be corrected for
+        it.
+        """
         step_ms = round(ahead_ms - self._ahead_ms)
         self._ahead_ms = ahead_ms
-        step_ms = step_ms if abs(step_ms) > DATE_OFF_MS else 0
+        step_ms = step_ms if abs(step_ms) > DATE_OFF_MS else 0  # A small step needs no correction.
         frame = self.frame
         doubt_ms = frame.doubt_ms + step_ms
         self.frame = frame._replace(stepped_ms=frame.stepped_ms + step_ms, doubt_ms=doubt_ms)
@@ -353,75 +439,94 @@ class ClusterClock:
             self._steps.append(ClockStep(cause, step_ms, self._clock_ms(now), doubt_ms))
 
     def _correct_date(self, votes: list[_Reading], quorum: int, now: float) -> None:
-        """Move the date if a majority says that it is too early, or a majority that it is late."""
+        """Move the date if the wall clocks of a majority are all ahead of it, or all behind."""
         if len(votes) < quorum:
             self._wrong_since = math.inf
             return
-        earliest_ms, latest_ms = majority_range(sorted(v.wall_ms(now) for v in votes), quorum)
+
+        earliest_ms, latest_ms = majority_range(sorted(vote.wall_ms(now) for vote in votes), quorum)
         date_ms = min(max(self.date_ms(now), earliest_ms), latest_ms)
-        # All members take the same offset, so that a client reads back the date that it has set.
-        usual = [v.report.known.offset_ms for v in votes if v.report.name and not v.is_legacy]
-        offset_ms = _snap(self._clock_ms(now) - date_ms, (0, *usual, self.frame.offset_ms))
-        if self._id:
+        # Prefer an offset that other members use, so that a client reads back the date that it has
+        # set, at any member.
+        offsets_in_use = [
+            vote.report.known.offset_ms for vote in votes if vote.report.name and not vote.is_legacy
+        ]
+        offset_ms = _snap(self._clock_ms(now) - date_ms, (0, *offsets_in_use, self.frame.offset_ms))
+
+        if self._id:  # `to_save` needs to know how certain the date is.
             self._lowest_offset_ms = _snap(self._clock_ms(now) - latest_ms, (offset_ms,))
             if latest_ms - earliest_ms <= DRIFT_MS:
                 self._confirmed_offset_ms = offset_ms
+
+        # A small change applies at once. A large one has to persist first, because a delayed
+        # report looks like a wrong date too.
         self._wrong_since = min(self._wrong_since, now)
         is_certain = quorum == 1 or now >= self._wrong_since + CORRECT_AFTER_S
         if is_certain or abs(offset_ms - self.frame.offset_ms) <= DATE_OFF_MS:
-            self._wrong_since, self.frame = math.inf, self.frame._replace(offset_ms=offset_ms)
+            self._wrong_since = math.inf
+            self.frame = self.frame._replace(offset_ms=offset_ms)
 
     # Only for releases up to 0.4.0 -------------------------------------------------------
 
     def legacy_report(self, now: float) -> ClockReport:
-        """Return a report for releases up to 0.3.1, which answer a guess and adopt all else."""
+        """Return a report for releases up to 0.3.1, which adopt any clock older than their own."""
         clock_ms = self._clock_ms(now)
         if self.is_former or not self._id:
+            # This id and age mark a guess. They answer it with their own clock, and do not adopt
+            # it.
             return ClockReport(2**53, -GENERATION_S, clock_ms)
         age_s = self._generation * GENERATION_S + (clock_ms - self._id) / 1000
         return ClockReport(self._id, age_s, clock_ms)
 
     def receive_legacy(self, member: NodeName, report: ClockReport, now: float) -> None:
-        """Note the clock of a release up to 0.3.1; raise `ValueError` if it is impossible."""
+        """Record the clock of a release up to 0.3.1; raise `ValueError` if it is out of range."""
         if not all(map(math.isfinite, report)):
             raise ValueError("a time in the clock report is not a finite number")
         if member in self._readings and not self._readings[member].is_legacy:
-            return
+            return  # The member also sends the current form of report, which takes precedence.
+
         clock_ms = int(report.clock_ms)
         offset_ms = self.known(now).offset_ms
-        is_proven = report.age_s >= PROVEN_AFTER_S and not (self._id and self._generation)
-        if self.is_former:
-            offset_ms, is_proven = 0, True
+        # Such a release starts a clock of its own. That counts as set once it has run for a while,
+        # unless this member has a shared clock already. Otherwise it counts as a wall clock.
+        counts_as_set = report.age_s >= PROVEN_AFTER_S and not (self._id and self._generation)
+        if self.is_former:  # This member is waiting for the clock of its new cluster.
+            offset_ms = 0
+            counts_as_set = True
+
         generation = max(0, round(report.age_s / GENERATION_S))
         clock_id = 0
-        if generation or report.name == self._id:  # It has adopted a clock that was set.
+        if generation or report.name == self._id:  # The sender has adopted a clock that was set.
             clock_id = int(report.name)
-        elif is_proven:
+        elif counts_as_set:
             generation = max(1, self._generation)
             clock_id = max(1, clock_ms)
+
         known = SavedClock(generation, clock_ms, clock_ms - offset_ms) if clock_id else SavedClock()
         self.hear(member, TimeReport(clock_id, known, clock_ms - offset_ms), now)
         self._readings[member] = self._readings[member]._replace(is_legacy=True)
 
     def outrank_standalone_peers(self) -> None:
-        """Outrank the clock of another standalone node; call this if values expire by ours.
+        """Make this clock win over that of a node which has set its own alone (generation 0).
 
-        Releases up to 0.4.0 bring their clock with them when they join, unless it is outranked.
+        Call this if this member has values that expire by its clock. Releases up to 0.4.0 bring
+        their clock with them when they join, unless it is outranked.
         """
-        others = (each.report for each in self._readings.values())
-        if self._id and any(each.name and not each.known.generation for each in others):
+        reports = (reading.report for reading in self._readings.values())
+        if self._id and any(report.name and not report.known.generation for report in reports):
             self._generation = max(1, self._generation)
 
 
-def majority_range(walls: list[float], quorum: int) -> tuple[float, float]:
-    """Return the times between which the truth lies, if fewer than `quorum` `walls` are wrong.
+def majority_range(wall_clocks_ms: list[float], quorum: int) -> tuple[float, float]:
+    """Return the range that has the true time, if fewer than `quorum` wall clocks are wrong.
 
-    `walls` are sorted. If they are those of all of an odd number of voters, both are the median.
+    `wall_clocks_ms` must be sorted. If there is an odd number of voters and all are included, both
+    ends of the range are the median.
     """
-    return walls[-quorum], walls[quorum - 1]
+    return wall_clocks_ms[-quorum], wall_clocks_ms[quorum - 1]
 
 
 def _snap(offset_ms: float, preferred: Iterable[int]) -> int:
     """Return the first of the `preferred` offsets that is accurate enough, or else `offset_ms`."""
-    near = (each for each in preferred if abs(each - offset_ms) <= DATE_OFF_MS)
+    near = (candidate for candidate in preferred if abs(candidate - offset_ms) <= DATE_OFF_MS)
     return next(near, round(offset_ms))

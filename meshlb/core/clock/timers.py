@@ -7,11 +7,13 @@ from typing import Any, Final, Generic, TypeVar
 K = TypeVar("K")
 
 CLEARED_KEPT: Final = 4_096
-"""How many more cleared timers than set ones the heap may have before it is rebuilt."""
+"""By how many the heap's stale (cleared or reset) timers may outnumber the set ones before it is
+rebuilt.
+"""
 
 
 class KeyTimers(Generic[K]):
-    """At most one timer for each key, and the earliest of them all.
+    """At most one timer for each key, and the time of the earliest timer.
 
     Setting and clearing cost O(log n). A cleared timer stays in the heap until it is the earliest,
     or until most timers in the heap are cleared ones.
@@ -23,32 +25,33 @@ class KeyTimers(Generic[K]):
     def __init__(self) -> None:
         self._at: dict[K, float] = {}
         self._heap: list[tuple[float, Any]] = []
+        """(deadline, key). An entry is stale if `_at` does not have that deadline for the key."""
         self.due_at = math.inf
 
     def __len__(self) -> int:
         return len(self._at)
 
     def get(self, key: K) -> float | None:
-        """Return when `key` is woken, or None if it has no timer."""
+        """Return when the timer of `key` is due, or None if it has no timer."""
         return self._at.get(key)
 
     def set(self, key: K, at: float) -> None:
-        """Wake `key` at `at`, and not at the time that was set before."""
-        before = self._at.get(key)
-        if before == at:
+        """Set the timer of `key` to the time `at`, replacing any earlier setting."""
+        previous = self._at.get(key)
+        if previous == at:
             return
         self._at[key] = at
         heapq.heappush(self._heap, (at, key))
         if len(self._heap) > 2 * len(self._at) + CLEARED_KEPT:
-            self._heap = [(each_at, each) for each, each_at in self._at.items()]
+            self._heap = [(deadline, timer_key) for timer_key, deadline in self._at.items()]
             heapq.heapify(self._heap)
         if at < self.due_at:
             self.due_at = at
-        elif before == self.due_at:
+        elif previous == self.due_at:  # The earliest timer may have been postponed.
             self._find_earliest()
 
     def expedite(self, key: K, at: float) -> None:
-        """Wake `key`, which has a timer, at `at` at the latest."""
+        """Bring the timer of `key` forward to `at`, if it is later. The timer must be set."""
         if at < self._at[key]:
             self.set(key, at)
 
@@ -57,6 +60,7 @@ class KeyTimers(Generic[K]):
             self._find_earliest()
 
     def _find_earliest(self) -> None:
+        """Update `due_at`, after dropping the stale entries at the top of the heap."""
         heap = self._heap
         while heap and self._at.get(heap[0][1]) != heap[0][0]:
             heapq.heappop(heap)

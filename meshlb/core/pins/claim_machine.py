@@ -1,22 +1,23 @@
 """Gives a new session one backend, even if its first requests reach several nodes at once.
 
 Suppose nodes A and B both see a new session key; A would choose web1, and B web2. Each sends a
-*claim*, a request to pin the key, to the key's *primary*. That member takes the first claim, has
-the key's *backup* hold the pin, and gives A and B the same answer.
+claim, a request for a pin (a stick-table entry), to the key's primary. That member takes the first
+claim, has the key's backup hold the pin, and gives A and B the same answer. If the primary is
+silent, a claim is hedged: it goes to the backup too. If that fails as well, the node makes a
+provisional pin, without agreement.
 
 A node has all three roles: `claimer`, `primary` and `backup`. `ClaimMachine` passes events to them
-in order, exchanges the view markers (see `slots`), and merges the pins that peers send. It performs
-no I/O: `receive` and `handle_timer` return effects, and `events` states the two guarantees that the
-caller has to give when it carries them out.
+in order, exchanges the view markers, and merges the pins that peers send. It performs no I/O:
+`receive` and `handle_timer` return effects, and `events` states the two guarantees that the caller
+has to give when it carries them out.
 
 A message from this node to itself never leaves the machine, so a node sends claims to itself just
-as it does to others. `now` is table time in seconds throughout (see `pin`).
+as it does to others. `now` is in seconds of table time, the clock of pins (see `pin`).
 
-The *owners* are the members that can be a primary or backup. After a change of the view, each sends
-a *marker* behind its earlier pins, and no new pin is agreed on until all markers are here (the
-*barrier*). A sick member that has given up its keys is excused. If it is one of only two owners,
-it stays as the `resigned_owner`: see `_pin_ahead`. A claim is *hedged* if it goes to the backup
-because the primary is silent. A *provisional* pin was made without agreement.
+The owners are the members that can be a primary or backup. After a change of the view, each owner
+sends a marker message behind its earlier pins. No new pin is agreed on until all markers are here;
+that wait is the barrier (see `slots`). A sick (degraded) member can resign as an owner, and is then
+excused. If it is one of only two owners, it has to stay, as the `resigned_owner`: see `_pin_ahead`.
 
 Spec: protocol/spec/pins.md, "Claims", "Barrier" and "Time and leaving".
 """
@@ -62,14 +63,15 @@ from meshlb.wire.messages import (
 
 
 class ClaimMachine:
-    """One node's part in the agreement on pins.
+    """One node's part in the agreement on pins, as a state machine without I/O.
 
     Attributes:
-        replica: this node's table. Look-ups, touches, unpins and pins that need no claim use it
-            directly.
+        replica: this node's stick table. Look-ups, touches, unpins and pins that need no claim use
+            it directly.
         counters: the counters for the metrics.
         stamps: the clock that orders pins.
-        has_tie: whether two groups of live owners cannot reach each other.
+        has_tie: whether there is a partial partition, in which two groups of live owners cannot
+            reach each other. The caller keeps it up to date.
     """
 
     def __init__(self, name: NodeName, store: PinStore, *, is_strict: bool = False) -> None:
@@ -84,44 +86,52 @@ class ClaimMachine:
         self._primary = Primary(node, replica, fallback, unconfirmed)
         self._backup = Backup(node, replica, unconfirmed)
         self._caught_up: set[NodeName] = set()
+        """The connected peers to which the backlog of this node's replication log has been sent."""
         self._diverged: set[NodeName] = set()
-        """The peers that get no marker yet, because they may lack pins that no current log
-        contains."""
+        """The peers that get no view marker until the tables have been compared, because they may
+        lack pins that no replication log contains any more.
+        """
         self.has_tie = False
         self._is_leaving = False
         self._departed: set[NodeName] = set()
         """The peers that left the view but whose stream is still open."""
         self._losers: frozenset[NodeName] = frozenset()
-        """The members that have lost a tie (see `membership.ties`). While this node reaches one of
-        them, it relays the pins of both sides."""
+        """The members on the losing side of a partial partition (see `membership.ties`). While this
+        node reaches one of them, it relays the pins of both sides.
+        """
         self._stalled_at = math.inf
-        """With two owners: when the sick one counts as stalled, unless it sends something."""
+        """With two owners, one of them sick: when to stop waiting for pins that the sick one may
+        still send. Any message from it resets this to infinity.
+        """
 
     @property
     def barrier_missing(self) -> frozenset[NodeName]:
         """The owners whose marker of the current view is missing.
 
-        Pins can be made once there are none.
+        Pins can be agreed on once no marker is missing.
         """
         return self._node.barrier.missing
 
     @property
     def excused(self) -> NodeName | None:
-        """The member that is not an owner because it has resigned; nothing should wait for it."""
+        """The sick member that has given up its slots, if any; nothing should wait for it."""
         return self._node.excused
 
     @property
     def claims_waiting(self) -> int:
-        """The number of keys that this node claims, and of claims that wait for it as primary."""
+        """The number of keys that this node is claiming, plus the claims that wait here."""
         return len(self._claimer) + len(self._primary)
 
     def may_decide_alone(self, key: SessionKey, now: float) -> bool:
-        """Return whether another node may well pin `key` without hearing of a claim of this one."""
+        """Return whether two nodes are likely to pin `key` independently of each other.
+
+        The caller then chooses the backend by hash, so that both choose the same.
+        """
         node = self._node
         if node.is_strict:
-            return False
+            return False  # In strict mode, no session begins without agreement.
         if self.has_tie:
-            return True  # Even if this side has both holders, the other side decides alone.
+            return True  # Even if primary and backup are on this side, the other side pins too.
         if not node.quorate or node.resigned_owner is not None or now < self._claimer.alone_until:
             return True
         for holder in node.slots.holders(key):
@@ -130,18 +140,22 @@ class ClaimMachine:
         return False
 
     def watch_ties(self, may_lose_tie: Callable[[], bool]) -> None:
-        """If strict, agree on no pin while `may_lose_tie`: the winners would not learn of it."""
+        """Set the function that says whether members out of reach may win a quorum without us.
+
+        While it returns True, a strict node agrees on no pin: the winners would not learn of it.
+        """
         self._node.may_lose_tie = may_lose_tie
 
     def add_provisional(self, key: SessionKey, now: float) -> None:
-        """Seek agreement on a provisional pin of `key` that is older than this process."""
+        """Seek agreement on a pin of `key` that was made without it before this process started."""
         self._fallback.add_provisional(key, now)
 
     def void_marker(self, peer: NodeName) -> None:
-        """Ignore the marker of `peer`: pins that `peer` announced before it are missing here."""
+        """Discard the view marker of `peer`: pins that it sent before it are missing here."""
         self._node.barrier.void(peer)
 
     def receive(self, event: Event, now: float) -> list[Effect]:
+        """Handle one event, and return the effects for the caller to carry out."""
         if isinstance(event, PeerMessages):
             self._node.heard_at[event.sender] = now
             self._end_stall(event.sender)
@@ -161,48 +175,55 @@ class ClaimMachine:
         return self._drain(now)
 
     def _pin_ahead(self, proposal: Proposal, now: float) -> None:
-        """As the fit one of two owners, pin a new key at once, and seek agreement afterwards.
+        """As the healthy one of two owners, pin a new key at once, and seek agreement afterwards.
 
-        The sick owner needs this node to agree on any pin, and so will learn of this pin.
+        So clients do not wait for the sick owner. That owner needs this node to agree on any pin,
+        and so will learn of this pin.
         """
         node = self._node
         key = proposal.key
-        is_fit_owner = node.name != node.resigned_owner and node.name in node.slots.owners
-        if not is_fit_owner or node.is_strict:
+        is_healthy_owner = node.name != node.resigned_owner and node.name in node.slots.owners
+        if not is_healthy_owner or node.is_strict:
             return
+
+        # A pin that this node holds for the sick owner goes into the table first.
         self._backup.hedged(key, now)
         known = self.replica.record(key, now)
         if proposal.moved_from or (known is not None and known.expires_at > now):
-            return
+            return  # The key is not new, so the ordinary claim handles it.
+
         is_in_sync = node.barrier.is_complete and node.resigned_owner not in self._diverged
         if is_in_sync or now >= self._stalled_at:
             pin = self._primary.pin_alone(proposal, node.name, now)
             self._claimer.confirm(proposal_from_pin(key, pin, now=now), now)
         else:
-            # Pins that the other owner has made in another view may still be under way. But if
-            # this claim hears nothing, later ones would also wait only to decide alone.
+            # Pins that the sick owner has made in another view may still be under way, so this
+            # claim waits. If that owner stays silent until the claim times out, later claims do
+            # not wait: they too would end without agreement.
             self._stalled_at = min(self._stalled_at, now + CLAIM_TIMEOUT_S)
 
     def _end_stall(self, peer: NodeName | None) -> None:
+        """If `peer` is the sick one of two owners, stop counting it as silent."""
         if peer == self._node.resigned_owner:
             self._stalled_at = math.inf
 
     def next_deadline(self) -> float | None:
         """Return the table time at which `handle_timer` has work to do; None if there is none."""
-        # Each round asks, and comparisons take a fraction of the time of `min`.
+        # This runs in every round of the event loop, and comparisons are much faster than `min`.
         earliest = self._backup.held.next_deadline()
-        if (at := self._claimer.timers.due_at) < earliest:
-            earliest = at
-        if (at := self._primary.timers.due_at) < earliest:
-            earliest = at
-        if (at := self._node.barrier.handover_ends_at) < earliest:
-            earliest = at
+        if (deadline := self._claimer.timers.due_at) < earliest:
+            earliest = deadline
+        if (deadline := self._primary.timers.due_at) < earliest:
+            earliest = deadline
+        if (deadline := self._node.barrier.handover_ends_at) < earliest:
+            earliest = deadline
         confirm_at = self._fallback.next_deadline()
         if confirm_at is not None and confirm_at < earliest:
             return confirm_at
         return earliest if earliest < math.inf else None
 
     def handle_timer(self, now: float) -> list[Effect]:
+        """Do the work that is due, and return the effects for the caller to carry out."""
         if now >= self._node.barrier.handover_ends_at:
             self._advance_barrier(self._node.barrier.end_handover, now)
         self._primary.handle_timer(now)
@@ -211,30 +232,33 @@ class ClaimMachine:
         return self._drain(now)
 
     def _drain(self, now: float) -> list[Effect]:
-        """Process the messages to this node itself, and return the effects for others."""
+        """Deliver the messages that this node has sent to itself; return all other effects."""
         if not self._node.effects:
             return []
-        name = self._node.name
-        for_others: list[Effect] = []
+        own_name = self._node.name
+        for_caller: list[Effect] = []
         for effect in self._node.effects:  # the list grows during the loop
-            if type(effect) is Send and effect.peer == name:
-                self._receive(name, effect.message, now)
+            if type(effect) is Send and effect.peer == own_name:
+                self._receive(own_name, effect.message, now)
             else:
-                for_others.append(effect)
+                for_caller.append(effect)
         self._node.effects.clear()
-        return for_others
+        return for_caller
 
     def _receive(self, sender: NodeName, message: PinMessage, now: float) -> None:
+        """Pass one message to the roles that it concerns."""
         if type(message) is Claim:  # An `isinstance` that fails takes three times as long.
             if not is_claimable(message):
                 self.counters.refused += 1
                 return
             if message.hedged:
+                # The primary is silent, so a pin that this node holds for it has to take effect.
                 self._backup.hedged(message.key, now)
             self._primary.on_claim(sender, message, now)
         elif type(message) is ClaimAnswer:
             if message.pin is not None:
                 self._backup.answered(sender, message.pin, now)
+            # The answer belongs either to a query of the primary's role, or to a client's claim.
             if not self._primary.queries.answered(sender, message):
                 self._claimer.answered(message, now)
         elif type(message) is Replicate:
@@ -243,36 +267,40 @@ class ClaimMachine:
             self._primary.on_backup_answer(sender, message, now)
         elif type(message) is Delta:
             self._backup.log_received(sender, message.pins, now)
-            is_late = self._is_leaving or sender in self._departed or sender == self._node.excused
-            is_late = is_late or not self._losers.isdisjoint(self._caught_up)
-            self._merge(message.pins, now, is_late=is_late)
+            # Pass the pins on if this node or their sender is on its way out or has resigned, or
+            # if a partial partition may keep them from some members.
+            relay = self._is_leaving or sender in self._departed or sender == self._node.excused
+            relay = relay or not self._losers.isdisjoint(self._caught_up)
+            self._merge(message.pins, now, is_late=relay)
         elif isinstance(message, PullChunk | BucketPins):
             self._merge(message.pins, now)
         elif isinstance(message, ViewMarker):
             self._advance_barrier(partial(self._node.barrier.receive, sender, message.view_id), now)
 
-    def _prepare(self, sender: NodeName, asked: Replicate, now: float) -> None:
+    def _prepare(self, sender: NodeName, request: Replicate, now: float) -> None:
         """As backup, hold the primary's proposed pin, and answer waiting hedged claims with it."""
-        self._backup.prepare(sender, asked, now)
-        if self._primary.is_awaited(key := asked.pin.key) and self._backup.held.get(key):
+        self._backup.prepare(sender, request, now)
+        key = request.pin.key
+        if self._primary.is_awaited(key) and self._backup.held.get(key):
             self._backup.hedged(key, now)
             self._primary.pin_changed(key, now)
 
     def _merge(self, records: Iterable[PinRecord], now: float, *, is_late: bool = False) -> None:
-        """Merge a peer's pins; `is_late` means that other members may miss them."""
+        """Merge a peer's pins; with `is_late`, also announce them, as others may miss them."""
         for record in records:
             if not record.expires_in_ms:
-                continue  # it has expired at its sender, so it has no grace period here
+                continue  # It has expired at its sender, so no claim may renew it here.
             if record.rank is Rank.PROVISIONAL and record.backend:
+                # This pin was made without agreement. Remember it, in case its maker never gets
+                # that.
                 self._fallback.add_provisional(record.key, now)
-            known = self.replica.stored(record.key) if is_late else None
+            previous = self.replica.stored(record.key) if is_late else None
             merged = self.replica.merge_record(record, now)
             if merged is None:
                 continue
-            # Repeat a new pin of a peer that has left the view, because others may never hear of
-            # it. Do not repeat a new lifetime: it changes with each delivery, and would circulate
-            # forever.
-            if is_late and (known is None or not same_pin(known, merged)):
+            # Relay a new pin, because others may never receive it from its sender. Do not relay a
+            # new lifetime: that changes with each delivery, and would circulate forever.
+            if is_late and (previous is None or not same_pin(previous, merged)):
                 self._node.replicate(record.key, merged)
             self._claimer.pin_changed(record.key, now)
             self._primary.pin_changed(record.key, now)
@@ -282,9 +310,9 @@ class ClaimMachine:
     def leave(self, now: float) -> list[Effect]:
         """Prepare to leave: send every peer the pins that some of them may have missed.
 
-        After this call the node neither holds nor makes pins, and it repeats every new pin that it
-        hears of. It may announce that it leaves once its peers have acknowledged its log; until
-        then it stays an owner in their views.
+        After this call the node neither holds pins as backup nor makes any as primary, and it
+        relays every new pin that it receives. It may announce that it leaves once its peers have
+        acknowledged its log; until then it stays an owner in their views.
         """
         self._is_leaving = True
         node = self._node
@@ -297,9 +325,12 @@ class ClaimMachine:
     def _view_changed(self, change: ViewChanged, now: float) -> None:
         node = self._node
         if change.quorate and not node.quorate:
-            self.replica.end_local()
+            self.replica.end_local()  # Pins can be moved by agreement again.
+
+        # Note the former owners that are still connected, in order to relay their last pins.
         self._departed |= self._caught_up & node.slots.owners
         self._departed.difference_update(change.owners)
+
         node.slots = SlotMap(self._owning(change.owners))
         self._losers = change.other_side if change.quorate else frozenset()
         node.view_id = change.view_id
@@ -309,6 +340,8 @@ class ClaimMachine:
         node.resigned_owner = change.resigned_owner
         excused_peer = None if change.excused == node.name else change.excused
         node.barrier.enter(change.view_id, node.slots.owners - {node.name}, excused_peer, now)
+
+        # The pins that the backup's role announces have to precede the markers on each stream.
         self._backup.view_changed(now)
         for peer in sorted(self._caught_up):
             self._send_marker(peer)
@@ -320,18 +353,21 @@ class ClaimMachine:
         return [owner for owner in owners if owner != self._node.name or not self._is_leaving]
 
     def _send_marker(self, peer: NodeName) -> None:
+        """Tell `peer` that it has all this node's pins of older views, unless that is too early."""
         if self._node.barrier.awaits_handover:
-            return  # An owner that has just joined does not know that it has to wait.
+            # A sick member may still hand over pins that no owner has. An owner that has just
+            # joined does not know that it has to wait for those, so withhold the marker.
+            return
         if peer in self._caught_up and peer not in self._diverged:
             self._node.send(peer, ViewMarker(self._node.view_id))
 
     def _advance_barrier(self, advance: Callable[[], None], now: float) -> None:
-        """Call `advance`, and continue with whatever has waited for its effect on the barrier."""
+        """Call `advance`, which updates the barrier, and resume whatever that has unblocked."""
         barrier = self._node.barrier
         was_complete = barrier.is_complete
-        awaited_handover = barrier.awaits_handover
+        awaited_excused = barrier.awaits_handover
         advance()
-        if awaited_handover and not barrier.awaits_handover:
+        if awaited_excused and not barrier.awaits_handover:
             for peer in sorted(self._caught_up):
                 self._send_marker(peer)
         if barrier.is_complete and not was_complete:
@@ -352,6 +388,8 @@ class ClaimMachine:
             self._primary.peer_caught_up(peer, now)
             self._claimer.peer_caught_up(peer, now)
             return
+
+        # The stream is new or lost. Either way, forget the state of the previous stream.
         self._node.heard_at.pop(peer, None)
         self._caught_up.discard(peer)
         self._diverged.discard(peer)

@@ -1,20 +1,21 @@
 """The claimer's role: get a pin for a waiting client in bounded time, even if members are down.
 
-A *claim* asks a key's primary for the key's pin, and proposes a backend in case there is none.
-Suppose the primary hangs. After 100 ms the claim is *hedged*: it goes to the backup as well. There
-is one attempt per key, however many clients wait for it.
+A pin is a stick-table entry, on which a key's primary and backup agree. A claim asks the primary
+for the key's pin, and proposes a backend in case there is none. Suppose the primary hangs. After
+100 ms the claim is hedged: it goes to the backup as well. There is one attempt per key, however
+many clients wait for it.
 
-    asked ── a pin ─────────────────────────▶ done
-      │ ╲─── FENCED, NOT_READY ── RETRY_S ──▶ asked
+    sent ─── a pin ─────────────────────────▶ done
+      │ ╲─── FENCED, NOT_READY ── RETRY_S ──▶ sent
       │ silence for SILENT_TIMEOUT_S, SUSPECTED_TIMEOUT_S; no answer for BUSY_TIMEOUT_S
       ▼
     hedged ─ a pin ─────────────────────────▶ done
-      │ silence for REPEAT_S ───────────────▶ asked
+      │ silence for 250 ms ─────────────────▶ sent
 
 FENCED means that the receiver is not the primary in its own view, NOT_READY that its queue is full.
 
 From either state the attempt ends after CLAIM_TIMEOUT_S, with a pin that this node makes without
-agreement (`Fallback`). For a new key that is a *provisional* pin, which is claimed again in the
+agreement (`Fallback`). For a new key that is a provisional pin, which is claimed again in the
 background, without a client, until primary and backup agree on it.
 
 Spec: protocol/spec/pins.md, "Claims".
@@ -44,10 +45,10 @@ CLAIM_TIMEOUT_S = 1.0
 """How long a client waits before it is served without agreement."""
 
 REPEAT_S = 0.25
-"""How long after hedging to the backup the claimer asks the primary again."""
+"""How long the claimer waits, after it has also asked the backup, to ask the primary again."""
 
 ALONE_S = 10.0
-"""After a claim has ended without agreement, further ones are expected to do so for this long."""
+"""For how long after a claim has ended without agreement further claims are expected to do so."""
 
 ATTEMPTS_MAX = 16_384
 """The maximum number of keys that are claimed at a time. Further claims are answered without
@@ -67,13 +68,19 @@ class _Step(enum.Enum):
 
 @dataclass(slots=True)
 class _Attempt:
+    """The claim of one key, with all its repetitions, and the clients that wait for it."""
+
     request: int
+    """The request number, which matches answers to this attempt."""
     proposal: Proposal
     waiting: list[tuple[int, Proposal]]
-    """The tokens and proposals of the waiting clients; the first proposal is the one that is
-    claimed. The list is empty for a claim in the background."""
+    """The caller's token and the proposal of each waiting client. The list is empty for a claim in
+    the background, until a client joins it.
+    """
     deadline: float
+    """When to give up, and to serve the clients without agreement."""
     primary: NodeName | None = None
+    """The member to which the claim was last sent as the key's primary."""
     step: _Step = _Step.ASK
 
     def claim(self, *, is_hedged: bool) -> Claim:
@@ -82,7 +89,7 @@ class _Attempt:
 
 
 class Claimer:
-    """All attempts of this node to claim a key."""
+    """The claims that this node has under way, at most one per key."""
 
     def __init__(self, node: LocalNode, replica: Replica, fallback: Fallback) -> None:
         self._node = node
@@ -92,21 +99,27 @@ class Claimer:
         self._by_request: dict[int, _Attempt] = {}
         self.timers = KeyTimers[SessionKey]()
         self.alone_until = -math.inf
+        """Until when claims are expected to end without agreement, because a recent one did."""
 
     def __len__(self) -> int:
         return len(self._attempts)
 
     def start(self, token: int, proposal: Proposal, now: float) -> None:
-        """Find a pin for `proposal.key`, which a client of this node needs."""
+        """Find a pin for `proposal.key`, which a client of this node needs.
+
+        The result is a `ClaimDone` effect with the caller's `token`.
+        """
         known = self._replica.record(proposal.key, now)
         if known is not None and known.expires_at > now:
             if known.is_tombstone:
                 proposal = _past(proposal, known)
-            elif not proposal.rejects(known):
+            elif not proposal.rejects(known):  # The key has a usable pin, so no claim is needed.
                 self._done(token, known, now)
                 return
             else:
+                # The client cannot use the known pin. If only this node follows that pin, end it.
                 self._replica.drop_local(proposal.key)
+
         attempt = self._attempts.get(proposal.key)
         if attempt is None and len(self._attempts) < ATTEMPTS_MAX:
             self._open(proposal, [(token, proposal)], now)
@@ -122,6 +135,7 @@ class Claimer:
         self._ask(attempt, now)
 
     def _ask(self, attempt: _Attempt, now: float) -> None:
+        """Send the claim to the key's primary, and set the timer for the next step."""
         primary, backup = self._node.slots.holders(attempt.proposal.key)
         attempt.primary = primary
         attempt.step = _Step.ASK
@@ -135,15 +149,20 @@ class Claimer:
         self.timers.set(attempt.proposal.key, min(now + wait_s, attempt.deadline))
 
     def _busy_until(self, attempt: _Attempt) -> float:
-        """Return the time until which the primary is considered busy, not silent."""
+        """Return until when the primary is considered busy, rather than silent.
+
+        Each message from the primary postpones hedging, up to `BUSY_TIMEOUT_S` after the start.
+        """
         assert attempt.primary is not None
-        heard_at = self._node.heard_at.get(attempt.primary, -math.inf)
-        began_at = attempt.deadline - CLAIM_TIMEOUT_S
+        last_message_at = self._node.heard_at.get(attempt.primary, -math.inf)
+        started_at = attempt.deadline - CLAIM_TIMEOUT_S
         return min(
-            heard_at + self._node.silence_timeout_s(attempt.primary), began_at + BUSY_TIMEOUT_S
+            last_message_at + self._node.silence_timeout_s(attempt.primary),
+            started_at + BUSY_TIMEOUT_S,
         )
 
     def _hedge(self, attempt: _Attempt, now: float) -> None:
+        """Send the claim to the key's backup as well, because the primary has not answered."""
         _, backup = self._node.slots.holders(attempt.proposal.key)
         if backup is not None:
             self._node.counters.hedged += 1
@@ -154,26 +173,31 @@ class Claimer:
     # Events of an attempt ----------------------------------------------------------------
 
     def answered(self, answer: ClaimAnswer, now: float) -> None:
+        """Handle the answer to a claim, from the key's primary or its backup."""
         attempt = self._by_request.get(answer.request)
         if attempt is None:
-            return  # it has already ended
+            return  # The attempt has already ended.
         key = attempt.proposal.key
         if answer.pin is None or answer.pin.key != key:
+            # The claim was refused (FENCED or NOT_READY), or the answer is invalid. Retry soon.
             attempt.step = _Step.ASK
             self.timers.expedite(key, now + RETRY_S)
             return
+
         pin = pin_from_record(answer.pin, now=now)
         if pin.rank > Rank.PROVISIONAL:
             self._replica.merge_received(key, pin, now)
         elif _is_move(attempt.proposal):
-            # The answerer serves its clients by a local pin, which does not belong in the table. A
-            # provisional pin that does belong there comes with the answerer's delta.
+            # The peer could not get the move agreed on, and follows a pin that it does not
+            # replicate. Do the same, and keep that pin out of the table. A provisional pin that
+            # does belong there arrives through the peer's replication log.
             pin = self._replica.pin_locally(key, pin, now)
             if attempt.waiting:
                 self._fallback.add_move(attempt.proposal, pin, now)
-        # A claim that was sent twice may find its own move.
-        has_moved = bool(attempt.proposal.moved_from) and pin.claimer == self._node.name
-        self._finish(attempt, pin, now, is_made=answer.verdict is Verdict.DONE or has_moved)
+
+        # A claim that was sent twice may be answered EXISTS with the move that it has made itself.
+        is_own_move = bool(attempt.proposal.moved_from) and pin.claimer == self._node.name
+        self._finish(attempt, pin, now, is_made=answer.verdict is Verdict.DONE or is_own_move)
 
     def pin_changed(self, key: SessionKey, now: float) -> None:
         """End the attempt for `key` if the changed table now answers it."""
@@ -182,8 +206,8 @@ class Claimer:
             return
         pin = self._replica.look_up(key, now)
         if pin is None or pin.rank < self._node.rank or attempt.proposal.rejects(pin):
-            return
-        # The pin that this claim has made often overtakes the answer.
+            return  # The table has no pin that is both agreed on and acceptable to the claim.
+        # The pin that this claim has made often arrives by replication before the answer does.
         self._finish(attempt, pin, now, is_made=pin.claimer == self._node.name)
 
     def view_changed(self, now: float) -> None:
@@ -194,7 +218,7 @@ class Claimer:
                 self._ask(attempt, now)
 
     def suspect(self, peers: Collection[NodeName], now: float) -> None:
-        """Shorten the wait for the answers of `peers`."""
+        """Hedge sooner where the primary is among `peers`, which are suspected or disconnected."""
         for key, attempt in self._attempts.items():
             primary = attempt.primary
             if primary is not None and primary in peers and attempt.step is _Step.HEDGE:
@@ -208,14 +232,14 @@ class Claimer:
                 self._ask(attempt, now)
 
     def handle_timer(self, now: float) -> None:
-        """Hedge, ask again or give up, whichever is due; claim provisional pins again."""
+        """Hedge, retry or give up, whichever is due; claim again what was decided without peers."""
         while (key := self.timers.pop_due(now)) is not None:
             attempt = self._attempts[key]
             if now >= attempt.deadline:
                 self._forget(attempt)
                 self._serve_alone(attempt.proposal, attempt.waiting, now)
-            elif attempt.step is _Step.HEDGE and (until := self._busy_until(attempt)) > now:
-                self.timers.set(key, until)
+            elif attempt.step is _Step.HEDGE and (busy_until := self._busy_until(attempt)) > now:
+                self.timers.set(key, busy_until)
             elif attempt.step is _Step.HEDGE:
                 self._hedge(attempt, now)
             else:
@@ -224,7 +248,7 @@ class Claimer:
             self.confirm(proposal, now)
 
     def confirm(self, proposal: Proposal, now: float) -> None:
-        """Seek agreement in the background on a decision that this node has made alone."""
+        """Claim in the background a pin or a move that this node has made without agreement."""
         if proposal.key not in self._attempts and len(self._attempts) < ATTEMPTS_MAX:
             self._open(proposal, [], now)
 
@@ -236,30 +260,38 @@ class Claimer:
         self.timers.clear(attempt.proposal.key)
 
     def _finish(self, attempt: _Attempt, pin: Pin, now: float, *, is_made: bool) -> None:
+        """End the attempt with `pin`, and give that pin to each waiting client that can use it.
+
+        `is_made` says whether this attempt has created the pin, rather than found it.
+        """
         self._forget(attempt)
-        discontent: list[tuple[int, Proposal]] = []
-        for place, (token, proposal) in enumerate(attempt.waiting):
+        unserved: list[tuple[int, Proposal]] = []
+        for index, (token, proposal) in enumerate(attempt.waiting):
             if pin.is_tombstone or proposal.rejects(pin):
-                discontent.append((token, proposal))
+                unserved.append((token, proposal))
                 continue
             outcome = ClaimOutcome.HIT
-            if is_made and place == 0:
+            if is_made and index == 0:  # Only the first client is counted as having made the pin.
                 outcome = ClaimOutcome.MOVED if proposal.moved_from else ClaimOutcome.NEW
             self._done(token, pin, now, outcome)
-        if not discontent:
+        if not unserved:
             return
         if pin.is_tombstone or attempt.proposal.rejects(pin):
-            # The primary is in a minority, where pins do not move, and insists on this one.
-            self._serve_alone(discontent[0][1], discontent, now)
+            # The primary has answered with the very pin that the claim wants to replace: it is in a
+            # minority partition, where pins do not move.
+            first_proposal = unserved[0][1]
+            self._serve_alone(first_proposal, unserved, now)
             return
-        for token, proposal in discontent:
+        # The pin suits the attempt, but these clients cannot use its backend. They claim again.
+        for token, proposal in unserved:
             self.start(token, proposal, now)
 
     def _serve_alone(
         self, proposal: Proposal, waiting: list[tuple[int, Proposal]], now: float
     ) -> None:
+        """Give all `waiting` clients a pin that this node makes from `proposal` on its own."""
         if not waiting:
-            return  # the pin stays provisional and is claimed again later
+            return  # This was a claim in the background, which `Fallback` schedules again.
         pin = self._fallback.pin_alone(proposal, self._node.name, now)
         self._fallback.add_move(proposal, pin, now)
         for token, _ in waiting:
@@ -268,6 +300,7 @@ class Claimer:
     def _done(
         self, token: int, pin: Pin, now: float, outcome: ClaimOutcome = ClaimOutcome.HIT
     ) -> None:
+        """Report `pin` as the result for the client with this `token`."""
         if pin.rank is Rank.PROVISIONAL:
             outcome = ClaimOutcome.PROVISIONAL
             self.alone_until = now + ALONE_S
@@ -275,6 +308,7 @@ class Claimer:
 
 
 def _is_move(proposal: Proposal) -> bool:
+    """Return whether `proposal` replaces an earlier pin or a tombstone, which has no backend."""
     return bool(proposal.moved_from) or proposal.moved_from_epoch > 0
 
 

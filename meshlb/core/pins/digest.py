@@ -1,17 +1,17 @@
-"""Checksums of a table's 4,096 buckets, by which two members find the keys on which they differ.
+"""Checksums for anti-entropy: two members use them to find where their stick tables differ.
 
-Suppose a member has missed one pin of a million. Only one checksum then differs from its peer's, so
-they compare some 250 keys in place of the whole table. A store updates the checksums with each
-write.
+A table has 4,096 buckets, each with a checksum. Suppose a member has missed one pin (table entry)
+of a million. Only one checksum then differs from its peer's, so they compare some 250 keys in place
+of the whole table. The store updates the checksums with each write.
 
 A bucket is the range of keys that start with the same 12 bits. Its checksum is the XOR of the
 hashes of all its records, so their order does not matter, and a record is removed by the same
 operation that adds it.
 
-A hash covers the fields that decide a merge, but not the lifetime, so a touch changes no hash.
+A hash covers the fields that decide a merge, but not the lifetime, so using a pin changes no hash.
 Expired pins and tombstones are included for as long as they are in the table, which differs a
-little from member to member. So equal checksums prove equal tables; if the checksums of a bucket
-differ, only its live records are compared one by one (`live_hash`).
+little from member to member. So equal checksums prove equal tables, but different ones do not prove
+a difference: only the unexpired records of such a bucket are compared one by one (`live_hash`).
 
 Spec: protocol/spec/replication.md, "Digests".
 """
@@ -34,11 +34,12 @@ HASH_BYTES = 8
 BUCKET_BITS = 12
 
 NAMES_CACHED_MAX = 4_096
-"""The maximum number of combinations of names whose encoding is cached."""
+"""The maximum number of (backend, claimer, pool, key source) tuples whose bytes are cached."""
 
 _from_big = cast("Callable[[bytes, str], Hash64]", int.from_bytes)
 _EMPTY = hashlib.blake2b(digest_size=HASH_BYTES, person=b"meshlb-bucket")
 _FIXED = struct.Struct(">16sQBQ")
+"""The hashed fields of a record that have a fixed size: key, epoch, rank and stamp."""
 _NO_RECORDS = (0,) * BUCKETS
 _SHIFT = 8 * SESSION_KEY_BYTES - BUCKET_BITS
 
@@ -46,7 +47,7 @@ assert 1 << BUCKET_BITS == BUCKETS
 
 
 def bucket_of(key: SessionKey) -> BucketNumber:
-    """Return the bucket of a key."""
+    """Return the bucket of a key, which is its first 12 bits."""
     return BucketNumber(key[0] << 4 | key[1] >> 4)
 
 
@@ -58,7 +59,7 @@ def bucket_range(bucket: BucketNumber) -> tuple[SessionKey, SessionKey]:
 
 
 def before(key: SessionKey) -> SessionKey | None:
-    """Return the key right before `key`: a scan that starts after it begins with `key`."""
+    """Return the key just before `key`, so that a scan after it includes `key`; None for zero."""
     number = int.from_bytes(key, "big")
     return _key(number - 1) if number else None
 
@@ -69,22 +70,22 @@ def _key(number: int) -> SessionKey:
 
 def record_hash(key: SessionKey, pin: Pin) -> Hash64:
     """Return 64 bits that differ if two records of a key differ in more than their lifetime."""
-    state = _EMPTY.copy()  # takes half as long as a new one
-    state.update(
+    hasher = _EMPTY.copy()  # Copying a hasher takes half as long as creating one.
+    hasher.update(
         _FIXED.pack(key, pin.epoch, pin.rank, pin.stamp_ms)
         + _named(pin.backend, pin.claimer, pin.pool, pin.by)
     )
-    return _from_big(state.digest(), "big")
+    return _from_big(hasher.digest(), "big")
 
 
 @functools.lru_cache(NAMES_CACHED_MAX)
 def _named(*names: str) -> bytes:
-    """Return a record's names as bytes; they are cached, for millions of records share a few."""
+    """Return a record's names as bytes. Millions of records share a few, hence the cache."""
     return "\0".join(names).encode()
 
 
 def live_hash(records: Iterable[tuple[SessionKey, Pin]], now: float) -> Hash64:
-    """Return the XOR of the hashes of all live records at table time `now`, even tombstones."""
+    """Return the XOR of the hashes of the pins and tombstones that have not expired at `now`."""
     total = 0
     for key, pin in records:
         if pin.expires_at > now:
@@ -93,15 +94,17 @@ def live_hash(records: Iterable[tuple[SessionKey, Pin]], now: float) -> Hash64:
 
 
 class Buckets:
-    """The checksums of the buckets of one table.
+    """The bucket checksums of one table, and the counters that invalidate cached look-ups.
 
     Attributes:
         changed: the buckets whose checksums have changed; the store clears it once it has saved
             them.
-        change_counters: see `core.affinity.table.StickTable`.
-        moved: the indices in `change_counters` of the counters that have changed; a reader may
-            clear it.
-        on_moved, on_restart: called just before a key gets another pin, or all keys may.
+        change_counters: one of them grows whenever the pin of a key is replaced by another, so that
+            a cache can tell whether it is stale. The first is for all keys; see
+            `core.affinity.table.StickTable`.
+        moved: the indices of the `change_counters` that have changed; a reader may clear it.
+        on_moved: called with the key, the old and the new pin, just before a pin is replaced.
+        on_restart: called just before the whole table is replaced.
     """
 
     def __init__(self, checksums: Iterable[int] = _NO_RECORDS) -> None:
@@ -115,7 +118,7 @@ class Buckets:
 
     def restart(self, checksums: Iterable[int]) -> None:
         """Switch to another table, which has these `checksums`."""
-        self.change_counters[0] += 1
+        self.change_counters[0] += 1  # This invalidates the cached look-ups of all keys.
         self.on_restart()
         self._checksums = array("Q", checksums)
         assert len(self._checksums) == BUCKETS
@@ -124,6 +127,7 @@ class Buckets:
 
     @property
     def total(self) -> Hash64:
+        """The checksum of the whole table: the XOR of those of all buckets."""
         return Hash64(self._total)
 
     def checksums(self) -> tuple[Hash64, ...]:
@@ -136,32 +140,33 @@ class Buckets:
         """Return all checksums, 8 bytes each, in the byte order of this machine."""
         return self._checksums.tobytes()
 
-    def differing(self, theirs: Iterable[int]) -> list[BucketNumber]:
+    def differing(self, peer_checksums: Iterable[int]) -> list[BucketNumber]:
+        """Return the buckets whose checksums differ from a peer's."""
         return [
             BucketNumber(number)
-            for number, (mine, their) in enumerate(zip(self._checksums, theirs, strict=True))
-            if mine != their
+            for number, (own, peers) in enumerate(zip(self._checksums, peer_checksums, strict=True))
+            if own != peers
         ]
 
     def replace(self, key: SessionKey, old: Pin | None, new: Pin | None) -> None:
         """Replace the record `old` of `key` by `new` in the checksums; None means no record."""
         if old is not None and new is not None:
             if same_pin(old, new):
-                return
-            place = counter_index_of(self.change_counters, key)
-            self.change_counters[place] += 1
-            self.moved.add(place)
+                return  # Only the lifetime has changed, and that is not hashed.
+            index = counter_index_of(self.change_counters, key)
+            self.change_counters[index] += 1
+            self.moved.add(index)
             self.on_moved(key, old, new)
         if old is not None:
             self.flip(key, old)
         self.flip(key, new)
 
     def flip(self, key: SessionKey, pin: Pin | None) -> None:
-        """Add a record to the checksums, or remove it; None means no record."""
+        """Add a record to the checksums, or remove it, which is the same XOR; None does nothing."""
         if pin is None:
             return
-        changed = record_hash(key, pin)
-        bucket = key[0] << 4 | key[1] >> 4
-        self._checksums[bucket] ^= changed
-        self._total ^= changed
+        hashed = record_hash(key, pin)
+        bucket = key[0] << 4 | key[1] >> 4  # `bucket_of`, inlined
+        self._checksums[bucket] ^= hashed
+        self._total ^= hashed
         self.changed.add(bucket)

@@ -1,13 +1,12 @@
-"""The events and effects of the claim machine, as values.
+"""The inputs (events) and outputs (effects) of `ClaimMachine`, which agrees on pins.
 
-`ClaimMachine` does no I/O: its caller passes in events such as `ClaimStarted`, and performs effects
-such as `Send`. The caller has to give two guarantees:
+A pin is a stick-table entry, and a claim is a request to agree on one. `ClaimMachine` does no I/O:
+its caller passes in events such as `ClaimStarted`, and performs effects such as `Send`. The caller
+has to give two guarantees:
 
-* *Write, commit, then send*: the store is committed before any effect of a batch of events leaves
-  the process.
-* *One order*: the messages of `Send` and the log entries of `Stored` reach a peer in the order in
-  which the machine emitted them. So a `ViewMarker` arrives after every log entry of an earlier
-  `Stored`.
+* It commits the store before any effect of a batch of events leaves the process.
+* The messages of `Send` and the log entries of `Stored` reach a peer in the order in which the
+  machine emitted them. So a `ViewMarker` arrives after every log entry of an earlier `Stored`.
 
 Spec: protocol/spec/pins.md, "Claims".
 """
@@ -43,7 +42,7 @@ class ClaimStarted:
 
 @dataclass(frozen=True, slots=True)
 class PeerMessages:
-    """The messages that an authenticated stream has brought, in their order."""
+    """Messages that have arrived, in this order, on the authenticated stream from `sender`."""
 
     sender: NodeName
     messages: tuple[PinMessage, ...]
@@ -51,26 +50,26 @@ class PeerMessages:
 
 @dataclass(frozen=True, slots=True)
 class PeerConnected:
-    """A new stream with `peer` is up; messages on an earlier stream may be lost.
-
-    `has_diverged`: this node may hold pins that `peer` has never heard of, until `TablesCompared`.
-    """
+    """A new stream with `peer` is up; messages on an earlier stream may be lost."""
 
     peer: NodeName
     boot_id: BootId
+    """The random id of the peer's current process; it changes when the peer restarts."""
     has_diverged: bool = False
+    """Whether this node may have pins that `peer` has never received. `TablesCompared` ends that.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class PeerCaughtUp:
-    """All entries of this node's log that `peer` lacked are queued on the new stream."""
+    """All entries of this node's replication log that `peer` lacked are queued on its stream."""
 
     peer: NodeName
 
 
 @dataclass(frozen=True, slots=True)
 class TablesCompared:
-    """`peer` holds all pins that this node held when the stream with `peer` came up."""
+    """A comparison of tables has given `peer` all pins that this node had when they connected."""
 
     peer: NodeName
 
@@ -84,7 +83,7 @@ class PeerLost:
 
 @dataclass(frozen=True, slots=True)
 class SuspectsChanged:
-    """All members that may be dead; the claim machine does not wait long for them."""
+    """The set of members that may be dead has changed. Claims do not wait long for these."""
 
     suspects: frozenset[NodeName]
 
@@ -122,7 +121,7 @@ class Stored:
 
 @dataclass(frozen=True, slots=True)
 class ClaimDone:
-    """The claim of `token` has ended with `pin`."""
+    """The claim that began with the `ClaimStarted` of this `token` has ended with `pin`."""
 
     token: int
     pin: Pin

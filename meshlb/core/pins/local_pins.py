@@ -1,12 +1,13 @@
 """Keeps a session on one substitute backend while the cluster cannot move its pin.
 
-Suppose a session's backend fails while this node is in a minority, where pins must not move. The
-node picks another backend, and remembers it in a *local pin*: a pin that one process follows in
-place of the record in the table, and that is not replicated.
+Suppose a session's backend fails while this node is in a minority partition, where pins
+(stick-table entries) must not move. The node picks another backend, and remembers it in a local
+pin. One process follows that pin in place of the record in the table, and does not replicate it.
 
 A local pin ends when it expires, or when the table has a higher epoch (version) of the key, because
 the cluster has moved the pin or an operator has removed it. That applies to the main process and
-its workers. `replica` decides when to make one, and a worker learns of it from the main process.
+its workers. `replica` decides when to make a local pin, and a worker learns of it from the main
+process.
 
 Spec: protocol/spec/pins.md, "Without agreement".
 """
@@ -23,12 +24,15 @@ LOCAL_PINS_MAX = 65_536
 looked up in the table again."""
 
 LOCAL_PIN_S = 5.0
-"""How long a local pin lasts in a majority: the cluster should have moved the pin by then. A worker
-does not know whether there is a majority, so it asks the main process again after this time."""
+"""How long a local pin lasts while the node has a quorum: the cluster should have moved the pin by
+then. A worker does not know whether there is a quorum, so it asks the main process again after this
+time.
+"""
 
 LOCAL_PIN_MINORITY_S = 600.0
-"""How long a local pin lasts in a minority. Pins must stay as they are until the partition heals,
-which ends all local pins."""
+"""How long a local pin lasts in a minority partition. Replicated pins cannot move until the
+partition heals, which ends all local pins.
+"""
 
 SWEEP_EVERY_S = 60.0
 """How often a look-up drops the local pins that have ended, and whose clients have not returned."""
@@ -37,12 +41,12 @@ SWEEP_EVERY_S = 60.0
 class _LocalPin(NamedTuple):
     pin: Pin
     over_epoch: int
-    """The epoch of the record that the local pin replaces."""
+    """The epoch of the table's record that the local pin overrides; 0 if there was no record."""
     until: float
 
 
 class LocalPins(dict[SessionKey, _LocalPin]):
-    """The local pins of one process. It is mostly empty, which a look-up checks first."""
+    """The local pins of one process, by key. It is a dict, so that `if local_pins:` is cheap."""
 
     __slots__ = ("_sweep_at",)
 
@@ -50,9 +54,9 @@ class LocalPins(dict[SessionKey, _LocalPin]):
         self._sweep_at = -math.inf
 
     def add(self, key: SessionKey, pin: Pin, stored: Pin | None, *, until: float) -> None:
-        """Follow `pin` in place of `stored`, the table's record of `key`, until a table time."""
-        over_epoch = 0 if stored is None else stored.epoch
-        local = _LocalPin(pin, over_epoch, min(until, pin.expires_at))
+        """Follow `pin` in place of `stored`, the table's record of `key`, until the given time."""
+        overridden_epoch = 0 if stored is None else stored.epoch
+        local = _LocalPin(pin, overridden_epoch, min(until, pin.expires_at))
         keep_newest(self, key, local, LOCAL_PINS_MAX)
 
     def find(self, key: SessionKey, stored: Pin | None, now: float) -> Pin | None:
@@ -64,11 +68,12 @@ class LocalPins(dict[SessionKey, _LocalPin]):
             return None
         if now < local.until and (stored is None or stored.epoch <= local.over_epoch):
             return local.pin
+        # The local pin has expired, or the cluster has moved or unpinned the key since.
         del self[key]
         return None
 
     def _sweep(self, now: float) -> None:
         self._sweep_at = now + SWEEP_EVERY_S
-        kept = {key: local for key, local in self.items() if now < local.until}
+        unexpired = {key: local for key, local in self.items() if now < local.until}
         self.clear()  # A dict does not shrink when keys are deleted.
-        self.update(kept)
+        self.update(unexpired)

@@ -1,20 +1,20 @@
 """Replication logs: the pins that this node announces, and how far each member has read.
 
-Each node numbers the pins that it announces, and sends them to its peers in batches (*deltas*).
-Suppose a peer reconnects after entry 40 of 45: it gets 41 to 45, and need not copy (*pull*) the
-whole table. The *origin* of a log is the node that writes it.
+Each node numbers the pins (stick-table entries) that it announces, and sends them to its peers in
+batches (`Delta`). Suppose a peer reconnects after entry 40 of 45: it gets 41 to 45, and need not
+pull a copy of the whole table. The node that writes a log is its origin.
 
-*This node's log.* A pin that changes again before a peer has read it is sent once: its older entry
-is dropped. The log is bounded. A peer that falls behind its oldest entry sees a gap in the next
-delta and pulls the table; no other peer waits for it. An entry keeps absolute times, which become
-durations when a delta is built.
+`ReplicationLog` is this node's log. A pin that changes again before a peer has read it is sent
+once: its older entry is dropped. The log is bounded. A peer that falls behind its oldest entry sees
+a gap in the next delta and pulls the table; no other peer waits for it. An entry keeps absolute
+times, which become durations when a delta is built.
 
-*The logs of peers.* This node keeps one position per peer: how far it has merged the peer's log.
+`LogPositions` has one position per peer: how far this node has merged that peer's log.
 
-*The progress of peers.* Other peers may have read more of a log than this node when its origin goes
-away. If this node has no stream to an origin, and a peer stays ahead on that origin's log for
-`ORIGIN_LAG_S`, then the peer holds pins that this node lacks. Once the two tables have been
-compared, this node has everything that the peer had read before.
+`VersionVector` has the positions that the peers report. They may have read more of a log than this
+node when its origin goes away. If this node has no stream to an origin, and a peer stays ahead on
+that origin's log for `ORIGIN_LAG_S`, then the peer holds pins that this node lacks. Once the two
+tables have been compared, this node has everything that the peer had read before.
 
 Spec: protocol/spec/replication.md, "Logs" and "Digests".
 """
@@ -30,22 +30,27 @@ from meshlb.records import dataclass
 from meshlb.wire.messages import Delta, DeltaAck, PinRecord, Position
 
 LOG_ENTRIES_MAX = 65_536
-"""The maximum number of entries that a joining or reconnecting peer can catch up on without a pull:
-13 s at 5,000 pins/s. A peer that is further behind pulls the table."""
+"""The most entries that the log holds: 13 s at 5,000 pins/s. A peer that is further behind when it
+joins or reconnects has to pull (copy) the whole table.
+"""
 
 ENTRY_S = 300.0
-"""The entry of a live pin is kept for disconnected peers for one to two times this long."""
+"""The period by which entries age. The entry of an unexpired pin is kept for disconnected peers for
+one to two such periods.
+"""
 
 SHORT_LOG_ENTRIES = 1_024
 """A log that has never had more entries than this is not trimmed, which spares peers a pull."""
 
 READ_ENTRIES_MAX = 4_096
 """How many entries are kept once all peers have acknowledged them, unless a stream has closed
-lately. Only a peer that starts could read them, and it can pull the table."""
+lately. Only a newly started peer could read them, and that peer can pull the table instead.
+"""
 
 SPAN_PER_ENTRY_MAX = 4
-"""The range of sequence numbers that the log may span, per entry that it may hold. It bounds the
-gaps that dropped entries leave."""
+"""The log spans at most this many times `LOG_ENTRIES_MAX` sequence numbers. That bounds the holes
+that superseded entries leave.
+"""
 
 DELTA_PINS_MAX = 200
 """The largest number of pins in one delta."""
@@ -60,10 +65,14 @@ class _Reader:
 
     sent_seq: int
     acked_seq: int
+    """The last entry that the peer has acknowledged."""
 
 
 class ReplicationLog:
-    """This node's log since its start, numbered from 1; a reader at position 0 has read nothing."""
+    """The pins that this process has announced, and the position of each peer among them.
+
+    Sequence numbers begin at 1 with each start, so a peer at position 0 has read nothing.
+    """
 
     def __init__(self, boot_id: BootId) -> None:
         self.boot_id = boot_id
@@ -74,19 +83,21 @@ class ReplicationLog:
         self._trimmed_seq = 0
         """The entries up to this number have been dropped."""
         self._old_seq = self._marked_seq = 0
-        """The values of `last_seq` at the last two *marks*, which `trim` sets every `ENTRY_S`. So
-        the entries up to `_old_seq` are at least that old."""
+        """The values of `last_seq` at the start of the previous and of the current period of
+        `ENTRY_S`. So the entries up to `_old_seq` are at least one period old."""
         self._mark_at = -math.inf
-        """When the entries up to `_marked_seq` become old."""
+        """When the current period ends."""
         self._marks_to_wait = 0
-        """For how many more periods of `ENTRY_S` a disconnected peer is expected back."""
+        """For how many more periods a disconnected peer is expected back."""
         self._expected: dict[NodeName, int] = {}
-        """The last sequence number that each disconnected peer had acknowledged."""
+        """The last sequence number that each recently disconnected peer had acknowledged."""
         self._wants_acks = False
+        """Whether deltas ask for a prompt acknowledgement, as when this node is about to leave."""
         self._readers: dict[NodeName, _Reader] = {}
         self._cut: Delta | None = None
+        """The delta that was built last, for the next peer at the same position."""
         self._cut_at = (0, 0, 0.0)
-        """The cache key of the delta `_cut`: (its `after_seq`, the log's `last_seq`, the time)."""
+        """The cache key of `_cut`: (its `after_seq`, the log's `last_seq`, the time)."""
 
     def __len__(self) -> int:
         """Return the number of entries held, which never exceeds `LOG_ENTRIES_MAX`."""
@@ -94,26 +105,27 @@ class ReplicationLog:
 
     def append(self, key: SessionKey, pin: Pin) -> int:
         """Add an entry, which replaces an older one of the same key, and return its number."""
-        superseded = self._seq_by_key.pop(key, 0)
-        if superseded:
-            del self._entries[superseded]
+        superseded_seq = self._seq_by_key.pop(key, 0)
+        if superseded_seq:
+            del self._entries[superseded_seq]
         self.last_seq += 1
         self._entries[self.last_seq] = (key, pin)
         self._seq_by_key[key] = self.last_seq
+
         span_max = SPAN_PER_ENTRY_MAX * LOG_ENTRIES_MAX
         while len(self._entries) > LOG_ENTRIES_MAX or self.last_seq - self._trimmed_seq > span_max:
             self._trim_next()
         return self.last_seq
 
     def trim(self, now: float) -> bool:
-        """Drop the first entries while they are old or expired, and all readers have them.
+        """Drop the oldest entries while they are old or expired, and all peers have them.
 
         The last entry stays, because its delta shows a peer that it has a gap.
 
         Returns:
-            Whether it has stopped early, after `DELTA_SPAN_MAX` numbers.
+            Whether more may be left to drop: one call covers at most `DELTA_SPAN_MAX` numbers.
         """
-        if now >= self._mark_at:
+        if now >= self._mark_at:  # A new period begins.
             self._old_seq = self._marked_seq
             self._marked_seq = self.last_seq
             self._mark_at = now + ENTRY_S
@@ -122,17 +134,25 @@ class ReplicationLog:
                 self._expected.clear()
         if self.last_seq <= SHORT_LOG_ENTRIES:
             return False
-        before = len(self._entries)
+
+        entries_before = len(self._entries)
         stop_seq = self._trimmed_seq + DELTA_SPAN_MAX
-        upto = min(stop_seq, self.last_seq - 1, *(it.acked_seq for it in self._readers.values()))
-        old_seq = max(self._old_seq, 0 if self._marks_to_wait else self.last_seq - READ_ENTRIES_MAX)
-        for seq in range(self._trimmed_seq + 1, upto + 1):
+        upto_seq = min(
+            stop_seq, self.last_seq - 1, *(reader.acked_seq for reader in self._readers.values())
+        )
+        # While no disconnected peer is expected back, all but the latest entries count as old.
+        surplus_seq = 0 if self._marks_to_wait else self.last_seq - READ_ENTRIES_MAX
+        old_seq = max(self._old_seq, surplus_seq)
+        for seq in range(self._trimmed_seq + 1, upto_seq + 1):
             entry = self._entries.get(seq)
             if entry is not None and seq > old_seq and entry[1].expires_at > now:
-                break
+                break  # The entry is recent, and its pin has not expired.
             self._trim_next()
-        if len(self._entries) < min(before, SHORT_LOG_ENTRIES):  # Dicts shrink only when copied.
-            self._entries, self._seq_by_key = dict(self._entries), dict(self._seq_by_key)
+
+        if len(self._entries) < min(entries_before, SHORT_LOG_ENTRIES):
+            # A dict frees its memory only when it is copied.
+            self._entries = dict(self._entries)
+            self._seq_by_key = dict(self._seq_by_key)
         return self._trimmed_seq == stop_seq
 
     def _trim_next(self) -> None:
@@ -146,15 +166,21 @@ class ReplicationLog:
     def open(self, peer: NodeName, boot_id: int, seq: int) -> bool:
         """Start sending to `peer`, which has opened a stream and has merged this log up to `seq`.
 
+        `boot_id` says which process of this node wrote the log that `seq` refers to.
+
         Returns:
             True if the log can continue from there; False if `peer` will have to pull the table.
         """
         if boot_id != self.boot_id or seq > self.last_seq:
-            seq = 0
+            seq = 0  # The position does not refer to this log.
         if seq < self._trimmed_seq and peer in self._expected:
-            # It has restarted, and has to pull anyway. Spare it the entries that all have read.
-            acked = (*self._expected.values(), *(it.acked_seq for it in self._readers.values()))
-            for _ in range(self._trimmed_seq, min(self.last_seq - 1, *acked)):
+            # The peer has restarted, and has to pull the table anyway. Spare it the entries that
+            # all peers have acknowledged.
+            acked_seqs = (
+                *self._expected.values(),
+                *(reader.acked_seq for reader in self._readers.values()),
+            )
+            for _ in range(self._trimmed_seq, min(self.last_seq - 1, *acked_seqs)):
                 self._trim_next()
         self._expected.pop(peer, None)
         self._readers[peer] = _Reader(sent_seq=seq, acked_seq=seq)
@@ -167,7 +193,7 @@ class ReplicationLog:
         """
         if (reader := self._readers.pop(peer, None)) is not None:
             keep_newest(self._expected, peer, reader.acked_seq, PEERS_MAX)
-            self._marks_to_wait = 2
+            self._marks_to_wait = 2  # The rest of this period, and one full period.
 
     def ack(self, peer: NodeName, boot_id: int, seq: int) -> None:
         """Record that `peer` has merged everything up to `seq`.
@@ -181,7 +207,7 @@ class ReplicationLog:
     def ask_for_acks(self) -> dict[NodeName, Delta]:
         """Request acks from now on; return an empty delta for each peer that owes an ack."""
         self._wants_acks = True
-        self._cut_at = (0, 0, 0.0)
+        self._cut_at = (0, 0, 0.0)  # The cached delta does not ask for an ack.
         return {
             peer: Delta(self.boot_id, reader.sent_seq, reader.sent_seq, ())
             for peer, reader in self._readers.items()
@@ -199,15 +225,15 @@ class ReplicationLog:
         return delta
 
     def sent_seq(self, peer: NodeName) -> int | None:
-        """Return the last entry sent to `peer` on this stream.
+        """Return the number of the last entry sent to `peer` on this stream.
 
-        None until the peer has reported its position.
+        It is None until the peer has reported its position.
         """
         reader = self._readers.get(peer)
         return None if reader is None else reader.sent_seq
 
     def unread(self, peer: NodeName) -> int:
-        """Return how many numbers `peer` has not acknowledged; all of them if it has no stream."""
+        """Return how many sequence numbers `peer` has yet to acknowledge; all, without a stream."""
         reader = self._readers.get(peer)
         return self.last_seq - (reader.acked_seq if reader is not None else 0)
 
@@ -228,6 +254,7 @@ class ReplicationLog:
         return self._cut
 
     def _delta(self, after_seq: int, now: float) -> Delta:
+        """Build the delta that follows `after_seq`; superseded entries are skipped."""
         pins: list[PinRecord] = []
         upto_seq = after_seq
         span_end = min(self.last_seq, after_seq + DELTA_SPAN_MAX)
@@ -240,8 +267,9 @@ class ReplicationLog:
 
 
 PEERS_MAX = 1_024
-"""The maximum number of peers whose position is remembered. Beyond that, the peer that was first
-heard from is forgotten."""
+"""The maximum number of peers whose position is remembered. Beyond that, the one that was updated
+longest ago is forgotten.
+"""
 
 NOTHING_READ = DeltaAck(BootId(0), 0)
 """The position of a node that has read nothing of a peer's log."""
@@ -254,7 +282,7 @@ class LogPositions:
         self._positions: dict[NodeName, DeltaAck] = {}
 
     def position(self, peer: NodeName) -> DeltaAck:
-        """Return the acknowledgement for `peer`.
+        """Return how far this node has merged the log of `peer`, as the acknowledgement to send.
 
         It is the first message on each new stream, and is repeated later.
         """
@@ -264,7 +292,7 @@ class LogPositions:
         return MappingProxyType(self._positions)
 
     def cover(self, peer: NodeName, boot_id: BootId, seq: int) -> None:
-        """Record that the store has the log of `peer` up to `seq`, however the entries arrived."""
+        """Record that the table has the log of `peer` up to `seq`, also if not through deltas."""
         known = self.position(peer)
         if known.boot_id != boot_id or known.seq < seq:
             self._place(peer, DeltaAck(boot_id, seq))
@@ -282,6 +310,7 @@ class LogPositions:
             has_gap = delta.after_seq > known.seq
             seq = max(seq, known.seq)
         else:
+            # The peer is new or has restarted, so this node has read nothing of this log.
             has_gap = delta.after_seq > 0
         self._place(peer, DeltaAck(boot_id, seq))
         return not has_gap
@@ -291,19 +320,26 @@ class LogPositions:
 
 
 ORIGIN_LAG_S = 3.0
-"""How long the last entries of an origin may take to arrive; far above the delay of a stream."""
+"""How long a peer may be ahead on another node's log before the missing entries count as lost. This
+is far above the delay of a stream.
+"""
 
 ORIGINS_MAX = 1_024
-"""The maximum number of origins whose positions are remembered of one peer. Beyond that, the one
-that was updated longest ago is forgotten."""
+"""The maximum number of logs for which one peer's positions are remembered. Beyond that, the one
+that was updated longest ago is forgotten.
+"""
 
 
 class VersionVector:
-    """How far each peer has read each log, and which peer is ahead of this node."""
+    """How far each peer has read each node's log, and which peer is ahead of this node.
+
+    The node that writes a log is its origin. If an origin crashes, its last entries may have
+    reached only some members, and the others have to get them by comparing tables.
+    """
 
     def __init__(self) -> None:
         self._covered: dict[NodeName, tuple[BootId, int]] = {}
-        """By origin: the (boot id, sequence number) that this node has reached through `cover`."""
+        """By origin: the (boot id, sequence number) that this node has reached by comparisons."""
         self._told: dict[NodeName, dict[NodeName, tuple[BootId, int]]] = {}
         """By peer and then origin: the (boot id, sequence number) that the peer has reported."""
         self._ahead_since: dict[tuple[NodeName, NodeName], float] = {}
@@ -316,6 +352,7 @@ class VersionVector:
             keep_newest(known, position.origin, (position.boot_id, position.seq), ORIGINS_MAX)
 
     def of(self, peer: NodeName) -> dict[NodeName, tuple[BootId, int]]:
+        """Return a copy of the positions that `peer` has reported, by origin."""
         return dict(self._told.get(peer, {}))
 
     def forget(self, peer: NodeName) -> None:
@@ -328,38 +365,48 @@ class VersionVector:
             del self._ahead_since[pair]
 
     def cover(self, positions: Mapping[NodeName, tuple[BootId, int]]) -> None:
-        """Record that the table has the logs up to `positions`, however the entries arrived."""
+        """Record that a comparison has brought this node's table up to `positions` in the logs."""
         self._covered.update(positions)
         if len(self._covered) > ORIGINS_MAX:
             # An origin that a peer still reports has to stay, or that peer is ahead for ever.
             reported = set[NodeName]().union(*self._told.values())
-            self._covered = {name: at for name, at in self._covered.items() if name in reported}
+            self._covered = {
+                origin: position for origin, position in self._covered.items() if origin in reported
+            }
 
     def ahead(
         self,
-        mine: Mapping[NodeName, DeltaAck],
+        own_positions: Mapping[NodeName, DeltaAck],
         *,
         linked: Collection[NodeName],
         me: NodeName,
         now: float,
     ) -> NodeName | None:
-        """Return a peer that has been ahead of this node for `ORIGIN_LAG_S`, or None."""
-        found = None
+        """Return a peer that has been ahead of this node for `ORIGIN_LAG_S`, or None.
+
+        Args:
+            own_positions: how far this node has merged the log of each origin through deltas.
+            linked: the connected peers. Their logs are ignored, as they send the rest themselves.
+            me: this node's name.
+        """
+        peer_ahead = None
         for peer, positions in self._told.items():
             for origin, (boot_id, seq) in positions.items():
                 pair = (peer, origin)
                 if (
                     origin == me
                     or origin in linked
-                    or seq <= self._read(origin, boot_id, mine.get(origin))
+                    or seq <= self._read(origin, boot_id, own_positions.get(origin))
                 ):
                     self._ahead_since.pop(pair, None)
                 elif now - self._ahead_since.setdefault(pair, now) >= ORIGIN_LAG_S:
-                    found = peer
-        return found
+                    peer_ahead = peer
+        return peer_ahead
 
-    def _read(self, origin: NodeName, boot_id: int, mine: DeltaAck | None) -> int:
-        """Return how much of a log of `origin` this node has, however it arrived."""
-        by_itself = mine.seq if mine is not None and mine.boot_id == boot_id else 0
-        covered_boot, covered_seq = self._covered.get(origin, (BootId(0), 0))
-        return max(by_itself, covered_seq if covered_boot == boot_id else 0)
+    def _read(self, origin: NodeName, boot_id: int, own_position: DeltaAck | None) -> int:
+        """Return how far this node has a log of `origin`, through deltas or comparisons."""
+        direct_seq = (
+            own_position.seq if own_position is not None and own_position.boot_id == boot_id else 0
+        )
+        covered_boot_id, covered_seq = self._covered.get(origin, (BootId(0), 0))
+        return max(direct_seq, covered_seq if covered_boot_id == boot_id else 0)

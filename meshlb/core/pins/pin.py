@@ -1,27 +1,30 @@
-"""Pins: the binding of a key to a backend, which of two pins wins, and how long a pin lives.
+"""Defines the pin, a stick-table entry: which of two pins wins, and how long a pin lives.
 
-Suppose both sides of a partition pin one session, to web1 and to web2. Afterwards, every node has
-to keep the same one of these pins, in whichever order it learns of them.
+A pin binds a session key to a backend. Suppose both sides of a partition pin one session, to web1
+and to web2. Afterwards, every node has to keep the same one of these pins, in whichever order it
+learns of them.
 
-To make a pin, a node (the *claimer*) sends a `Proposal` in a *claim* to the member that decides on
-the key (its *primary*); see `claim_machine`. A *touch* extends a pin's life when a request uses it.
+To make a pin, a node (the claimer) sends a `Proposal` to the member that decides on the key (the
+key's primary). That request is a claim; see `claim_machine`. A request that uses a pin touches it,
+that is, postpones its expiry. Unpinning a key leaves a tombstone, a pin without a backend.
 
-*Merge.* The identity of a pin is everything but its lifetime. If two pins of a key have different
-identities, the greater one wins. They are compared by epoch, rank, earliest stamp and claimer, then
-by every other field, so that the order is total. If they have the same identity, the merged pin
-gets the later `expires_at`, because a touch extends it, and the earlier `ends_at`, because delivery
-can only delay it. So the merge is commutative, associative and idempotent, and all replicas
-converge.
+The identity of a pin is everything but its lifetime. If two pins of a key have different
+identities, the merge keeps the greater one. They are compared by epoch, rank, earliest stamp and
+claimer, then by every other field, so that the order is total. If they have the same identity, the
+merged pin gets the later `expires_at`, because a touch extends it, and the earlier `ends_at`,
+because the delay of a message can only postpone it. So the merge is commutative, associative and
+idempotent, and all replicas converge.
 
-`expires_at` and `ends_at` are in *table time*: the wall-clock time at which the process started
-plus the monotonic seconds since then. Table time never jumps while the process lives. It can be
-compared across a restart of a node, but not between nodes: on the wire an expiry is a duration.
+`expires_at`, `ends_at` and `now` are in table time: the wall-clock time at which the process
+started plus the monotonic seconds since then. Table time never jumps while the process lives. It
+can be compared across a restart of a node, but not between nodes: on the wire an expiry is a
+duration.
 
-*Grace.* A touch is replicated only after a fraction of the ttl has passed since the last one, so a
-replica may consider a pin expired although another node has used it since. Therefore an expired pin
-has a grace period as long as that fraction: no request is routed by the pin, but a claim still
-finds it, and the primary renews it instead of making a new one. A client that comes back within the
-ttl never loses its backend.
+A touch is replicated only after a fraction of the ttl has passed since the last one, so a replica
+may consider a pin expired although another node has used it since. Therefore an expired pin has a
+grace period as long as that fraction: no request is routed by the pin, but a claim still finds it,
+and the primary renews it instead of making a new one. A client that comes back within the ttl never
+loses its backend.
 
 Spec: protocol/spec/pins.md, "Merge", "Claims" and "Time and leaving".
 """
@@ -34,17 +37,21 @@ from meshlb.records import dataclass
 from meshlb.wire.messages import Claim, PinRecord, Rank
 
 NO_BACKEND = BackendName("")
-"""The backend of a tombstone, and the `moved_from` of a first claim."""
+"""The backend of a tombstone, and the value of a `Proposal` field that names no backend."""
 
 ANY_BACKEND = BackendName("@any")
-"""The `by_hash` of a proposal for which any backend of its pool would do."""
+"""A marker in `Proposal.by_hash`: any backend of the pool would do as well as the proposed one."""
 
 ANY_IF_UNPINNED = BackendName("@unpinned")
-"""The `by_hash` of a proposal that follows another proxy or a rebalance. The member makes a choice
-of its own only if the key has a tombstone, so that a client cannot undo `meshlb unpin`."""
+"""A marker in `Proposal.by_hash`: the proposed backend is fixed, by a rebalance or by the proxy
+that meshlb replaces. The node chooses another backend only if the key has a tombstone, so that a
+client cannot undo `meshlb unpin`, for example with the old proxy's cookie.
+"""
 
 INQUIRED = BackendName("@inquired")
-"""The backend of the short-lived record of an `inquiry_key`. Lists and counts leave it out."""
+"""The dummy backend of the short-lived pin that is claimed under an `inquiry_key`. Listings and
+counts of pins leave such a pin out.
+"""
 
 MS_PER_S = 1000
 
@@ -55,8 +62,9 @@ EPOCH_MAX = 2**32 - 1
 """The highest epoch that fits on the wire. A pin that has reached it cannot move again."""
 
 STAMP_MS_MAX = 2**48 - 1
-"""The highest stamp that the store can keep. A record with a higher stamp, or an epoch above
-`EPOCH_MAX`, is the sender's fault."""
+"""The highest stamp that the store can keep. A peer's record with a higher stamp, or with an epoch
+above `EPOCH_MAX`, is invalid.
+"""
 
 LIFETIME_S_MAX = 400 * 86_400.0
 """The longest lifetime of a pin, whatever lifetime a peer states."""
@@ -64,18 +72,21 @@ LIFETIME_S_MAX = 400 * 86_400.0
 
 @dataclass(frozen=True, slots=True)
 class Pin:
-    """The binding of one session key to one backend, as a node holds it."""
+    """A stick-table entry: the binding of one session key to one backend, as a node stores it."""
 
     pool: PoolName
     backend: BackendName
     """The pinned backend; empty for a tombstone, which keeps older pins from coming back."""
     by: KeySource
+    """The part of the request that the session key came from, such as a cookie or a header."""
     epoch: int
     """The version: how often the key was pinned again. The higher epoch always wins."""
     rank: Rank
-    """The strength of the agreement; `Rank.QUORATE`: primary and backup agreed in a majority."""
+    """How firmly the pin was agreed on: by the key's primary and backup with a quorum (`QUORATE`),
+    by both in a minority partition (`MINORITY`), or by one node alone (`PROVISIONAL`).
+    """
     stamp_ms: int
-    """The claimer's hybrid logical clock, which people see as the wall-clock time of the pin."""
+    """The claimer's hybrid logical clock when the pin was made; operators see it as a date."""
     claimer: NodeName
     """The node whose client asked for the pin: the `made_by` of `meshlb explain`."""
     expires_at: float
@@ -93,7 +104,7 @@ class Pin:
         return bool(self.backend) and self.expires_at > now
 
     def has_reached(self, epoch: int, now: float) -> bool:
-        """Return whether this pin or tombstone prevails over a new pin of `epoch` at `now`."""
+        """Return whether this pin or tombstone is unexpired, and has at least the given `epoch`."""
         return self.expires_at > now and self.epoch >= epoch
 
 
@@ -105,30 +116,36 @@ class Proposal:
     pool: PoolName
     backend: BackendName
     by: KeySource
+    """The part of the request that the session key came from, such as a cookie or a header."""
     ttl_s: float
     """The idle lifetime: each use postpones the expiry to this many seconds from then."""
     max_age_s: float | None
     """The maximum age of the pin, however much it is used; None for no limit."""
     moved_from: BackendName = NO_BACKEND
-    """The pinned backend that the claimer found unusable; empty for a first claim."""
+    """The pinned backend that the claimer found unusable; empty unless the session is to move."""
     moved_from_epoch: int = 0
     """The epoch of the pin to `moved_from`. The claim loses against any later epoch."""
     is_unproven: bool = False
-    """Whether a client may have made the key up; see `quota`. Peers are not told."""
-    session_keys: tuple[SessionKey, ...] = ()
-    """For the pin that picks a new session's pool in a split: the session's keys in those pools.
-    The main process may have a pin for one of them that a worker cannot read. Peers are not told.
+    """Whether a client may have made the key up; `quota` limits the pins of such keys.
+
+    This field and the following ones are not sent to peers.
     """
+    session_keys: tuple[SessionKey, ...] = ()
+    """The session's key in each pool of a weighted split, if this proposal chooses between those
+    pools. The main process checks them, because it may have a pin that a worker cannot read."""
     by_hash: BackendName = NO_BACKEND
-    """The choice by the key's hash, which replaces `backend` if the node may have to decide alone.
-    Empty if the choice is not free; `ANY_BACKEND` leaves the hashing of a pool's backends to the
-    member, which seldom needs it. Peers are not told."""
+    """The backend that hashing the key gives; empty if only `backend` will do.
+
+    It replaces `backend` if the node may have to decide without the cluster, so that isolated nodes
+    choose alike. `ANY_BACKEND` leaves the hashing to the main process, which seldom needs the
+    result. See also `ANY_IF_UNPINNED`.
+    """
     is_shared: bool = False
-    """Whether many clients have the key, and must stay at one backend. Peers are not told."""
+    """Whether many clients share the key, and must all stay at one backend."""
 
     @property
     def is_failover(self) -> bool:
-        """Whether the key leaves an unusable backend, and does not just follow an old proxy."""
+        """Whether the key leaves an unusable backend, rather than follows a move made elsewhere."""
         return bool(self.moved_from) and self.by_hash != ANY_IF_UNPINNED
 
     def rejects(self, pin: Pin) -> bool:
@@ -137,14 +154,14 @@ class Proposal:
 
 
 def rejects(moved_from: BackendName, moved_from_epoch: int, pin: Pin) -> bool:
-    """Return whether `pin` cannot answer a claim with these fields."""
+    """Return whether `pin` is the pin that a claim wants to move away from, or an older one."""
     return pin.epoch < moved_from_epoch or (
         pin.epoch == moved_from_epoch and pin.backend == moved_from
     )
 
 
 class ClaimOutcome(enum.StrEnum):
-    """The outcome of a claim, which labels the counter of pins."""
+    """The outcome of a claim, which is a label of the metric that counts pins."""
 
     HIT = "hit"
     """The key already had a live pin, made by another claim."""
@@ -157,19 +174,22 @@ class ClaimOutcome(enum.StrEnum):
 
 
 def endpoint_key(key: SessionKey) -> SessionKey:
-    """Return the key of a second pin, to one of the machines behind the backend's host name.
+    """Return the key of a session's second pin, to one address of a backend that has several.
 
     It starts with the same bytes as `key`, so both pins have the same slot and the same primary.
     """
+    # Invert the last byte.
     return SessionKey(key[:-1] + bytes((key[-1] ^ 0xFF,)))
 
 
 def inquiry_key(key: SessionKey) -> SessionKey:
-    """Return the key whose claim fetches the pin of `key` without making one, and vice versa.
+    """Return a dummy key, which a node claims to fetch the pin of `key` without creating one.
 
-    Both keys have the same primary, which sends all its earlier pins ahead of its answer. A record
-    under `key` itself could win against a real pin from the other side of a partition.
+    Both keys have the same primary, which sends all its earlier pins ahead of its answer. Claiming
+    `key` itself would leave a record that could win against a real pin from the other side of a
+    partition. Applied to the dummy key, this function returns the original key.
     """
+    # The mask differs from that of `endpoint_key`, so that the two derived keys do not collide.
     return SessionKey(key[:-1] + bytes((key[-1] ^ 0x0F,)))
 
 
@@ -180,9 +200,9 @@ _Order = tuple[int, int, int, str, str, str, str]
 
 
 def merge_order(pin: Pin) -> _Order:
-    """Return the sort key by which two pins of a key are compared.
+    """Return the sort key by which two pins of a key are compared; the greater pin wins.
 
-    It is equal only if their identities are equal.
+    Two pins have equal sort keys only if they differ in nothing but their lifetime.
     """
     return (pin.epoch, pin.rank, -pin.stamp_ms, pin.claimer, pin.backend, pin.pool, pin.by)
 
@@ -200,17 +220,19 @@ def same_pin(one: Pin, other: Pin) -> bool:
     )
 
 
-def merge(mine: Pin, theirs: Pin) -> Pin:
-    """Return the merge of two pins of one key, which is `mine` itself if `theirs` adds nothing."""
-    if mine.epoch != theirs.epoch:  # the usual case, and the cheapest
-        return mine if mine.epoch > theirs.epoch else theirs
-    if not same_pin(mine, theirs):
-        return mine if merge_order(mine) > merge_order(theirs) else theirs
-    ends_at = min(mine.ends_at, theirs.ends_at)
-    expires_at = min(max(mine.expires_at, theirs.expires_at), ends_at)
-    if expires_at == mine.expires_at and ends_at == mine.ends_at:
-        return mine
-    return with_lifetime(mine, expires_at=expires_at, ends_at=ends_at)
+def merge(local: Pin, incoming: Pin) -> Pin:
+    """Return the merge of two pins of one key; that is `local` if `incoming` adds nothing."""
+    if local.epoch != incoming.epoch:  # the usual case, and the cheapest
+        return local if local.epoch > incoming.epoch else incoming
+    if not same_pin(local, incoming):
+        return local if merge_order(local) > merge_order(incoming) else incoming
+    # Both are copies of one pin. A touch extends `expires_at`, so the later one is right. The delay
+    # of a message can only postpone `ends_at`, so the earlier one is right.
+    ends_at = min(local.ends_at, incoming.ends_at)
+    expires_at = min(max(local.expires_at, incoming.expires_at), ends_at)
+    if expires_at == local.expires_at and ends_at == local.ends_at:
+        return local
+    return with_lifetime(local, expires_at=expires_at, ends_at=ends_at)
 
 
 def with_lifetime(pin: Pin, *, expires_at: float, ends_at: float, rank: Rank | None = None) -> Pin:
@@ -232,7 +254,10 @@ def with_lifetime(pin: Pin, *, expires_at: float, ends_at: float, rank: Rank | N
 
 
 def is_conflict(one: Pin, other: Pin) -> bool:
-    """Return whether the two pins prove that a double fault has broken the agreement."""
+    """Return whether the two pins bind a key to different backends, each with a quorum.
+
+    That is in the same epoch, and proves that a double fault has broken the agreement.
+    """
     return (
         one.epoch == other.epoch
         and one.rank == other.rank == Rank.QUORATE
@@ -256,16 +281,18 @@ whole table."""
 
 TOMBSTONE_FADES_S = 600.0
 """The remaining lifetime below which a tombstone is extended while an absent member may still hold
-the pin that it replaced. It is ten times as long as a sweep of a million records takes."""
+the pin that it replaced. This is ten times as long as a sweep of a million records takes, so that
+the sweep finds the tombstone in time.
+"""
 
 TOMBSTONE_HELD_S_MAX = 30 * 86_400.0
 """The age above which a tombstone is no longer extended: the absent member is not expected back."""
 
 
 def tombstone(pin: Pin, *, stamp_ms: int, by: NodeName, now: float) -> Pin:
-    """Return the tombstone that replaces `pin` when its key is unpinned at table time `now`.
+    """Return the tombstone that replaces `pin` when the node `by` unpins its key.
 
-    The tombstone stays for as long as a copy of `pin` may live, and at least for the grace period.
+    The tombstone stays for as long as a copy of `pin` may live, and then for `TOMBSTONE_GRACE_S`.
     """
     return Pin(
         pin.pool,
@@ -293,8 +320,9 @@ TOUCH_FRACTION = 0.25
 """The fraction of the ttl that must pass before another touch is written and replicated."""
 
 GRACE_S_MAX = 300.0
-"""The upper limit of the time between two touches that are written, and so of the grace period of
-an expired pin."""
+"""The upper limit of the time between two replicated touches of a pin in use, and so of the grace
+period of an expired pin.
+"""
 
 
 def touch_interval_s(ttl_s: float) -> float:
@@ -329,7 +357,7 @@ def new_pin(
 
 
 def touched(pin: Pin, ttl_s: float, now: float) -> Pin | None:
-    """Return `pin` as used now, or None if the last touch is too recent for another write."""
+    """Return `pin` with its expiry postponed; None if it would gain too little for a write."""
     expires_at = min(now + ttl_s, pin.ends_at)
     if expires_at - pin.expires_at < touch_interval_s(ttl_s):
         return None
@@ -337,7 +365,7 @@ def touched(pin: Pin, ttl_s: float, now: float) -> Pin | None:
 
 
 def renewed(pin: Pin, ttl_s: float, now: float) -> Pin:
-    """Return `pin` with its full idle lifetime ahead, as far as its `ends_at` allows."""
+    """Return `pin` with an expiry of `ttl_s` from now, or of its `ends_at` if that is earlier."""
     return with_lifetime(pin, expires_at=min(now + ttl_s, pin.ends_at), ends_at=pin.ends_at)
 
 
@@ -354,7 +382,7 @@ def is_in_grace(pin: Pin, ttl_s: float, now: float) -> bool:
 
 
 def is_acceptable(record: PinRecord | Pin) -> bool:
-    """Return False for a record that the store could not keep, and that no honest member sends."""
+    """Return whether the epoch and the stamp fit in the store, as those of a correct peer do."""
     return record.epoch <= EPOCH_MAX and record.stamp_ms <= STAMP_MS_MAX
 
 
@@ -365,7 +393,7 @@ def pin_from_record(record: PinRecord, *, now: float) -> Pin:
         lifetime_s = LIFETIME_S_MAX
     expires_at = now + lifetime_s
     ends_at = NEVER
-    if record.ends_in_ms:
+    if record.ends_in_ms:  # 0 means that the pin has no maximum age.
         ends_at = now + min(record.ends_in_ms / MS_PER_S, LIFETIME_S_MAX)
         expires_at = min(expires_at, ends_at)
     return Pin(
@@ -393,23 +421,29 @@ def record_from_pin(key: SessionKey, pin: Pin, *, now: float) -> PinRecord:
         pin.stamp_ms,
         pin.claimer,
         round((pin.expires_at - now) * MS_PER_S) if pin.expires_at > now else 0,
+        # On the wire, 0 means no maximum age, so a real limit is at least 1 ms.
         0 if pin.ends_at == NEVER else max(1, round((pin.ends_at - now) * MS_PER_S)),
     )
 
 
 def is_claimable(claim: Claim) -> bool:
-    """Return False for a claim that no honest member makes: its pin could not be stored or live."""
+    """Return whether a claim is valid: it has a backend, a ttl, and an epoch that can be stored."""
     return bool(claim.backend) and claim.ttl_ms > 0 and claim.moved_from_epoch <= EPOCH_MAX
 
 
 def claim_from_proposal(proposal: Proposal, *, request: int, is_hedged: bool) -> Claim:
-    """Return the claim that carries `proposal`."""
+    """Return the message that carries `proposal`.
+
+    `request` is the number that the answer will repeat. `is_hedged` marks a claim that is sent to a
+    member other than the key's primary.
+    """
     return Claim(
         request,
         proposal.key,
         proposal.pool,
         proposal.backend,
         proposal.by,
+        # On the wire, a ttl of 0 is invalid and a maximum age of 0 means none, so round up to 1 ms.
         max(1, round(proposal.ttl_s * MS_PER_S)),
         0 if proposal.max_age_s is None else max(1, round(proposal.max_age_s * MS_PER_S)),
         proposal.moved_from,
@@ -442,28 +476,27 @@ def proposal_from_pin(key: SessionKey, pin: Pin, *, now: float) -> Proposal:
 
 
 DRIFT_MS_MAX = 60_000
-"""How far ahead of this node's clock a peer's stamp may be. Following one from further ahead would
-do more harm than good."""
+"""How far a peer's stamp may be ahead of this node's wall clock and still advance `StampClock`."""
 
 
 class StampClock:
     """A hybrid logical clock: stamps in milliseconds follow the wall clock and never go back.
 
-    A stamp is later than every stamp that this node saw before it was drawn, except for those of
-    peers whose clocks run too far ahead (`DRIFT_MS_MAX`).
+    A new stamp is later than every stamp that this node has seen, except for those of peers whose
+    clocks run too far ahead (`DRIFT_MS_MAX`).
     """
 
     def __init__(self) -> None:
         self.last_ms = 0
-        """The latest stamp that was drawn or observed."""
+        """The latest stamp that this node has issued or observed."""
 
     def draw(self, now: float) -> int:
-        """Return the next stamp, greater than any drawn before; `now` is in wall-clock seconds."""
+        """Return a stamp greater than all earlier ones; `now` is in wall-clock seconds."""
         self.last_ms = max(self.last_ms + 1, int(now * MS_PER_S))
         return self.last_ms
 
     def observe(self, stamp_ms: int, now: float) -> None:
-        """Draw only stamps later than a peer's `stamp_ms` from now on.
+        """Advance the clock to a peer's `stamp_ms`, so that new stamps are later than that.
 
         A stamp that is too far ahead is ignored (`DRIFT_MS_MAX`).
         """

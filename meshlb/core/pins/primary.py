@@ -1,12 +1,14 @@
 """The primary's role: decide between competing claims, so that a key gets only one pin.
 
-Suppose two nodes *claim* a new key: one asks to pin it to web1, the next to web2. The primary
-proposes web1 to the key's backup, and once the backup holds that pin, answers both with web1. This
-module also answers *hedged* claims, which reach this node as backup because the primary is silent.
+A pin is a stick-table entry, and a claim is a node's request for one. Suppose two nodes claim a new
+key: one asks to pin it to web1, the next to web2. The key's primary proposes web1 to the key's
+backup, and once the backup holds that pin, answers both with web1. This module also answers hedged
+claims: those that reach this node as backup, because the primary is silent.
 
-A claim *rejects* a pin from which it wants to move the session. A *provisional* pin was made
-without agreement. The *barrier* is the wait for the other owners' pins after a change of the view,
-which ends with a *marker* from each (see `slots`). A claim is decided as follows:
+A claim rejects a pin if it wants to move the session away from that pin's backend. A provisional
+pin was made without agreement. The barrier is the wait for the other slot owners' pins after a
+change of the view; it ends with a marker message from each owner (see `slots`). A claim is decided
+as follows:
 
     a live pin that the claim accepts ───────────────────────────────▶ EXISTS
     no pin, a rejected pin or a provisional one
@@ -15,14 +17,14 @@ which ends with a *marker* from each (see `slots`). A claim is decided as follow
     proposed to the backup ── DONE ──▶ stored, announced, DONE to the first, EXISTS to others
       │  ╲── EXISTS: the backup's pin is adopted ──▶ (again; as after FENCED if nothing changes)
       │   ╲─ FENCED, NOT_READY ── RETRY_S ──▶ proposed
-      │ silence; or at once in a strict minority, which agrees on nothing
+      │ silence; or at once in a minority with `mode = "strict"`, which agrees on nothing
       ▼
     answered without agreement (`Fallback`), and agreed on later
 
 A pin enters the primary's table only after the backup's answer, so no request is routed by it
 before. When the view changes, every waiting claim is decided again. The backup of an older view may
-hold a pin that this node proposed, so this node remembers the pin and proposes it again (see
-`unconfirmed`).
+hold a pin that this node proposed, so this node remembers the pin as unconfirmed, and proposes it
+again (see `unconfirmed`).
 
 Primary and backup may insist on different unconfirmed pins of one key. Then the primary sends a
 hedged claim to each member that may hold the primary's pin. Before that member answers, it releases
@@ -72,19 +74,23 @@ from meshlb.wire.messages import (
 )
 
 MAKING_TIMEOUT_S = 0.7
-"""How long a claim waits before it is answered without agreement. It ends before the claimer gives
-up, also for a claim that was hedged late, so that all claimers of a key get the same pin."""
+"""How long a claim waits here before it is answered without agreement. This ends before the
+claiming node gives up, even if it turned to the backup late, so that all nodes which claim a key
+get the same pin.
+"""
 
 LATE_ANSWER_S = 2.0
 """How much longer a silent backup's answer is awaited once the claims have been answered. Meanwhile
-the pin is not proposed again, which the backup would take for insisting on it."""
+the pin is not proposed again, because the backup would take that for insisting on it.
+"""
 
 WAITERS_MAX = 16_384
 """The maximum number of claims that wait here at a time. Further claims are answered NOT_READY."""
 
 QUERY_RETRY_S: Final = 1.0
-"""How long to wait before a query is repeated: the query or its answer may be lost with a
-stream."""
+"""How long to wait before a query of `HolderQueries` is repeated: the query or its answer may be
+lost with a stream.
+"""
 
 QUERIES_MAX: Final = 1_024
 """The maximum number of queries under way at a time. Beyond that, the oldest is forgotten."""
@@ -96,22 +102,25 @@ class Waiter:
 
     sender: NodeName
     request: int
+    """The sender's request number, which the answer repeats."""
     proposal: Proposal
     is_hedged: bool
+    """Whether the sender has turned to the key's backup, because the primary was silent."""
 
 
 @dataclass(slots=True)
 class PendingPin:
-    """A key whose pin is being made.
+    """A key whose pin is being agreed on, and the claims that wait for it.
 
-    The states in the module's diagram show in the fields as follows:
+    Its state follows from the fields:
 
-        parked                        `pin` is None
-        proposed                      `pin` and `backup` are set, and `is_unanswered`
-        waiting to be proposed        `pin` and `backup` are set, and not `is_unanswered`
-        answered without agreement    `silent_at` has passed, and `waiters` has been emptied
+        parked (cannot be decided yet)    `pin` is None
+        proposed to the backup            `pin` and `backup` are set, and `is_unanswered`
+        waiting to be proposed            `pin` and `backup` are set, and not `is_unanswered`
+        answered without agreement        `silent_at` has passed, and `waiters` has been emptied
 
-    A hedged claim is also parked while this node waits for the pin of a slow primary.
+    A key is parked while the barrier is incomplete, or while this node, as its backup, waits for
+    the pin of a slow primary.
     """
 
     key: SessionKey
@@ -122,8 +131,9 @@ class PendingPin:
     """When to drop this pending pin, and to answer any remaining claims without agreement. It is
     `MAKING_TIMEOUT_S` after the first claim, and is extended once if the backup is silent."""
     silent_at: float
-    """When to answer even if the backup is still silent. An answer that the backup gives later is
-    still used."""
+    """When to answer the claims even if the backup is still silent; at most `deadline`. An answer
+    that the backup gives later is still used.
+    """
     pin: Pin | None = None
     """The pin to propose to `backup`."""
     backup: NodeName | None = None
@@ -136,11 +146,11 @@ class PendingPin:
 
 
 class Primary:
-    """The pins that this node is making.
+    """Answers the claims for this node's keys, and agrees on new pins with each key's backup.
 
     Attributes:
-        timers: when to look at each pending pin again.
-        queries: the queries to members that may hold an unconfirmed pin.
+        timers: when each pending pin is due for a retry or a timeout.
+        queries: the queries to members that may hold a pin which this node has proposed.
     """
 
     def __init__(
@@ -155,6 +165,7 @@ class Primary:
         self.queries = HolderQueries(node, unconfirmed)
 
     def __len__(self) -> int:
+        """Return the number of claims that wait for an answer."""
         return self._pending.waiting
 
     def on_claim(self, sender: NodeName, claim: Claim, now: float) -> None:
@@ -164,14 +175,17 @@ class Primary:
             (waiter.sender, waiter.request) == (sender, claim.request) for waiter in pending.waiters
         ):
             return
+
         waiter = Waiter(sender, claim.request, proposal_from_claim(claim), claim.hedged)
         if not self._may_wait(waiter, now):
             return
+
         if pending is not None and pending.is_overdue and not self._unconfirmed.get(claim.key, now):
-            self._pending.end(pending)  # The outcome has become known in another way.
+            # The backup's late answer is no longer needed: the outcome is known in another way.
+            self._pending.end(pending)
             pending = None
         if pending is None:
-            self._decide(claim.key, [waiter], now, now + MAKING_TIMEOUT_S)
+            self._decide(claim.key, [waiter], now, deadline=now + MAKING_TIMEOUT_S)
         elif now >= pending.silent_at:  # The time to wait for an agreement is over.
             self._answer_without_agreement(claim.key, [waiter], now)
         else:
@@ -179,11 +193,11 @@ class Primary:
             self._pending.waiting += 1
 
     def is_awaited(self, key: SessionKey) -> bool:
-        """Return whether claims wait here for a pin of `key`."""
+        """Return whether a pin of `key` is pending here."""
         return key in self._pending.by_key
 
     def _may_wait(self, waiter: Waiter, now: float) -> bool:
-        """Return whether a claim may wait; refuse it if this is the wrong member, or is full."""
+        """Return True if this node takes the claim; otherwise answer it with a refusal."""
         primary, backup = self._node.slots.holders(waiter.proposal.key)
         own_name = self._node.name
         if primary != own_name and not (backup == own_name and waiter.is_hedged):
@@ -226,25 +240,26 @@ class Primary:
             primary is not None and not is_primary and self._node.is_linked(primary)
         )
         # After a change of the view, the previous primary's pin may still be on its way here.
-        # `barrier_completed` decides again once that is ruled out.
+        # `barrier_completed` decides again once every other slot owner has sent its pins.
         older_pin_may_arrive = not self._node.barrier.is_complete
         if primary_may_answer or older_pin_may_arrive:
             self._pending.begin(key, unanswered, deadline)
             return
 
         # Agreement is impossible if the primary is unreachable, if strict mode forbids it in this
-        # partition, or if the key's epoch cannot be raised any more.
-        first = unanswered[0]
+        # partition, or if the key's epoch (its version) cannot be raised any more.
+        first_claim = unanswered[0]
         if (
             not is_primary
             or not self._node.may_agree
-            or is_in_last_epoch(self._replica.stored(key), first.proposal, now)
+            or is_in_last_epoch(self._replica.stored(key), first_claim.proposal, now)
         ):
             self._answer_without_agreement(key, unanswered, now)
             return
 
-        # The first claim chooses the backend, unless an unconfirmed or provisional pin has done so.
-        pin = self._choose_pin(key, known, first, now)
+        # The first claim chooses the backend, unless an earlier proposal or a pin that was made
+        # without agreement has already done so.
+        pin = self._choose_pin(key, known, first_claim, now)
         if backup is None:  # This node is the only owner, so there is nobody to ask.
             self._confirm(key, pin, unanswered, now, deadline)
             return
@@ -262,7 +277,7 @@ class Primary:
     def _answer_from_table(
         self, key: SessionKey, waiters: list[Waiter], now: float
     ) -> tuple[Pin | None, list[Waiter]]:
-        """Answer each claim that accepts the key's pin; return that pin, and the other claims."""
+        """Answer each claim that accepts the key's pin; return its record, and the other claims."""
         known = self._replica.record(key, now)
         unanswered = []
         for waiter in waiters:
@@ -270,13 +285,14 @@ class Primary:
             if pin is None:
                 unanswered.append(waiter)
                 continue
-            if pin is not known:  # The known pin was in its grace period, and has been renewed.
+            if pin is not known:  # Renewed: it had expired here, but may be in use elsewhere.
                 known = pin
                 self._replica.store(key, pin, now)
             self._answer(waiter, Verdict.EXISTS, pin, now)
         return known, unanswered
 
     def _choose_pin(self, key: SessionKey, known: Pin | None, waiter: Waiter, now: float) -> Pin:
+        """Return the pin to propose to the backup for this claim."""
         return pin_to_propose(
             known,
             self._unconfirmed.get(key, now),
@@ -297,8 +313,8 @@ class Primary:
         """Record which pin to propose to which backup, without sending it yet."""
         pending.pin = pin
         pending.backup = backup
-        # A backup that is slow but has a stream may be answering hedged claims at the same time. An
-        # answer without it could give one key two backends.
+        # Shorten the wait only for a disconnected backup. One that is merely slow may be answering
+        # claims for the same key itself, so an answer without it could give the key two backends.
         if not self._node.is_linked(backup):
             self._pending.expedite(pending, now + self._node.silence_timeout_s(backup))
 
@@ -309,10 +325,13 @@ class Primary:
         backup_process = self._node.connected_peers.get(pending.backup)
         if backup_process is None:
             return  # `peer_caught_up` proposes the pin on the next stream.
+
+        # Only the answer to the latest request counts.
         self._pending.by_request.pop(pending.request, None)
         pending.request = self._node.next_request()
         pending.is_unanswered = True
         self._pending.by_request[pending.request] = pending
+
         self._unconfirmed.proposed(pending.key, pending.pin, pending.request, backup_process, now)
         record = record_from_pin(pending.key, pending.pin, now=now)
         self._node.send(pending.backup, Replicate(pending.request, self._node.view_id, record))
@@ -321,16 +340,18 @@ class Primary:
         """Handle the backup's answer to a proposed pin.
 
         DONE confirms the pin. EXISTS brings the backup's own pin, and the claims are decided again.
-        After any other verdict the pin is proposed again in `RETRY_S`, unless time has run out.
+        After a refusal (FENCED or NOT_READY) the pin is proposed again in `RETRY_S`, unless time
+        has run out.
         """
         pending = self._pending.by_request.get(answer.request)
         if pending is not None and sender != pending.backup:
-            pending = None
+            pending = None  # Only the member that was asked can answer.
         # If the answer confirms a pending pin, `_confirm` forgets all proposals of the key instead.
         if pending is None or answer.verdict is not Verdict.DONE:
             self._unconfirmed.answered(answer.request, answer.verdict)
         if pending is None or pending.pin is None:
             return  # No pending pin awaits this answer any more.
+
         key = pending.key
         if answer.verdict is Verdict.DONE:
             waiters = self._pending.end(pending)
@@ -342,20 +363,24 @@ class Primary:
         elif pending.is_overdue:  # Its claims have been answered, so there is no second attempt.
             self._pending.end(pending)
         else:
-            # The backup is alive, so the two views will agree soon.
+            # The backup has refused, but it is alive, so its view and ours should soon agree.
+            # Retry, and no longer cut the wait short as for a silent backup.
             pending.is_unanswered = False
             if now < pending.silent_at:
                 pending.silent_at = pending.deadline
             self.timers.set(key, min(now + RETRY_S, pending.deadline))
 
     def _adopt(self, key: SessionKey, record: PinRecord, backup: PeerBoot, now: float) -> None:
-        """Merge the other pin with which the backup has answered, or seek agreement on it."""
+        """Take over the rival pin with which the backup has answered a proposal."""
         if record.key != key or not is_acceptable(record):
             return
+        # A primary and a backup have agreed on this pin, so it belongs in the table.
         if record.rank is not Rank.PROVISIONAL:
             merged = self._replica.merge_record(record, now)
             if merged is not None:
                 self._node.replicate(key, merged)
+        # The pin is less firmly agreed on than is possible now, so propose it with this node's
+        # rank.
         if record.rank < self._node.rank:
             pin = replace(pin_from_record(record, now=now), rank=self._node.rank)
             self._unconfirmed.adopt(key, pin, backup, now)
@@ -370,6 +395,7 @@ class Primary:
             # A better pin has arrived from elsewhere, or no pin can follow the known one.
             self._replica.drop_local(key)
         elif waiters:
+            # The first claim gets DONE, as the one that has made the pin.
             self._answer(waiters.pop(0), Verdict.DONE, winner, now)
         if waiters:  # The table answers the other claims, unless they reject its pin.
             self._decide(key, waiters, now, deadline)
@@ -379,22 +405,26 @@ class Primary:
         for waiter in waiters:
             known = self._replica.record(key, now)
             pin = self.pin_alone(waiter.proposal, waiter.sender, now)
-            is_known = known is not None and same_pin(known, pin)
-            verdict = Verdict.EXISTS if is_known else Verdict.DONE
+            already_existed = known is not None and same_pin(known, pin)
+            verdict = Verdict.EXISTS if already_existed else Verdict.DONE
             self._answer(waiter, verdict, pin, now)
             self._take_over_move(waiter, now)
 
     def _take_over_move(self, waiter: Waiter, now: float) -> None:
         """Keep claiming a move that this node has proposed for a peer, until it is agreed on.
 
-        That peer may be the backup, serve its client by the agreed pin, and then crash.
+        A move repins a session to another backend. The peer may be the key's backup, serve its
+        client by the pin that it holds, and then crash. Without this, the session would move again.
         """
         unconfirmed = self._unconfirmed.get(waiter.proposal.key, now)
         if unconfirmed is not None and waiter.sender != self._node.name:
             self._fallback.add_move(waiter.proposal, unconfirmed, now)
 
     def pin_alone(self, proposal: Proposal, claimer: NodeName, now: float) -> Pin:
-        """Return a pin without agreement; it keeps to the backend that a backup may hold."""
+        """Return a pin for `proposal` that this node makes without agreement.
+
+        If this node has proposed a backend earlier, which a backup may hold, it keeps that backend.
+        """
         unconfirmed = self._unconfirmed.get(proposal.key, now)
         if unconfirmed is not None and not proposal.rejects(unconfirmed):
             proposal = replace(proposal, backend=unconfirmed.backend)
@@ -403,7 +433,7 @@ class Primary:
     # Other events ------------------------------------------------------------------------
 
     def pin_changed(self, key: SessionKey, now: float) -> None:
-        """Decide the parked claims for `key` again: its new record may answer them."""
+        """Decide the parked (undecided) claims for `key` again: its new record may answer them."""
         pending = self._pending.by_key.get(key)
         if pending is not None and pending.pin is None:
             self._decide(key, self._pending.end(pending), now, pending.deadline)
@@ -413,7 +443,7 @@ class Primary:
         self._decide_again(list(self._pending.by_key.values()), now)
 
     def barrier_completed(self, now: float) -> None:
-        """Decide the claims that have waited for the barrier."""
+        """Decide the claims that have waited for the other owners' pins after a change of view."""
         parked = [pending for pending in self._pending.by_key.values() if pending.pin is None]
         self._decide_again(parked, now)
 
@@ -425,7 +455,7 @@ class Primary:
                 self._decide(pending.key, admitted, now, pending.deadline)
 
     def peer_lost(self, peer: NodeName, now: float) -> None:
-        """Shorten the wait for the answers of `peer`."""
+        """Shorten each wait for `peer`, as backup or as primary, because its stream has closed."""
         for pending in self._pending.by_key.values():
             awaits_primary = (
                 pending.pin is None and self._node.slots.holders(pending.key)[0] == peer
@@ -441,7 +471,8 @@ class Primary:
             if pending.backup == peer and pending.pin is not None
         ]
         # A pending pin without a request number has sent no proposal yet, so it is decided again.
-        self._decide_again([pending for pending in for_peer if not pending.request], now)
+        never_sent = [pending for pending in for_peer if not pending.request]
+        self._decide_again(never_sent, now)
         for pending in for_peer:
             if pending.request:
                 self._replicate(pending, now)
@@ -451,7 +482,7 @@ class Primary:
         while (key := self.timers.pop_due(now)) is not None:
             pending = self._pending.by_key[key]
             if now >= pending.deadline and pending.is_unanswered and not pending.is_overdue:
-                # The backup may still answer; see `LATE_ANSWER_S`.
+                # The backup may still answer, so keep the pending pin a while longer.
                 pending.deadline = now + LATE_ANSWER_S
                 pending.is_overdue = True
             if now >= pending.deadline:
@@ -473,20 +504,28 @@ class Primary:
 
 
 def answering_pin(known: Pin | None, proposal: Proposal, node: LocalNode, now: float) -> Pin | None:
-    """Return the pin that answers a claim, or None if one has to be made, moved or agreed on."""
+    """Return the pin that answers a claim, or None if one has to be made, moved or agreed on.
+
+    `known` is this node's record of the key.
+    """
     if known is None:
         return None
     is_minority = not node.quorate
     if known.is_tombstone or proposal.rejects(known):
-        # Pins do not move in a minority, so the known one is the answer.
+        # The claim needs a new epoch. A minority partition may not raise one, so there the known
+        # record is the answer.
         return known if is_minority and known.expires_at > now else None
     if is_in_grace(known, proposal.ttl_s, now):
+        # The pin has expired here, but another node may have used it since.
         return renewed(known, proposal.ttl_s, now)
     if not known.is_live(now):
         return None
-    # A pin without agreement has to be agreed on first, if that is possible at the moment.
+
+    # A pin of a lower rank has to be agreed on first, if that is possible at the moment.
     is_agreed = known.rank >= node.rank
-    return known if is_agreed or is_minority or not node.barrier.is_complete else None
+    if is_agreed or is_minority or not node.barrier.is_complete:
+        return known
+    return None
 
 
 def pin_to_propose(
@@ -512,6 +551,9 @@ def pin_to_propose(
         # Such a pin fails to answer the claim only for lack of agreement, so it keeps its epoch.
         provisional = known
         epoch = known.epoch
+
+    # An earlier proposal comes first, because a backup may hold it. Next comes a pin that clients
+    # may already follow. Only without either does the claim choose the backend.
     if (
         unconfirmed is not None
         and not proposal.rejects(unconfirmed)
@@ -526,7 +568,7 @@ def pin_to_propose(
 
 
 def is_in_last_epoch(known: Pin | None, proposal: Proposal, now: float) -> bool:
-    """Return whether no pin can follow the record `known`, because its epoch is the last one."""
+    """Return whether the claim would have to replace `known`, whose epoch cannot be raised."""
     return (
         known is not None
         and known.epoch == EPOCH_MAX
@@ -536,7 +578,10 @@ def is_in_last_epoch(known: Pin | None, proposal: Proposal, now: float) -> bool:
 
 
 def _next_epoch(known: Pin | None, proposal: Proposal, *, is_quorate: bool) -> int:
-    """Return the epoch after all that this node or the claimer knows; in a minority, the latest."""
+    """Return the epoch for a new pin: 0 for a new key, else one above the highest known epoch.
+
+    Without a quorum no epoch may be raised, so the result is then the highest known epoch itself.
+    """
     epochs = [proposal.moved_from_epoch] if proposal.moved_from else []
     if known is not None:
         epochs.append(known.epoch)
@@ -546,9 +591,9 @@ def _next_epoch(known: Pin | None, proposal: Proposal, *, is_quorate: bool) -> i
 
 
 def _must_propose_again(unconfirmed: Pin, epoch: int, node: LocalNode) -> bool:
-    """Return whether `unconfirmed` has to be proposed again.
+    """Return whether `unconfirmed` has to be proposed again, in place of a new pin of `epoch`.
 
-    A minority proposes it only in the current epoch, because pins do not move there.
+    A minority partition proposes it only in the current epoch, because pins do not move there.
     """
     return unconfirmed.epoch >= epoch if node.quorate else unconfirmed.epoch == epoch
 
@@ -556,6 +601,7 @@ def _must_propose_again(unconfirmed: Pin, epoch: int, node: LocalNode) -> bool:
 def _as_proposed(pin: Pin, rank: Rank, proposal: Proposal, now: float) -> Pin:
     """Return `pin` with the rank and the lifetime that the primary proposes to the backup."""
     expires_at, _ = new_lifetime(proposal, now)
+    # Extend the lifetime as a use would, but not beyond the pin's maximum age.
     expires_at = min(max(expires_at, pin.expires_at), pin.ends_at)
     return with_lifetime(pin, expires_at=expires_at, ends_at=pin.ends_at, rank=rank)
 
@@ -564,12 +610,12 @@ def _as_proposed(pin: Pin, rank: Rank, proposal: Proposal, now: float) -> Pin:
 
 
 class PendingPins:
-    """The pins that are being made, at most one per key, and the claims that wait for them.
+    """The pins that are being agreed on, at most one per key, and the claims that wait for them.
 
     Attributes:
         by_key: all pending pins.
-        by_request: the pending pins that were proposed to a backup, by the latest request.
-        timers: when to look at each pending pin again.
+        by_request: the pending pins that were proposed to a backup, by the latest request number.
+        timers: when each pending pin is due for a retry or a timeout.
         waiting: the number of claims that wait.
     """
 
@@ -580,14 +626,14 @@ class PendingPins:
         self.waiting = 0
 
     def begin(self, key: SessionKey, waiters: list[Waiter], deadline: float) -> PendingPin:
-        """Add a pending pin for `key`, which is parked until it gets a pin to propose."""
+        """Add a pending pin for `key`. It is parked: it has no pin to propose yet."""
         pending = self.by_key[key] = PendingPin(key, waiters, deadline, deadline)
         self.waiting += len(waiters)
         self.timers.set(key, deadline)
         return pending
 
     def release(self, pending: PendingPin) -> list[Waiter]:
-        """Return the claims that wait for the pending pin, which then no longer wait."""
+        """Remove the waiting claims from `pending` and return them; `pending` itself stays."""
         waiters = pending.waiters
         pending.waiters = []
         self.waiting -= len(waiters)
@@ -601,13 +647,18 @@ class PendingPins:
         return self.release(pending)
 
     def expedite(self, pending: PendingPin, at: float) -> None:
-        """Consider the backup silent from `at` on if it has not answered by then."""
+        """Answer the claims without agreement at `at` at the latest, if no answer has come."""
         pending.silent_at = min(pending.silent_at, at)
         self.timers.expedite(pending.key, pending.silent_at)
 
 
 class HolderQueries:
-    """The queries of this primary to the members that may hold an unconfirmed pin."""
+    """Asks former backups whether they hold a pin that this node has proposed as primary.
+
+    This breaks a deadlock in which this node and its present backup insist on different pins. A
+    query is a hedged claim, which makes its receiver announce any held pin before it answers. If no
+    member holds this node's pin, this node may give way.
+    """
 
     def __init__(self, node: LocalNode, unconfirmed: UnconfirmedPins) -> None:
         self._node = node
@@ -615,7 +666,7 @@ class HolderQueries:
         self._by_request: dict[int, tuple[SessionKey, PeerBoot]] = {}
         """The key and the addressee of each open query, by its request number."""
         self._by_holder: dict[tuple[SessionKey, PeerBoot], tuple[int, float]] = {}
-        """The request number and the time of each open query."""
+        """The request number and the time of sending of each open query, by key and addressee."""
 
     def __len__(self) -> int:
         return len(self._by_request)
@@ -624,16 +675,19 @@ class HolderQueries:
         """Ask each connected member that may hold `pin`, which this node has proposed."""
         for holder in sorted(self._unconfirmed.possible_holders(key)):
             if self._node.connected_peers.get(holder.name) != holder:
-                # That process is not connected.
+                # That process is not connected, so it cannot be asked.
                 if self._is_gone(holder):
                     self._unconfirmed.give_up(key, holder)
                 continue
+
+            # The default lets the first query go out at once.
             last_request, sent_at = self._by_holder.get((key, holder), (0, -QUERY_RETRY_S))
             if now < sent_at + QUERY_RETRY_S:
                 continue
             self._forget(last_request)
             while len(self._by_request) >= QUERIES_MAX:
                 self._forget(next(iter(self._by_request)))
+
             request = self._node.next_request()
             self._by_request[request] = (key, holder)
             self._by_holder[key, holder] = (request, now)
@@ -644,20 +698,21 @@ class HolderQueries:
     def _is_gone(self, holder: PeerBoot) -> bool:
         """Return whether the disconnected peer process `holder` can no longer announce its pins.
 
-        That takes a complete barrier, and a view that agrees with the streams: either the member is
-        in the view and a new process of it is connected, or it is neither in the view nor
-        connected. An excused member owns no slots, but it is alive, so it counts as in the view.
+        That takes a complete barrier, after which the other owners have passed on all its pins. It
+        also takes a view that agrees with the streams: either the member is in the view and a new
+        process of it is connected, or it is neither in the view nor connected. An excused member (a
+        sick one that has given up its slots) is alive, so it counts as in the view.
         """
         node = self._node
         is_in_view = holder.name in node.slots.owners or holder.name == node.excused
-        # The stream is not to `holder`, so to another process.
+        # `holder` itself is disconnected, so a stream with that name leads to a newer process.
         has_restarted = holder.name in node.connected_peers
         is_replaced = is_in_view and has_restarted
         has_left = not is_in_view and not has_restarted
         return node.barrier.is_complete and (is_replaced or has_left)
 
     def answered(self, sender: NodeName, answer: ClaimAnswer) -> bool:
-        """Return whether `answer` ends a query; if so, `sender` holds no pin proposed earlier."""
+        """Return whether `answer` belongs to a query; if so, `sender` no longer holds the pin."""
         query = self._by_request.get(answer.request)
         if query is None or query[1].name != sender:
             return False

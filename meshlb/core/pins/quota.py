@@ -1,17 +1,17 @@
-"""Keeps a flood of new session keys from filling the disk with pins.
+"""Keeps a flood of new session keys from filling the disk with pins (stick-table entries).
 
-Anybody can make up session keys, so the number of records on disk has a bound, which follows the
-free space. Nothing is deleted to meet it, because peers would bring it back. Instead it decides
-what happens to new keys:
+Anybody can make up session keys, so the number of records on disk has a limit, which follows the
+free space. Nothing is deleted to meet it, because peers would bring it back. Instead the limit
+decides what happens to new keys:
 
-    below half of the bound   every pin gets its whole ttl, and is written
-    from half (*crowded*)     a key that only a client has named gets a *trial pin* in memory
-    at the bound              the pins of all new keys wait in memory until there is room
+    below half of the limit   every pin gets its full ttl, and is written to disk
+    from half of the limit    a key that a client may have made up gets a trial pin, in memory
+    at the limit              the pins of all new keys wait in memory until there is disk space
 
-A trial pin is an ordinary pin with a short lifetime. So it ends at every member, of whichever
-release, and the next use anywhere gives it the whole ttl. Trial pins only displace each other.
+A trial pin is an ordinary pin with a short lifetime. So it expires at every member, of whichever
+release, and the next use anywhere gives it the full ttl. Trial pins only evict each other.
 
-All times are table time (see `pin`).
+All times are table time, the clock of pins (see `pin`).
 
 Spec: protocol/spec/pins.md, "Room".
 """
@@ -35,40 +35,46 @@ RECORDS_MIN: Final = 1_024
 """The lowest limit on the number of records; so few take no space worth saving."""
 
 TRIAL_S: Final = 120.0
-"""The idle lifetime of a trial pin."""
+"""The idle lifetime of a trial pin, which a possibly made-up key gets when disk space is short."""
 
 LAG_S: Final = 10.0
-"""How far `PinQuota.now` may be behind, so that a trial pin seems to live longer."""
+"""How far `PinQuota.now` may lag behind the real time, which makes a trial pin seem to have more
+time left.
+"""
 
 TRIAL_PINS_MAX = 65_536
-"""The trial pins in memory; with one more, the oldest is forgotten."""
+"""The most trial pins in memory. Beyond that, the oldest is forgotten."""
 
 WAITING_PINS_MAX = 262_144
-"""The other pins in memory; with one more, the one that was touched longest ago is forgotten."""
+"""The most other pins in memory, which wait for disk space. Beyond that, the one that was touched
+longest ago is forgotten.
+"""
 
 REVIEW_PINS: Final = 1_000
-"""The pins in memory that one step examines, in a few milliseconds."""
+"""How many pins in memory one step of the sweep examines; that takes a few milliseconds."""
 
 
 def records_max(available_bytes: int) -> int:
-    """Return the record limit if the store can grow to this size; half is left for values."""
+    """Return the record limit for a store that can grow to this size; half is for other data."""
     return max(RECORDS_MIN, available_bytes // 2 // PIN_BYTES)
 
 
 def is_on_trial(expires_at: float, now: float) -> bool:
-    """Return whether a pin expires as soon as a trial pin does."""
+    """Return whether a pin counts as a trial pin. No flag says so, only the early expiry."""
     return expires_at <= now + TRIAL_S + LAG_S
 
 
 class PinQuota:
-    """The bound of one store, and the pins of its table that have no record on disk.
+    """The limit on one store's records on disk, and the pins that it keeps in memory instead.
 
     Attributes:
-        records_max, records: the bound, and the records on disk or on their way there.
-        now: when the store last measured these.
-        trial, waiting: the trial pins and the other pins in memory, oldest first.
-        counts: their number for each backend.
-        checksums: their part of the checksum of each bucket.
+        records_max: the limit.
+        records: the number of records on disk or on their way there.
+        now: when the store last measured these two.
+        trial: the trial pins in memory, oldest first.
+        waiting: the other pins in memory, which wait for disk space, oldest first.
+        counts: the number of pins in memory for each backend.
+        checksums: by bucket (see `digest`), the XOR of the hashes of its pins in memory.
     """
 
     def __init__(self) -> None:
@@ -82,10 +88,14 @@ class PinQuota:
         self._keys: dict[int, list[SessionKey]] = {}
         """The keys of each bucket, in order."""
         self._reviewed: SessionKey | None = None
+        """The last key that `review` has returned; None to begin with the first."""
 
     @property
     def is_crowded(self) -> bool:
-        """Whether the rest of the quota is reserved for keys that were issued or came back."""
+        """Whether half of the quota is used.
+
+        The other half is reserved for keys that a backend has issued, or that were used again.
+        """
         return self.records >= self.records_max // 2
 
     def fits_on_disk(self, pin: Pin) -> bool:
@@ -105,14 +115,14 @@ class PinQuota:
         return self.trial.get(key) or self.waiting.get(key)
 
     def add(self, key: SessionKey, pin: Pin) -> SessionKey | None:
-        """Keep the pin of a key that has none here; return a key that has to be forgotten now."""
+        """Add the pin of a key that has none in memory; return a key for the caller to evict."""
         pins = self.trial if is_on_trial(pin.expires_at, self.now) else self.waiting
-        oldest = next(iter(pins)) if self.would_displace(pin.expires_at) else None
+        evicted_key = next(iter(pins)) if self.would_displace(pin.expires_at) else None
         pins[key], bucket = pin, bucket_of(key)
         insort(self._keys.setdefault(bucket, []), key)
         self.checksums[bucket] = self.checksums.get(bucket, 0) ^ record_hash(key, pin)
         self.counts[pin.pool, pin.backend] += 1
-        return oldest
+        return evicted_key
 
     def pop(self, key: SessionKey) -> Pin:
         """Remove the pin of `key`, and return it."""
@@ -121,10 +131,12 @@ class PinQuota:
         bucket = bucket_of(key)
         if not pins:
             pins.clear()  # This frees its hash table.
+
         self._keys[bucket].remove(key)
         self.checksums[bucket] ^= record_hash(key, pin)
         if not self._keys[bucket]:
             del self._keys[bucket], self.checksums[bucket]
+
         self.counts[pin.pool, pin.backend] -= 1
         if not self.counts[pin.pool, pin.backend]:
             del self.counts[pin.pool, pin.backend]
@@ -133,23 +145,23 @@ class PinQuota:
     def between(
         self, after: SessionKey | None, upto: SessionKey | None
     ) -> Iterator[tuple[SessionKey, Pin]]:
-        """Yield the pins after one key and up to another, in order; None is no limit."""
+        """Yield the pins in memory with `after` < key <= `upto`, in order; None is no limit."""
         if not self._keys:
             return
-        first = bucket_of(after) if after else 0
-        end = bucket_of(upto) + 1 if upto else BUCKETS
-        for bucket in range(first, end):
+        first_bucket = bucket_of(after) if after else 0
+        end_bucket = bucket_of(upto) + 1 if upto else BUCKETS
+        for bucket in range(first_bucket, end_bucket):
             for key in self._keys.get(bucket, ()):
                 if (not after or key > after) and (not upto or key <= upto):
                     yield key, self.trial.get(key) or self.waiting[key]
 
     def review(self) -> list[tuple[SessionKey, Pin]]:
-        """Return the next few pins; after the last one, begin again."""
+        """Return the next few pins in memory for the sweep; after the last one, begin again."""
         page = list(islice(self.between(self._reviewed, None), REVIEW_PINS))
         self._reviewed = page[-1][0] if len(page) == REVIEW_PINS else None
         return page
 
     def has_ended(self, key: SessionKey, pin: Pin) -> bool:
-        """Return whether a pin in memory is past its grace period."""
+        """Return whether a pin in memory expired so long ago that no node can still be using it."""
         grace_s = touch_interval_s(TRIAL_S + LAG_S) if key in self.trial else GRACE_S_MAX
         return pin.expires_at + grace_s <= self.now

@@ -1,20 +1,21 @@
 """This node's copy of the stick table, and the pins that it makes without agreement.
 
-`Replica` answers look-ups without asking any peer, and merges the pins that peers send. `Fallback`
-makes a pin when a *claim*, the request to the key's primary, gets no answer.
+A pin is an entry of that table. `Replica` answers look-ups without asking any peer, and merges the
+pins that peers send. `Fallback` makes a pin when a claim, the request to the key's primary for an
+agreed pin, gets no answer.
 
-A *dead* record (an expired pin, or a tombstone past its grace period) always loses to a live one,
-whatever their epochs: other members may already have forgotten the dead record and made a new pin.
-In all other cases `pin.merge` alone decides.
+An expired pin or tombstone always loses to an unexpired one, whatever their epochs (versions):
+other members may already have forgotten the expired record and made a new pin. In all other cases
+`pin.merge` alone decides.
 
 If the cluster does not agree in time, a node still serves its client:
 
-* A key without a record gets a *provisional pin*. It is replicated like any other pin, and loses to
-  every agreed one. Each member remembers the provisional pins that it hears of; the pin's maker and
+* A key without a record gets a provisional pin. It is replicated like any other pin, and loses to
+  every agreed one. Each member remembers the provisional pins that it receives; the pin's maker and
   the key's primary claim it again until it is agreed on.
-* A key with a tombstone, or with a pin that the claimer rejects, gets a *local pin*: a pin that
-  only this node follows, and only for a while, because only primary and backup together may move a
-  pin. `local_pins` decides when it ends.
+* A key with a tombstone, or with a pin whose backend the client cannot use, gets a local pin. Only
+  this node follows that pin, and only for a while, because only the key's primary and backup
+  together may move a pin. `local_pins` decides when it ends.
 
 Spec: protocol/spec/pins.md, "Merge" and "Without agreement".
 """
@@ -62,12 +63,13 @@ class PinStore(Protocol):
 
 
 class Replica:
-    """The stick table of one node. `now` is always table time."""
+    """The stick table of one node. `now` is always table time, the clock of pins (see `pin`)."""
 
     def __init__(self, store: PinStore, node: LocalNode) -> None:
         self._store = store
         self._node = node
         self._local = LocalPins()
+        """The pins that override the table on this node, and are not replicated."""
         self.stored = store.get
         """The function that returns the record of a key in the table, regardless of local pins."""
 
@@ -81,7 +83,7 @@ class Replica:
         return pin
 
     def record(self, key: SessionKey, now: float) -> Pin | None:
-        """Return the local pin of `key`, or its record: a pin, an expired pin or a tombstone."""
+        """Return the local pin of `key`, or else its record, even if expired or a tombstone."""
         stored = self._store.get(key)
         if self._local and (local := self._local.find(key, stored, now)) is not None:
             return local
@@ -89,27 +91,29 @@ class Replica:
 
     # Writing -----------------------------------------------------------------------------
 
-    def merge(self, key: SessionKey, theirs: Pin, now: float) -> Pin | None:
-        """Merge `theirs` into the table; return the new record, or None if nothing changed."""
-        mine = self._store.get(key)
-        if mine is None:
-            self._store.put(key, theirs)
-            return theirs
-        if mine.expires_at <= now < theirs.expires_at:
-            winner = theirs
-        elif theirs.expires_at <= now < mine.expires_at:
+    def merge(self, key: SessionKey, incoming: Pin, now: float) -> Pin | None:
+        """Merge `incoming` into the table; return the new record, or None if nothing changed."""
+        stored = self._store.get(key)
+        if stored is None:
+            self._store.put(key, incoming)
+            return incoming
+        # An expired record loses whatever its epoch: peers may have forgotten it, and pinned the
+        # key again.
+        if stored.expires_at <= now < incoming.expires_at:
+            winner = incoming
+        elif incoming.expires_at <= now < stored.expires_at:
             return None
         else:
-            winner = merge(mine, theirs)
-            if mine.expires_at > now and is_conflict(mine, theirs):
+            winner = merge(stored, incoming)
+            if stored.expires_at > now and is_conflict(stored, incoming):
                 self._node.counters.conflicts += 1
-        if winner is mine or _differs_by_jitter(mine, winner):
+        if winner is stored or _differs_by_jitter(stored, winner):
             return None
         self._store.put(key, winner)
         return winner
 
     def store(self, key: SessionKey, pin: Pin, now: float) -> Pin:
-        """Merge `pin`, announce the result if the table changed, and return the record."""
+        """Merge `pin`, announce any change to the peers, and return the record that has won."""
         merged = self.merge(key, pin, now)
         if merged is not None:
             self._node.replicate(key, merged)
@@ -119,16 +123,18 @@ class Replica:
         """Merge a peer's record; return the new record of its key, or None if nothing changed."""
         return self.merge_received(record.key, pin_from_record(record, now=now), now)
 
-    def merge_received(self, key: SessionKey, theirs: Pin, now: float) -> Pin | None:
-        """Merge the pin of a peer's record; return the new record, or None if nothing changed."""
-        if not is_acceptable(theirs):
+    def merge_received(self, key: SessionKey, incoming: Pin, now: float) -> Pin | None:
+        """Check and merge a peer's pin; return the new record, or None if nothing changed."""
+        if not is_acceptable(incoming):
             self._node.counters.refused += 1
             return None
-        self._node.stamps.observe(theirs.stamp_ms, now)
-        return self.merge(key, theirs, now)
+        self._node.stamps.observe(incoming.stamp_ms, now)
+        return self.merge(key, incoming, now)
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int, now: float) -> tuple[Pin, bool]:
-        """Pin a key that no other node can be claiming; see `StickTable.create_unclaimed`.
+        """Pin a key without a claim, because no other node can be claiming it.
+
+        That applies to keys of meshlb's own cookies; see `StickTable.create_unclaimed`.
 
         Returns:
             The pin of the key, which may be a newer one or a tombstone, and whether it is new here
@@ -154,11 +160,11 @@ class Replica:
             return None
         known = self._store.get(key)
         if known is None or not same_pin(known, pin):
-            return None
+            return None  # `pin` is only a local pin, or has been replaced or removed since.
         return self.merge(key, extended, now)
 
     def unpin(self, key: SessionKey, now: float) -> Pin | None:
-        """Replace a live pin by a tombstone and return that, or None if there is no live pin."""
+        """Replace the key's live pin by a tombstone, and return that; None if there is none."""
         self._local.pop(key, None)
         known = self._store.get(key)
         if known is None or not known.is_live(now):
@@ -178,37 +184,40 @@ class Replica:
         return pin
 
     def drop_local(self, key: SessionKey) -> None:
-        """End the local pin of `key`, whose backend cannot be used either."""
+        """End the local pin of `key`, if it has one."""
         self._local.pop(key, None)
 
     def end_local(self) -> None:
-        """End all local pins, because the majority is back.
+        """End all local pins, because this node has a quorum again.
 
-        Every pin is followed again, or moved by agreement.
+        From now on each session follows its replicated pin, or is moved by agreement.
         """
         self._local.clear()
 
 
-def _differs_by_jitter(mine: Pin, winner: Pin) -> bool:
+def _differs_by_jitter(stored: Pin, winner: Pin) -> bool:
+    """Return whether `winner` is the same pin, with a lifetime that differs only by jitter."""
     return (
-        winner.expires_at - mine.expires_at < JITTER_S
-        and (mine.ends_at == winner.ends_at or mine.ends_at - winner.ends_at < JITTER_S)
-        and same_pin(mine, winner)
+        winner.expires_at - stored.expires_at < JITTER_S
+        # The test for equality covers `NEVER`: infinity minus infinity is NaN.
+        and (stored.ends_at == winner.ends_at or stored.ends_at - winner.ends_at < JITTER_S)
+        and same_pin(stored, winner)
     )
 
 
 CONFIRM_EVERY_S = 1.0
-"""How often provisional pins are claimed again."""
+"""How often pins and moves that were made without agreement are claimed again."""
 
 CONFIRM_BATCH_MAX = 256
-"""How many provisional pins are claimed each time."""
+"""The most provisional pins that are claimed again in one round."""
 
 CONFIRM_CHECKS_MAX = 2_048
-"""How many provisional pins are looked at each time, including those that other nodes confirm."""
+"""The most provisional pins that one round examines, including those that other nodes claim."""
 
 CONFIRM_FOR_OTHERS_CHECKS = 5
-"""Any node claims a pin that it has found still provisional this many times, because its maker and
-the primary may have forgotten it in a restart."""
+"""The number of rounds after which any node claims a pin that is still provisional, because its
+maker and the key's primary may have forgotten it in a restart.
+"""
 
 PROVISIONAL_MAX = 65_536
 """The maximum number of provisional pins remembered. Beyond that, the oldest stays provisional
@@ -220,36 +229,47 @@ has replaced a dead primary by then."""
 
 
 class Fallback:
-    """The pins that this node makes without agreement, until they are agreed on."""
+    """Makes pins without the cluster's agreement, and schedules claims for them until it agrees.
+
+    A new key gets a provisional pin, which is replicated. A session that has to move gets a local
+    pin, which only this node follows.
+    """
 
     def __init__(self, node: LocalNode, replica: Replica) -> None:
         self._node = node
         self._replica = replica
         self._provisional: OrderedDict[SessionKey, int] = OrderedDict()
-        """How often each provisional pin has been looked at."""
+        """The keys with a provisional pin, and how many rounds have examined each."""
         self._moves: OrderedDict[SessionKey, tuple[Proposal, float]] = OrderedDict()
-        """The moves that only local pins have made so far, and until when each is claimed again."""
+        """The moves that only a local pin has made so far: (the proposal, until when to claim it).
+        """
         self._confirm_at: float | None = None
+        """When the next round of claims is due; None if there is nothing to claim."""
 
     def pin_alone(self, proposal: Proposal, claimer: NodeName, now: float) -> Pin:
-        """Return the pin to route by: a known one, or a new provisional or local one."""
+        """Return a pin to route by: a known one, or else a new provisional or local one."""
         key = proposal.key
         known = self._replica.record(key, now)
         if known is not None and not proposal.rejects(known):
             if known.is_live(now):
                 return known
             if is_in_grace(known, proposal.ttl_s, now):
+                # The pin has expired here, but another node may have used it since.
                 known = renewed(known, proposal.ttl_s, now)
                 self._replica.store(key, known, now)
                 return known
+
         stored = self._replica.stored(key)
         if stored is None or stored.expires_at <= now:
+            # No unexpired record is in the way, so the new pin may go into the table.
             epoch = stored.epoch if stored is not None else proposal.moved_from_epoch
             pin = self._make(proposal, claimer, epoch, now)
             self._replica.store(key, pin, now)
             self.add_provisional(key, now)
             return pin
-        # In a minority, a local pin keeps the epoch, so that it does not look like a moved pin.
+
+        # Replacing the record takes agreement, so override it only on this node. In a minority
+        # partition the local pin keeps the epoch, so that it does not look like a moved pin.
         epoch = epoch_after(stored.epoch) if self._node.quorate else stored.epoch
         return self._replica.pin_locally(key, self._make(proposal, claimer, epoch, now), now)
 
@@ -263,7 +283,7 @@ class Fallback:
             now=now,
         )
 
-    # Confirming ---------------------------------------------------------------------------
+    # Seeking agreement afterwards --------------------------------------------------------
 
     def add_provisional(self, key: SessionKey, now: float) -> None:
         """Remember to seek agreement on the provisional pin of `key` in the table."""
@@ -276,14 +296,15 @@ class Fallback:
             self._confirm_at = now + CONFIRM_EVERY_S
 
     def add_move(self, proposal: Proposal, local: Pin, now: float) -> None:
-        """Remember to seek agreement on the move that a client has made by the pin `local`.
+        """Remember to seek agreement on moving a session to the backend of the pin `local`.
 
-        Otherwise its session would move a second time, to any backend, once that pin has ended.
+        Its client already uses that backend. Without a claim, the session would move a second time,
+        to any backend, once this node no longer follows `local`.
         """
         stored = self._replica.stored(proposal.key)
         if not self._node.quorate or stored is None or not stored.is_live(now):
-            return
-        if local.epoch > stored.epoch:
+            return  # Pins move only with a quorum, and only a live pin has to be moved.
+        if local.epoch > stored.epoch:  # The table does not have the move yet.
             move = replace(
                 proposal,
                 backend=local.backend,
@@ -303,36 +324,39 @@ class Fallback:
         return self._confirm_at
 
     def due(self, now: float) -> list[Proposal]:
-        """Return the provisional pins and the moves to claim now.
+        """Return the proposals for the provisional pins and the moves to claim now.
 
-        Each is returned again later until it is agreed on or gone.
+        Each is returned again in a later round until it is agreed on or gone.
         """
         if self._confirm_at is None or self._confirm_at > now:
             return []
-        again: list[Proposal] = []
+
+        proposals: list[Proposal] = []
+        # A key that is still provisional goes to the back of the queue, so that all get examined.
         for _ in range(min(CONFIRM_CHECKS_MAX, len(self._provisional))):
-            if len(again) >= CONFIRM_BATCH_MAX:
+            if len(proposals) >= CONFIRM_BATCH_MAX:
                 break
-            key, checks = self._provisional.popitem(last=False)
+            key, rounds = self._provisional.popitem(last=False)
             pin = self._replica.stored(key)
             if pin is not None and pin.is_live(now) and pin.rank is Rank.PROVISIONAL:
-                self._provisional[key] = checks + 1
-                if checks >= CONFIRM_FOR_OTHERS_CHECKS or self._is_mine(key, pin):
-                    again.append(proposal_from_pin(key, pin, now=now))
-        again += self._due_moves(now)
+                self._provisional[key] = rounds + 1
+                if rounds >= CONFIRM_FOR_OTHERS_CHECKS or self._is_mine(key, pin):
+                    proposals.append(proposal_from_pin(key, pin, now=now))
+        proposals += self._due_moves(now)
         self._confirm_at = now + CONFIRM_EVERY_S if self._provisional or self._moves else None
-        return again
+        return proposals
 
     def _due_moves(self, now: float) -> Iterator[Proposal]:
+        """Yield the moves to claim again; forget those that are done, too old or lack a quorum."""
         for _ in range(min(CONFIRM_CHECKS_MAX, len(self._moves))):
-            key, (move, until) = self._moves.popitem(last=False)
+            key, (move, deadline) = self._moves.popitem(last=False)
             pin = self._replica.stored(key)
-            is_open = pin is not None and pin.is_live(now) and move.rejects(pin)
-            if is_open and self._node.quorate and now < until:
-                self._moves[key] = move, until
+            is_still_unmoved = pin is not None and pin.is_live(now) and move.rejects(pin)
+            if is_still_unmoved and self._node.quorate and now < deadline:
+                self._moves[key] = move, deadline
                 yield move
 
     def _is_mine(self, key: SessionKey, pin: Pin) -> bool:
-        """Return whether this node confirms `pin`, as its maker or as the key's primary."""
+        """Return whether this node has to claim `pin` again, as its maker or the key's primary."""
         name = self._node.name
         return name in (pin.claimer, self._node.slots.holders(key)[0])

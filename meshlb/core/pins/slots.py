@@ -1,30 +1,32 @@
 """Assigns each session key a primary and a backup, and makes a change of the two safe.
 
-Suppose node D joins and becomes the primary of a key that A has just pinned. If that pin is still
-in flight, D would take the key for new, and might choose another backend. The barrier prevents
-that. Claimer, primary and backup share it, and all other common state, through `LocalNode`.
+These two members agree on the key's pin (its stick-table entry). Suppose node D joins and becomes
+the primary of a key that A has just pinned. If that pin is still in flight, D would take the key
+for new, and might choose another backend. `Barrier` prevents that. A node's three roles (claimer,
+primary and backup) share the barrier, and all other common state, through `LocalNode`.
 
-*Slots.* The first ten bits of a key are the number of its slot. The *owners* are the live members
-that are in sync and not excused (see below). Rendezvous hashing ranks them for each slot: the first
-is its primary, the second its backup. Every node computes the same result. When an owner goes, only
-its own slots change, and the backup becomes the primary. When an owner joins and becomes the
-primary of a slot, the former primary becomes its backup.
+As in Redis Cluster, keys are divided into slots: the first ten bits of a key are the number of its
+slot. The slot owners are the live members that are in sync and not excused (see below). Rendezvous
+hashing ranks them for each slot: the first is its primary, the second its backup. Every node
+computes the same result. When an owner goes, only its own slots change, and the backup becomes the
+primary. When an owner joins and becomes the primary of a slot, the former primary becomes its
+backup.
 
-*The barrier.* A primary may decide that a key is new only once every other owner has announced all
-pins that it confirmed. After each change of the ownership view, every member sends
+A primary may decide that a key is new only once every other owner has announced all pins that it
+confirmed. So after each change of the view (the set of owners), every member sends
 `ViewMarker(view_id)` to each peer, after the log entries of all pins that it has confirmed, and
-confirms nothing more under the older view. So a member that has every other owner's marker of a
-view has every pin that any of them confirmed under an older view. The pins that a departed owner
-confirmed are announced by its backup and by the peers that it still reached, before they send their
-own markers (see `backup`).
+confirms nothing more under the older view. The barrier is the wait for these markers. A member that
+has every other owner's marker of a view has every pin that any of them confirmed under an older
+view. The pins that a departed owner confirmed are announced by its backup and by the peers that it
+still reached, before they send their own markers (see `backup`).
 
 Only a peer's latest marker is valid: an owner that moved to another view and came back has to send
 another one. For the same reason, a new stream voids the marker that came on the old one.
 
-*The handover.* An excused member is alive, but was allowed to give up its slots because it is
-sick. The barrier does not wait for it: each pin that it has agreed on is known to a second owner,
-which announces it. But if an owner goes before that barrier is complete, the excused member may be
-the only one with a pin. Then its marker is awaited once.
+An excused member is alive, but was allowed to give up its slots because it is sick (degraded). The
+barrier does not wait for it: each pin that it has agreed on is known to a second owner, which
+announces it. But if an owner goes before that barrier is complete, the excused member may be the
+only one with a pin. Then its marker is awaited once.
 
 Spec: protocol/spec/pins.md, "Slots" and "Barrier".
 """
@@ -46,8 +48,9 @@ SLOT_BITS = 10
 SLOTS = 1 << SLOT_BITS
 
 Holders = tuple[NodeName | None, NodeName | None]
-"""The primary and the backup. The backup is None if there is only one owner, and both are if there
-is none."""
+"""The primary and the backup of a slot. The backup is None if there is only one slot owner, and
+both are None if there is no owner.
+"""
 
 _SLOT_SHIFT = 16 - SLOT_BITS
 
@@ -60,24 +63,26 @@ def slot_of(key: SessionKey) -> int:
 
 
 def weight(slot: int, owner: NodeName) -> bytes:
-    """Return the weight of `owner` for `slot`: eight bytes that compare as a big-endian number."""
-    state = _EMPTY.copy()  # takes half as long as a new one
-    state.update(slot.to_bytes(2) + owner.encode())
-    return state.digest()
+    """Return the rendezvous hash of `owner` for `slot`; the owner with the highest is primary."""
+    hasher = _EMPTY.copy()  # Copying a hasher takes half as long as creating one.
+    hasher.update(slot.to_bytes(2) + owner.encode())
+    return hasher.digest()
 
 
 class SlotMap:
-    """The holders of every slot for one set of owners, computed when first needed."""
+    """The primary and backup of every slot for one set of owners, computed when first needed."""
 
     def __init__(self, owners: Iterable[NodeName]) -> None:
         self.owners = frozenset(owners)
         self._by_slot: list[Holders | None] = [None] * SLOTS
 
     def holders(self, key: SessionKey) -> Holders:
+        """Return the primary and the backup of `key`."""
         holders = self._by_slot[(key[0] << 8 | key[1]) >> _SLOT_SHIFT]  # `slot_of`, inlined
         return holders or self.slot_holders(slot_of(key))
 
     def slot_holders(self, slot: int) -> Holders:
+        """Return the primary and the backup of `slot`."""
         holders = self._by_slot[slot]
         if holders is None:
             holders = self._by_slot[slot] = self._rank(slot)
@@ -86,7 +91,9 @@ class SlotMap:
     def _rank(self, slot: int) -> Holders:
         # Break ties by name, so that all nodes agree even if two weights are equal.
         ranked = sorted([(weight(slot, owner), owner) for owner in self.owners])
-        return ranked[-1][1] if ranked else None, ranked[-2][1] if len(ranked) > 1 else None
+        primary = ranked[-1][1] if ranked else None
+        backup = ranked[-2][1] if len(ranked) > 1 else None
+        return primary, backup
 
 
 MARKERS_MAX = 1_024
@@ -94,28 +101,39 @@ MARKERS_MAX = 1_024
 own no slots are forgotten first."""
 
 HANDOVER_S_MAX = 10.0
-"""How long the marker of an excused member is awaited; a stream that is silent for so long ends."""
+"""How long the marker of an excused member is awaited. A stream that is silent for this long is
+closed.
+"""
 
 
 class Barrier:
-    """The latest marker of each peer, and the owners whose marker of this view is missing."""
+    """The wait, after a change of the view, until all pins of older views have arrived.
+
+    Each other slot owner sends a marker (`ViewMarker`) behind its earlier pins. This class keeps
+    the latest marker of each peer, and the owners whose marker of the current view is missing.
+    """
 
     def __init__(self) -> None:
         self._view_id = 0
         self._owners: frozenset[NodeName] = frozenset()
+        """The slot owners of the current view, except this node."""
         self._markers: dict[NodeName, int] = {}
+        """The view id in the latest marker of each peer."""
         self._missing: set[NodeName] = set()
         self._excused: NodeName | None = None
+        """The sick peer that has given up its slots, if any. Normally its marker is not awaited."""
         self._former: frozenset[NodeName] = frozenset()
         """The members that have been owners since the barrier was last complete."""
         self._exposed: frozenset[NodeName] = frozenset()
-        """The members of `_former` that may have agreed on pins with an owner that has gone."""
+        """The members of `_former` that may have agreed on pins with an owner that has gone since,
+        and so may have the only copy of these pins.
+        """
         self.handover_ends_at = math.inf
         """When to stop waiting for the excused member; infinity if it is not awaited."""
 
     @property
     def awaits_handover(self) -> bool:
-        """Whether the excused member may have pins that no owner knows."""
+        """Whether the excused member's marker is awaited, as it may have pins that no owner has."""
         return self._excused in self._missing
 
     @property
@@ -138,18 +156,22 @@ class Barrier:
         """Start to wait for the markers of a new view; those that arrived early are valid.
 
         Args:
-            owners: all owners except this node.
-            excused: the member that is excused, unless it is this node.
+            owners: all slot owners except this node.
+            excused: the sick member that has given up its slots, unless it is this node.
         """
-        present = owners if excused is None else owners | {excused}
-        if self._former - present:
+        remaining_members = owners if excused is None else owners | {excused}
+        if self._former - remaining_members:
+            # A recent owner has gone. Any of the others may have agreed on pins with it.
             self._exposed |= self._former
-        self._former = self._former & present | owners
-        self._exposed = self._exposed & present
+        self._former = (self._former & remaining_members) | owners
+        self._exposed = self._exposed & remaining_members
+
         self._view_id = view_id
         self._excused = excused
         self._owners = owners
         self._missing = {owner for owner in owners if self._markers.get(owner) != view_id}
+
+        # The excused member is awaited only if it may have the only copy of a pin.
         if (
             excused is not None
             and excused in self._exposed
@@ -160,14 +182,18 @@ class Barrier:
         else:
             self.end_handover()
         if len(self._markers) > MARKERS_MAX:
-            self._markers = {name: sent for name, sent in self._markers.items() if name in owners}
+            self._markers = {
+                name: marker for name, marker in self._markers.items() if name in owners
+            }
 
     def receive(self, peer: NodeName, view_id: int) -> None:
-        is_new = peer not in self._markers and peer not in self._owners
-        if is_new and len(self._markers) >= MARKERS_MAX:
+        """Record that `peer` has sent its marker of the view `view_id`."""
+        is_unknown_peer = peer not in self._markers and peer not in self._owners
+        if is_unknown_peer and len(self._markers) >= MARKERS_MAX:
             return
         self._markers[peer] = view_id
         if view_id != self._view_id:
+            # Only the latest marker is valid, so one of another view revokes an earlier one.
             if peer in self._owners:
                 self._missing.add(peer)
         elif peer == self._excused:
@@ -183,33 +209,38 @@ class Barrier:
     def _stop_awaiting(self, peer: NodeName | None) -> None:
         self._missing -= {peer}
         if not self._missing:
-            self._former, self._exposed = self._owners, frozenset()
+            # The barrier is complete, so no member has the only copy of a pin any more.
+            self._former = self._owners
+            self._exposed = frozenset()
 
     def void(self, peer: NodeName) -> None:
-        """Wait for another marker of `peer`, because its stream is a new one."""
+        """Discard the marker of `peer`, and wait for another one if `peer` is an owner."""
         self._markers.pop(peer, None)
         if peer in self._owners:
             self._missing.add(peer)
 
 
 SILENT_TIMEOUT_S = 0.1
-"""How long a peer may be silent before a claim continues without it."""
+"""How long a claim (a request to agree on a pin) waits for a peer that sends nothing."""
 
 BUSY_TIMEOUT_S = 0.2
 """How long a claim waits for a peer that does not answer it but sends other messages. Such a peer
-is busy, and asking the next one as well would only add to the load."""
+is busy, and asking the key's backup as well would only add to the load.
+"""
 
 SUSPECTED_TIMEOUT_S = 0.02
-"""How long a claim waits for a peer that has no stream, which is enough to replace the stream, or
-for a suspected peer, which is enough for an answer if the suspicion is wrong."""
+"""How long a claim waits for a peer that is disconnected or suspected to be dead. This is enough to
+replace the stream, or to get an answer if the suspicion is wrong.
+"""
 
 RETRY_S = 0.02
-"""How long to wait before asking a peer again that answered FENCED or NOT_READY: views need a
-moment to converge."""
+"""How long to wait before asking a peer again that has refused with FENCED (wrong member, by its
+view) or NOT_READY. Views need a moment to converge.
+"""
 
 
 class PeerBoot(NamedTuple):
-    """One start of a peer's process; a peer that restarts forgets the pins that it held."""
+    """One process of a peer, from its start to its exit. A restart loses the pins that it held."""
 
     name: NodeName
     boot_id: BootId
@@ -225,13 +256,13 @@ class ClaimCounters:
     hedged: int = 0
     """Claims that were also sent to the backup because the primary was silent."""
     overflowed: int = 0
-    """Claims that were answered without agreement because a table was full."""
+    """Claims that were refused, or answered without agreement, because too many were waiting."""
     fenced: int = 0
-    """Claims and replications refused because the views disagreed."""
+    """Claims, and proposals to the backup, that were refused because the views disagreed."""
     announced: int = 0
     """Pins that the backup announced in place of the primary."""
     refused: int = 0
-    """Records that were refused because no honest member sends them."""
+    """Records and claims that were refused as invalid."""
 
 
 @dataclass(slots=True)
@@ -239,7 +270,7 @@ class LocalNode:
     """The state of this node that all parts of the claim machine share.
 
     It consists of the slot owners that this node knows, the peers that it can reach, its clock, its
-    counters, and the effects of the current step.
+    counters, and the effects (outputs) of the event that is being handled.
     """
 
     name: NodeName
@@ -249,14 +280,19 @@ class LocalNode:
     slots: SlotMap = field(default_factory=lambda: SlotMap(()))
     view_id: int = 0
     quorate: bool = False
+    """Whether this node is on the side of the majority."""
     may_lose_tie: Callable[[], bool] = lambda: False
+    """A function that says whether live members which this node cannot reach may win a quorum
+    without it. Such a partial partition is a tie; see `membership.ties`.
+    """
     excused: NodeName | None = None
+    """The sick member that has given up its slots, if any."""
     resigned_owner: NodeName | None = None
-    """`excused` and `resigned_owner` are copied from the latest `ViewChanged`."""
+    """The sick one of exactly two owners, if any. It keeps its slots, as agreement needs both."""
     connected_peers: dict[NodeName, PeerBoot] = field(default_factory=dict)
     """The peers to which this node has a stream."""
     heard_at: dict[NodeName, float] = field(default_factory=dict)
-    """When each of these peers last sent a message about pins."""
+    """When each connected peer last sent a message about pins."""
     suspects: frozenset[NodeName] = frozenset()
     """Members that may be dead."""
     last_request: int = 0
@@ -275,11 +311,12 @@ class LocalNode:
         return not self.is_strict or (self.quorate and not self.may_lose_tie())
 
     def silence_timeout_s(self, peer: NodeName) -> float:
+        """Return how long a claim waits for `peer` while that sends nothing."""
         is_suspected = peer in self.suspects or not self.is_linked(peer)
         return SUSPECTED_TIMEOUT_S if is_suspected else SILENT_TIMEOUT_S
 
     def is_linked(self, peer: NodeName) -> bool:
-        """Return whether a message to `peer` can arrive."""
+        """Return whether this node has a stream to `peer`, or is `peer` itself."""
         return peer in self.connected_peers or peer == self.name
 
     def next_request(self) -> int:

@@ -1,16 +1,18 @@
-"""Remembers proposals with an unknown outcome, so that this node never contradicts them.
+"""Remembers proposed pins with an unknown outcome, so that this node never contradicts them.
 
-Suppose this node, as primary, proposes web1 for a key, and the backup's answer is lost. The backup
-may hold the pin. Then the two have agreed on it without the primary knowing, and a proposal of web2
-could give the session two backends. Such a pin is *unconfirmed*.
+A pin (a stick-table entry) is agreed on when the key's primary proposes it, and the key's backup
+holds it. Suppose this node, as primary, proposes web1 for a key, and the backup's answer is lost.
+The backup may hold the pin. Then the two have agreed on it without the primary knowing, and a
+proposal of web2 could give the session two backends. Such a pin is unconfirmed.
 
 Until this node knows the outcome or a later pin of the key, it supports no other pin of the same
-*epoch* (the version of a pin, which each move raises). As primary it proposes the unconfirmed pin
+epoch (the version of a pin, which each move raises). As primary it proposes the unconfirmed pin
 again. As backup it answers with that pin, so that the other primary proposes it.
 
 Once every backup that was asked has refused, no member holds the pin, and it is forgotten. By
-answering EXISTS, a backup also refuses all earlier requests, even those of earlier streams. FENCED
-and NOT_READY refuse only the request that they answer.
+answering EXISTS (it has another pin), a backup also refuses all earlier requests, even those of
+earlier streams. FENCED (it disagrees about the roles) and NOT_READY refuse only the request that
+they answer.
 
 Spec: protocol/spec/pins.md, "Claims", A6 and A9.
 """
@@ -38,19 +40,23 @@ first is assumed to hold the pin."""
 
 @dataclass(slots=True)
 class _ProposedPin:
+    """An unconfirmed pin, and the peer processes that may hold it."""
+
     pin: Pin
     until: float
+    """When to forget the pin, even if its outcome is still unknown."""
     unanswered: dict[int, PeerBoot] = field(default_factory=dict)
     """The backups that were asked and have not answered, by request number."""
     holders: frozenset[PeerBoot] = frozenset()
-    """Backups that hold the pin."""
+    """The backups that have agreed to hold the pin, or are assumed to (`UNANSWERED_MAX`)."""
     named_by: PeerBoot | None = None
-    """The backup that answered with this pin. When it was primary itself, another member may have
-    agreed to hold the pin."""
+    """The backup from which this node has adopted the pin, if any. That backup may have proposed
+    the pin as primary earlier, and another member may have agreed to hold it.
+    """
 
 
 class UnconfirmedPins:
-    """The latest proposal for each key, until its outcome is known."""
+    """The latest pin that this node has proposed for each key, until its outcome is known."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -58,6 +64,7 @@ class UnconfirmedPins:
         # not O(1).
         self._pins: OrderedDict[SessionKey, _ProposedPin] = OrderedDict()
         self._keys: dict[int, SessionKey] = {}
+        """The key of each unanswered request, by request number."""
 
     def __len__(self) -> int:
         return len(self._pins)
@@ -65,35 +72,40 @@ class UnconfirmedPins:
     def proposed(
         self, key: SessionKey, pin: Pin, request: int, backup: PeerBoot, now: float
     ) -> None:
-        """Record that `request` asks `backup` to hold `pin`."""
+        """Record that the request with the number `request` asks `backup` to hold `pin`."""
         proposed = self._remember(key, pin, now)
         if len(proposed.unanswered) >= UNANSWERED_MAX:
-            first = next(iter(proposed.unanswered))
-            proposed.holders |= {proposed.unanswered.pop(first)}
-            del self._keys[first]
+            # Its answer can no longer be matched, so assume that this backup holds the pin.
+            oldest_request = next(iter(proposed.unanswered))
+            proposed.holders |= {proposed.unanswered.pop(oldest_request)}
+            del self._keys[oldest_request]
         proposed.unanswered[request] = backup
         self._keys[request] = key
 
     def adopt(self, key: SessionKey, pin: Pin, backup: PeerBoot, now: float) -> None:
         """Take over `pin`, with which `backup` has answered and which an earlier backup may hold.
 
-        If this node has an unconfirmed pin of its own, that pin stays, but its stamp is set to just
-        before that of `pin`. This tells the backup that this node has heard of `pin` and insists on
-        its own. The exception is a pin that this node has from the same backup and that no other
-        member may hold: then the backup decides.
+        If this node already has an unconfirmed pin to another backend, of the same or a later
+        epoch, that pin stays, but gets a stamp before that of `pin`. The earlier stamp tells the
+        backup that this node has seen `pin` and insists on its own.
         """
-        mine = self.get(key, now)
-        if mine is None or mine.epoch < pin.epoch or mine.backend == pin.backend:
+        own_pin = self.get(key, now)
+        if own_pin is None or own_pin.epoch < pin.epoch or own_pin.backend == pin.backend:
+            # No pin of this node competes with the backup's.
             self._remember(key, pin, now).named_by = backup
             return
+
         proposed = self._pins[key]
-        is_held = bool(proposed.unanswered or proposed.holders)
-        if mine.epoch == pin.epoch and proposed.named_by == backup and not is_held:
-            self._remember(key, _stamped_before(pin, mine), now).named_by = backup
+        may_be_held = bool(proposed.unanswered or proposed.holders)
+        if own_pin.epoch == pin.epoch and proposed.named_by == backup and not may_be_held:
+            # Our pin came from the same backup, and no other member may hold it. So the backup
+            # may change its mind.
+            self._remember(key, _stamped_before(pin, own_pin), now).named_by = backup
         else:
-            proposed.pin = _stamped_before(mine, pin)
+            proposed.pin = _stamped_before(own_pin, pin)
 
     def _remember(self, key: SessionKey, pin: Pin, now: float) -> _ProposedPin:
+        """Return the entry for `pin`; a new one replaces an entry with another epoch or backend."""
         proposed = self._pins.get(key)
         if proposed is not None:
             if (proposed.pin.epoch, proposed.pin.backend) == (pin.epoch, pin.backend):
@@ -101,6 +113,7 @@ class UnconfirmedPins:
                     proposed.pin = pin
                 return proposed
             self.forget(key)
+        # Drop the oldest entries while the table is full, or while they have timed out.
         while self._pins and (
             len(self._pins) >= UNCONFIRMED_MAX or next(iter(self._pins.values())).until <= now
         ):
@@ -109,13 +122,14 @@ class UnconfirmedPins:
         return proposed
 
     def answered(self, request: int, verdict: Verdict) -> None:
-        """Record the backup's answer: it holds the pin, names another one, or refuses."""
+        """Record a backup's answer: it holds the pin (DONE), has another (EXISTS), or refuses."""
         key = self._keys.get(request)
         if key is None:
             return
         proposed = self._pins[key]
         backup = proposed.unanswered[request]
         if verdict is Verdict.EXISTS:
+            # The backup thereby refuses all earlier requests too.
             self.released(key, backup, upto=request)
             return
         if verdict is Verdict.DONE:
@@ -123,24 +137,28 @@ class UnconfirmedPins:
         self._settle(key, proposed, [request])
 
     def possible_holders(self, key: SessionKey) -> frozenset[PeerBoot]:
-        """Return the members that may hold the pin of `key`, or have answered with it."""
+        """Return the peer processes that may hold the key's pin, or from which it was adopted."""
         proposed = self._pins.get(key)
         if proposed is None:
             return frozenset()
-        named_by = () if proposed.named_by is None else (proposed.named_by,)
-        return proposed.holders.union(proposed.unanswered.values(), named_by)
+        adopted_from = () if proposed.named_by is None else (proposed.named_by,)
+        return proposed.holders.union(proposed.unanswered.values(), adopted_from)
 
     def released(self, key: SessionKey, backup: PeerBoot, *, upto: int) -> None:
-        """Record that `backup` holds no pin of any request up to the number `upto`."""
+        """Record that `backup` holds no pin from any request with a number up to `upto`."""
         proposed = self._pins.get(key)
         if proposed is None:
             return
-        over = [n for n, asked in proposed.unanswered.items() if asked == backup and n <= upto]
+        refused_requests = [
+            request
+            for request, recipient in proposed.unanswered.items()
+            if recipient == backup and request <= upto
+        ]
         proposed.holders -= {backup}
-        self._settle(key, proposed, over)
+        self._settle(key, proposed, refused_requests)
 
     def give_up(self, key: SessionKey, backup: PeerBoot) -> None:
-        """Record that `backup` is gone: it holds no pin, and the pin that it named is void."""
+        """Record that `backup` is gone: it holds no pin, and no longer counts as a pin's source."""
         proposed = self._pins.get(key)
         if proposed is not None:
             if proposed.named_by == backup:
@@ -148,8 +166,9 @@ class UnconfirmedPins:
             self.released(key, backup, upto=max(proposed.unanswered, default=0))
 
     def _settle(self, key: SessionKey, proposed: _ProposedPin, requests: list[int]) -> None:
-        for number in requests:
-            del proposed.unanswered[number], self._keys[number]
+        """Mark `requests` as answered, and forget the pin if no member may hold it any more."""
+        for request in requests:
+            del proposed.unanswered[request], self._keys[request]
         if not proposed.unanswered and not proposed.holders and proposed.named_by is None:
             del self._pins[key]
 
@@ -166,15 +185,19 @@ class UnconfirmedPins:
         if proposed is None:
             return None
         pin = proposed.pin
-        known = self._replica.stored(key)
-        is_decided = known is not None and (known.epoch, known.rank) >= (pin.epoch, pin.rank)
-        if is_decided or proposed.until <= now or pin.expires_at <= now:
+        stored = self._replica.stored(key)
+        is_outcome_known = stored is not None and (stored.epoch, stored.rank) >= (
+            pin.epoch,
+            pin.rank,
+        )
+        if is_outcome_known or proposed.until <= now or pin.expires_at <= now:
             self.forget(key)
             return None
         return pin
 
 
 def _stamped_before(pin: Pin, other: Pin) -> Pin:
+    """Return `pin` with an earlier stamp than `other`; on equal terms, the earlier stamp wins."""
     if pin.stamp_ms < other.stamp_ms:
         return pin
     return replace(pin, stamp_ms=max(0, other.stamp_ms - 1))

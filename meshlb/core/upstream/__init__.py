@@ -1,1 +1,1 @@
-"""Picks backends for new sessions, and judges their health and warmth."""
+"""Load-balancing policies, the rise and fall of health checks, and slow start."""

@@ -1,28 +1,31 @@
-"""Balancing: the policies that pick a backend for a new session, and their names.
+"""Load balancing: the policies that pick a backend for a new session.
 
 Which backends may be picked at all (up, not draining, not failed already) is decided beforehand: a
-policy only weighs them.
+policy only weighs these candidates.
 
 * `RoundRobin`: each backend in turn, the heavier ones more often, but never in a burst. The
-  algorithm is nginx's: at each choice every candidate gains its weight; the richest is picked and
-  pays the sum of all weights. Weights 5, 1, 1 give a a b a c a a. Each process of a cluster enters
-  the round at its own offset, so that the first sessions of all nodes do not start at one backend.
-* `LeastConnections`: the backend with the fewest connections relative to its weight; equals take
-  turns.
-* `least_loaded`: the same by any other load, which the member uses for `least-sessions`. Where no
-  pin is claimed, such a pool has `LeastConnections`.
-* `Rendezvous`: every backend draws a number from the hash of the key and its name, and the best one
+  algorithm is nginx's: at each pick every candidate's credit grows by its weight; the one with the
+  most credit is picked, and loses the sum of all weights. Weights 5, 1, 1 give a a b a c a a. Each
+  process of a cluster enters the round at its own offset, so that the first sessions of all nodes
+  do not start at one backend.
+* `LeastConnections`: the backend with the fewest connections relative to its weight; round robin
+  breaks ties.
+* `least_loaded`: the same for any other measure of load. The main process uses it for
+  `least-sessions`, when it asks the cluster for a new stick-table entry. Other requests to such a
+  pool use `LeastConnections`.
+* `Rendezvous`: every backend gets a score from the hash of the key and its name, and the highest
   wins. So all nodes make the same choice. When a backend goes away, only its keys move, each of
-  them to the same place on all nodes. Weights are applied as in Schindelhauer and Schomaker's
+  them to the same backend on all nodes. Weights are applied as in Schindelhauer and Schomaker's
   logarithmic method: the score `-weight / ln(u)`, for u uniform in (0, 1), wins with a probability
   in proportion to the weight, and changing one weight moves keys only from or to that backend.
 * `MultiProbe`: consistent hashing for many backends, when hashing a key with every name would take
-  milliseconds. Every backend has a place on a ring, which depends on its name, and a key has
+  milliseconds. Every backend has a point on a ring, which depends on its name, and a key has
   several; the backend that follows one of them most closely, relative to its weight, wins. Method:
   Appleton and O'Reilly, "Multi-probe consistent hashing" (2015), whose 21 probes give the busiest
   backend 5 % more than its share.
 
-During a slow start a backend is *cold*, and every policy uses `shares_of` in place of the weights.
+A backend in its slow start is called cold, and its `warmth` is below 1. To allow for that, policies
+use `shares_of` in place of the configured weights.
 """
 
 import hashlib
@@ -52,23 +55,23 @@ class Candidate(Protocol):
 
     @property
     def warmth(self) -> float:
-        """The part of its full share that the backend gets: above 0, and 1 after a slow start."""
+        """The fraction of its full share that it gets: above 0, and 1 after its slow start."""
 
     @property
     def load(self) -> int:
-        """The exchanges and tunnels of all nodes that use the backend, as far as known here."""
+        """The requests and tunnels in progress at the backend, from all nodes as far as known."""
 
 
 class Routable(Candidate, Protocol):
-    """A backend as routing sees it."""
+    """A backend as routing sees it: a `Candidate`, plus the state that makes it eligible."""
 
     @property
     def accepts_new(self) -> bool:
-        """Whether new pins, and requests without a pin, may go here."""
+        """Whether new sessions, and requests without a pin (stick-table entry), may go here."""
 
     @property
     def accepts_pinned(self) -> bool:
-        """Whether existing pins may be followed here."""
+        """Whether sessions that are already pinned to this backend may still use it."""
 
     @property
     def healthy(self) -> bool:
@@ -80,22 +83,22 @@ class Routable(Candidate, Protocol):
 
     @property
     def is_full(self) -> bool:
-        """Whether a request would have to wait."""
+        """Whether a request would have to wait for a free connection."""
 
     @property
     def precedence(self) -> tuple[int, bool]:
-        """The backup level, and whether the backend is far; the lowest value goes first.
+        """The backup level, and whether the backend is far (in another zone); the lowest is first.
 
-        A client that finds no room at a near backend goes to a far one, but not to a backup.
+        If the near backends are full, a client goes to a far one, but not to a backup.
         """
 
     @property
     def is_sticky(self) -> bool:
-        """Whether sessions are pinned here; if not, existing pins stay as they are."""
+        """Whether sessions get pinned to this backend; if not, existing pins stay as they are."""
 
     @property
     def has_many_endpoints(self) -> bool:
-        """Whether the backend has ever had several addresses, so a session needs a pin to one."""
+        """Whether the backend has ever had several addresses, so sessions are pinned to one."""
 
 
 N = TypeVar("N", bound=str)
@@ -108,8 +111,8 @@ class Policy(Protocol):
     follows_load: ClassVar[bool]
     """Whether a choice depends on the candidates' `load`, so that it cannot be made in advance.
 
-    For a key that clients share, `SessionBalancer` then replaces the choice by the backend with the
-    least load in the whole cluster.
+    For a session key that many clients share, `SessionBalancer` then replaces the choice by the
+    backend with the least load in the whole cluster.
     """
 
     hashes_key: ClassVar[bool]
@@ -131,50 +134,61 @@ class Policy(Protocol):
         """Forget all backends except `names`, because the others have left the pool."""
 
     def put_back(self, chosen: Candidate) -> None:
-        """Undo the latest choice that still stands, which must have been made without a key."""
+        """Undo the latest pick that is not yet undone, because `chosen` was not used after all.
+
+        That pick must have been made without a key.
+        """
 
 
 GRAIN: Final = 1 << 16
-"""The share that a weight of 1 gives. Shares are integers, so that equal credits stay equal.
+"""The share that a weight of 1 gives. Weights are scaled up by it, so that a slow start can lower
+them and they are still integers, which compare exactly.
 
-It is a power of two, which leaves the scores of keys in the same order as plain weights do.
+It is a power of two, which leaves the rendezvous scores in the same order as plain weights do.
 """
 
 
 def shares_of(candidates: Sequence[Candidate]) -> list[int]:
-    """Return the weights of `candidates` in `GRAIN`, lowered for those colder than the warmest.
+    """Return the effective weights of `candidates`: scaled by `GRAIN`, and lowered in slow start.
 
-    With a tenth of its weight, one of three backends would get 14 % of its full share, because the
-    sum shrinks too. So the weight `w` of a sum `t` becomes the one that yields exactly `part * w /
-    t` next to the unchanged others.
+    A backend that is colder than the warmest gets a `fraction` of its normal traffic. Multiplying
+    its weight by that is not enough, because the sum shrinks too: with a tenth of its weight, one
+    of three backends would get 14 %. So a weight `w` in a sum `t` is replaced by the one that gets
+    exactly `fraction * w / t` of the traffic, if the other weights stay unchanged.
     """
     shares = [GRAIN * candidate.weight for candidate in candidates if candidate.warmth == 1]
     if len(shares) == len(candidates):
-        return shares
+        return shares  # No backend is in its slow start.
+
     shares = [GRAIN * candidate.weight for candidate in candidates]
     total = sum(shares)
-    warmest = max((each.warmth for each in candidates if each.weight > 0), default=0)
+    warmest = max((candidate.warmth for candidate in candidates if candidate.weight > 0), default=0)
     for index, candidate in enumerate(candidates):
         if candidate.warmth < warmest:
-            part = candidate.warmth / warmest
+            fraction = candidate.warmth / warmest
             share = shares[index]
-            shares[index] = math.ceil(part * share * (total - share) / (total - part * share))
+            shares[index] = math.ceil(
+                fraction * share * (total - share) / (total - fraction * share)
+            )
     return shares
 
 
 BACKENDS_MAX = 4_096
-"""The most backend names remembered; only many reloads exceed it, and then all are forgotten."""
+"""The most backend names that a policy remembers. Only many reloads exceed it, and then all names
+are forgotten.
+"""
 
 
 class _Equals:
-    """The candidates of one weight.
+    """The round-robin candidates that have the same weight.
 
-    They all gain the same, so the one that has paid least is the richest, and a heap finds it.
+    At each pick they all gain the same credit, so one counter serves for all. The one that has paid
+    the least for being picked has the most credit, and a heap finds it.
 
     Attributes:
-        gained: what each of them has gained since they were grouped.
-        heap: tuples of the credit paid since grouping less the earlier credit, the index, and the
-            candidate itself.
+        gained: the credit that each of them has gained since they were grouped.
+        heap: tuples of (paid, index among the candidates, candidate). A candidate's credit is
+            `gained - paid`, so `paid` begins as its earlier credit, negated.
     """
 
     __slots__ = ("gained", "heap", "weight")
@@ -186,51 +200,65 @@ class _Equals:
 
 
 SKIPPED_MAX: Final = 4_096
-"""The most turns that a process skips before its first choice; this takes some milliseconds."""
+"""The most picks that a process skips to reach its offset in the round; that many take some
+milliseconds.
+"""
 
 FindOffset = Callable[[], int]
-"""Returns the index of this process among all that balance, as far as it is known now."""
+"""A function that returns the index of this process among all load-balancing processes of the
+cluster, as far as it is known now. Round robin starts that many picks into its round.
+"""
 
 
 def no_offset() -> int:
-    """Return the index of a process that is the only one to balance."""
+    """Return the offset for a process that is the only load balancer."""
     return 0
 
 
 class RoundRobin:
-    """Smooth weighted round robin; implements `Policy`.
+    """Smooth weighted round robin, as in nginx; implements `Policy`.
 
-    If the same list of candidates is passed again, a choice only looks at one candidate of each
-    weight. A session costs the sum of all weights, so each credit is stored with that sum: when
-    weights or candidates change, a backend is still owed the same part of a session.
+    The first pick from a list of candidates walks the whole list. If the same list is passed again,
+    the candidates are grouped by weight, and a pick looks at only one of each group.
+
+    A pick costs the winner the sum of all weights in credit. So each credit is stored with that
+    sum, and is rescaled when weights or candidates change: a backend is then still owed the same
+    fraction of a pick.
     """
 
     follows_load: ClassVar[bool] = False
     hashes_key: ClassVar[bool] = False
 
     def __init__(self, find_offset: FindOffset = no_offset) -> None:
-        """Start as many turns into the round as `find_offset` returns at the first choice."""
+        """Start as many picks into the round as `find_offset` returns at the first pick."""
         self._find_offset: FindOffset | None = find_offset
+        """The function for the starting offset; None once the offset has been applied."""
         self._credit: dict[BackendName, tuple[int, int]] = {}
         """By backend: (its credit, nginx's `current_weight`; the sum of all shares at the time)."""
         self._seen: Sequence[Any] = ()
         """The latest list of candidates, to which `_shares`, `_equals` and `_total` belong."""
         self._shares: Sequence[int] = ()
         self._equals: list[_Equals] = []
+        """The candidates grouped by weight, which then have the current credits; empty until the
+        same list is passed a second time.
+        """
         self._total = 0
+        """The sum of `_shares`."""
         self._unused: list[Any] = []
-        """The choices that were put back; they are handed out again first."""
+        """The picks that were put back; they are returned again before new ones are made."""
         self._used = 0
-        """The choices among the present candidates that were not put back."""
+        """The number of picks from the present candidates that were not put back."""
         self._rescaled: dict[BackendName, tuple[int, int]] = {}
         """The credits as they were before they were scaled to the present sum of shares."""
         self._entered_by: FindOffset | None = None
-        """The `find_offset` that `_skip_turns` has used up for the present candidates. It and
-        `_rescaled` are restored if all choices are put back."""
+        """The `find_offset` that `_skip_turns` has applied to the present candidates, if any. It
+        and `_rescaled` are restored if all picks are put back.
+        """
 
     def choose(self, candidates: Sequence[C], key: bytes = b"") -> C | None:
         """Return the next backend in turn; among equals, the first in order. `key` is ignored."""
         if candidates is not self._seen:
+            # Settle the credits of the previous list.
             self._take_apart()
             if self._unused:
                 self._refund_unused()
@@ -240,87 +268,98 @@ class RoundRobin:
         if self._find_offset is not None:
             self._skip_turns(candidates)
         self._used += 1
-        if candidates is self._seen:
+
+        if candidates is self._seen:  # The same list again: pick from the groups of equal weight.
             if not self._equals:
                 self._put_together(candidates)
             chosen: C | None = self._unused.pop() if self._unused else self._next()
             return chosen
+
+        # The list is new, so walk all of it, as nginx does.
         self._seen = candidates
         shares = self._shares = shares_of(candidates)
         total = self._total = sum(shares)
-        credit = self._credit
-        empty_if_over(credit, BACKENDS_MAX)
+        credit_by_name = self._credit
+        empty_if_over(credit_by_name, BACKENDS_MAX)
         best: C | None = None
         best_credit = 0
         for candidate, share in zip(candidates, shares, strict=True):
             if share <= 0:
                 continue
-            had, price = credit.get(candidate.name) or (0, total)
-            if price != total:
-                self._rescaled[candidate.name] = had, price
-                had = had * total // price
-            gained = share + had
-            credit[candidate.name] = gained, total
-            if best is None or gained > best_credit:
+            old_credit, old_total = credit_by_name.get(candidate.name) or (0, total)
+            if old_total != total:
+                # The sum of shares has changed, so scale the credit with it.
+                self._rescaled[candidate.name] = old_credit, old_total
+                old_credit = old_credit * total // old_total
+            new_credit = share + old_credit
+            credit_by_name[candidate.name] = new_credit, total
+            if best is None or new_credit > best_credit:
                 best = candidate
-                best_credit = gained
+                best_credit = new_credit
         if best is not None:
-            credit[best.name] = best_credit - total, total
+            credit_by_name[best.name] = best_credit - total, total
         return best
 
     def put_back(self, chosen: Candidate) -> None:
-        """Give `chosen` the next turn again, or refund its credit if the candidates change."""
+        """Make `chosen` the next pick again, or refund its credit if the candidates change."""
         self._unused.append(chosen)
         self._used -= 1
 
     def keep_only(self, names: Container[BackendName]) -> None:
-        """Forget the credit of other backends; the latest candidates may still get a refund."""
-        seen = {candidate.name for candidate in self._seen}
+        """Forget the credit of all backends except `names`.
+
+        The latest candidates keep theirs too, because `_refund_unused` may still need it.
+        """
+        latest_names = {candidate.name for candidate in self._seen}
         self._credit = {
-            name: it for name, it in self._credit.items() if name in names or name in seen
+            name: credit
+            for name, credit in self._credit.items()
+            if name in names or name in latest_names
         }
 
     def _refund_unused(self) -> None:
-        """Undo the unused choices by the shares that they were made with."""
-        unused = Counter(candidate.name for candidate in self._unused)
-        count = len(self._unused)
+        """Undo the effect on the credits of the picks that were put back."""
+        unused_by_name = Counter(candidate.name for candidate in self._unused)
+        unused_count = len(self._unused)
         total = self._total
         for candidate, share in zip(self._seen, self._shares, strict=True):
             if share > 0:
-                refund = unused[candidate.name] * total - count * share
+                # It paid `total` for each of its own picks, and gained `share` with every pick.
+                refund = unused_by_name[candidate.name] * total - unused_count * share
                 self._credit[candidate.name] = self._credit[candidate.name][0] + refund, total
         self._unused.clear()
         if not self._used:
+            # No pick from this list was used, so also undo the rescaling and the starting offset.
             self._credit |= self._rescaled
             if self._entered_by is not None:
                 self._credit = {}
                 self._find_offset = self._entered_by
 
     def _skip_turns(self, candidates: Sequence[C]) -> None:
-        """Leave the first turns to the processes that come before this one."""
-        round_turns = min(sum(candidate.weight for candidate in candidates), SKIPPED_MAX)
-        if round_turns > 0 and self._find_offset is not None:
+        """Advance the round to this process's offset, so that processes start apart."""
+        round_length = min(sum(candidate.weight for candidate in candidates), SKIPPED_MAX)
+        if round_length > 0 and self._find_offset is not None:
             find_offset = self._find_offset
-            self._find_offset = None
-            for _ in range(find_offset() % round_turns):
+            self._find_offset = None  # Otherwise `choose` would call this method again.
+            for _ in range(find_offset() % round_length):
                 self.choose(candidates)
             self._used = 0
             self._entered_by = find_offset
 
     def _next(self) -> Any:
-        """Choose among the grouped candidates by looking at only one of each weight."""
+        """Pick from the grouped candidates, by comparing only the best of each weight."""
         best: _Equals | None = None
         best_credit = best_index = 0
-        for equals in self._equals:
-            equals.gained += equals.weight
-            paid, index, _ = equals.heap[0]
-            credit = equals.gained - paid
+        for group in self._equals:
+            group.gained += group.weight
+            paid, index, _ = group.heap[0]
+            credit = group.gained - paid
             if (
                 best is None
                 or credit > best_credit
                 or (credit == best_credit and index < best_index)
             ):
-                best = equals
+                best = group
                 best_credit = credit
                 best_index = index
         if best is None:
@@ -335,120 +374,138 @@ class RoundRobin:
         for index, (candidate, weight) in enumerate(zip(candidates, self._shares, strict=True)):
             if weight <= 0:
                 continue
-            equals = by_weight.get(weight)
-            if equals is None:
-                equals = by_weight[weight] = _Equals(weight)
-            equals.heap.append((-self._credit[candidate.name][0], index, candidate))
+            group = by_weight.get(weight)
+            if group is None:
+                group = by_weight[weight] = _Equals(weight)
+            group.heap.append((-self._credit[candidate.name][0], index, candidate))
         self._equals = list(by_weight.values())
-        for equals in self._equals:
-            heapq.heapify(equals.heap)
+        for group in self._equals:
+            heapq.heapify(group.heap)
 
     def _take_apart(self) -> None:
         """Move each candidate's credit from the heaps back into `_credit`."""
-        for equals in self._equals:
-            for paid, _, candidate in equals.heap:
-                self._credit[candidate.name] = equals.gained - paid, self._total
+        for group in self._equals:
+            for paid, _, candidate in group.heap:
+                self._credit[candidate.name] = group.gained - paid, self._total
         self._equals = []
 
 
 LOOKED_AT_MAX = 64
-"""The most candidates compared for one choice.
+"""The most candidates that are compared for one pick.
 
-If there are more, those with the least load are determined first, and this many choices are made
-among them before that is repeated.
+A larger pool first makes a shortlist of this many with the least load. It makes this many picks
+from the shortlist, and then a new shortlist.
 """
 
 
 class LeastConnections:
     """Weighted least connections; implements `Policy`.
 
-    A cold backend has the fewest connections whatever its weight, and with short requests it stays
-    that way. So it only gets its round-robin turns, and skips them while it is busier than a warm
-    backend.
+    A cold backend (one in its slow start) has the fewest connections whatever its weight, and with
+    short requests it stays that way, so it would win too often. Instead it is picked only when a
+    weighted round robin reaches it, and not even then if it is busier than a warm backend.
     """
 
     follows_load: ClassVar[bool] = True
     hashes_key: ClassVar[bool] = False
 
     def __init__(self, find_offset: FindOffset = no_offset) -> None:
-        """Let equals take turns; for `find_offset`, see `RoundRobin`."""
+        """Break ties by round robin, which starts at the offset that `find_offset` returns."""
         self._among_equals = RoundRobin(find_offset)
         self._seen: Sequence[Any] | None = None
+        """The list of candidates from which the shortlist was made."""
         self._idlest: list[Any] = []
-        """The shortlist of a large pool, good for `_left` more choices; see `LOOKED_AT_MAX`."""
+        """The shortlist of a large pool, good for `_left` more picks; see `LOOKED_AT_MAX`."""
         self._left = 0
         self._looks = 0
+        """The number of shortlists made so far."""
         self._was_idlest: dict[BackendName, int] = {}
-        """By backend: the number (`_looks`) of the last shortlist that it was on."""
+        """By backend: the number of the last shortlist that it was on."""
         self._turns = RoundRobin(find_offset)
-        """The round robin over all candidates, which gives cold backends their turns."""
+        """The round robin over all candidates, which decides when a cold backend is picked."""
         self._turn: Candidate | None = None
+        """The latest pick of `_turns`, for `put_back`; None if all candidates were equally warm."""
         self._all: Sequence[Any] = ()
         self._warm: Sequence[Any] = ()
+        """The candidates that are furthest through their slow start; usually all of them."""
         self._equals: list[Any] = []
+        """The candidates that were tied for the least load at the latest pick."""
 
     def choose(self, candidates: Sequence[C], key: bytes = b"") -> C | None:
         """Return the backend with the fewest connections for its weight; `key` is ignored."""
         if candidates is not self._all:
             self._all, self._warm, self._equals = candidates, _warmest_of(candidates), []
         warm = self._warm
-        turn = self._turn = None if warm is candidates else self._turns.choose(candidates)
-        if turn is None or turn.warmth == warm[0].warmth:
+
+        # During a slow start, a round robin decides whether it is a cold backend's turn.
+        round_robin_pick = self._turn = (
+            None if warm is candidates else self._turns.choose(candidates)
+        )
+        if round_robin_pick is None or round_robin_pick.warmth == warm[0].warmth:
             return self._least_busy(warm)
-        is_busier = any(turn.load * other.weight > other.load * turn.weight for other in warm)
-        return self._least_busy(warm) if is_busier else turn
+        is_busier = any(
+            round_robin_pick.load * other.weight > other.load * round_robin_pick.weight
+            for other in warm
+        )
+        return self._least_busy(warm) if is_busier else round_robin_pick
 
     def _least_busy(self, candidates: Sequence[C]) -> C | None:
         if len(candidates) > LOOKED_AT_MAX:
             candidates = self._idlest_of(candidates)
-        idlest: list[C] = []
+        tied: list[C] = []
         for candidate in candidates:
             if candidate.weight <= 0:
                 continue
-            if idlest:
+            if tied:
                 # Cross-multiplied, so that equal loads are equal without rounding.
-                load = candidate.load * idlest[0].weight
-                least = idlest[0].load * candidate.weight
+                load = candidate.load * tied[0].weight
+                least = tied[0].load * candidate.weight
                 if load > least:
                     continue
                 if load < least:
-                    idlest.clear()
-            idlest.append(candidate)
-        if idlest != self._equals:  # With the same list, round robin takes a shortcut.
-            self._equals = idlest
+                    tied.clear()
+            tied.append(candidate)
+        if tied != self._equals:  # Keep an equal list: round robin is faster with the same one.
+            self._equals = tied
         chosen: C | None = self._among_equals.choose(self._equals)
         return chosen
 
     def put_back(self, chosen: Candidate) -> None:
-        turn = self._turn
+        round_robin_pick = self._turn
         self._turn = None
-        if turn is not None:
-            self._turns.put_back(turn)
-        if turn is None or chosen.warmth == self._warm[0].warmth:
+        if round_robin_pick is not None:
+            self._turns.put_back(round_robin_pick)
+        if round_robin_pick is None or chosen.warmth == self._warm[0].warmth:
+            # The pick was a warm backend, so it came from `_least_busy`.
             self._among_equals.put_back(chosen)
 
     def keep_only(self, names: Container[BackendName]) -> None:
         self._among_equals.keep_only(names)
         self._turns.keep_only(names)
-        self._was_idlest = {name: it for name, it in self._was_idlest.items() if name in names}
+        self._was_idlest = {
+            name: number for name, number in self._was_idlest.items() if name in names
+        }
 
     def _idlest_of(self, candidates: Sequence[C]) -> list[C]:
-        """Return the candidates with the fewest connections; of equals, those taken longest ago."""
+        """Return the shortlist of the least loaded candidates, and renew it when it is used up.
+
+        Among equally loaded candidates, those that were shortlisted longest ago come first.
+        """
         if candidates is not self._seen or not self._left:
             self._seen = candidates
             self._left = LOOKED_AT_MAX
             self._looks += 1
-            known = self._was_idlest
+            last_shortlisted = self._was_idlest
             ranked = [
-                (candidate.load / candidate.weight, known.get(candidate.name, 0), index)
+                (candidate.load / candidate.weight, last_shortlisted.get(candidate.name, 0), index)
                 for index, candidate in enumerate(candidates)
                 if candidate.weight > 0
             ]
             indices = [index for _, _, index in heapq.nsmallest(LOOKED_AT_MAX, ranked)]
             self._idlest = [candidates[index] for index in indices]
-            empty_if_over(known, BACKENDS_MAX)
+            empty_if_over(last_shortlisted, BACKENDS_MAX)
             for candidate in self._idlest:
-                known[candidate.name] = self._looks
+                last_shortlisted[candidate.name] = self._looks
         self._left -= 1
         return self._idlest
 
@@ -456,29 +513,36 @@ class LeastConnections:
 def least_loaded(
     candidates: Sequence[C], loads: Mapping[BackendName, float], key: bytes
 ) -> C | None:
-    """Return the candidate with the least load for its weight; all of them have a weight.
+    """Return the candidate with the least load for its weight; all weights must be positive.
 
-    The hash of `key` decides among equals, so that nodes which choose at once do not all take the
-    first one. It also draws the share of a cold backend, for the reason in `LeastConnections`.
+    `key`, which is a hash, breaks ties, so that nodes which choose at the same time do not all take
+    the first candidate.
     """
     if not candidates:
         return None
     warm = _warmest_of(candidates)
-    least = min(loads[each.name] / each.weight for each in warm)
-    drawn = None if warm is candidates else Rendezvous().choose(candidates, key)
-    if drawn is not None and loads[drawn.name] / drawn.weight <= least:
-        return drawn
-    equals = [each for each in warm if loads[each.name] / each.weight == least]
-    return equals[int.from_bytes(key[:HASH_BYTES]) % len(equals)]
+    least = min(loads[candidate.name] / candidate.weight for candidate in warm)
+
+    # A backend in its slow start would nearly always have the least load. So it wins only the keys
+    # that weighted hashing gives it, and only while it is no busier than the warm backends.
+    hashed = None if warm is candidates else Rendezvous().choose(candidates, key)
+    if hashed is not None and loads[hashed.name] / hashed.weight <= least:
+        return hashed
+
+    tied = [candidate for candidate in warm if loads[candidate.name] / candidate.weight == least]
+    return tied[int.from_bytes(key[:HASH_BYTES]) % len(tied)]
 
 
 def _warmest_of(candidates: Sequence[C]) -> Sequence[C]:
-    """Return the warmest of those with a weight; `candidates` itself if all are equally warm."""
+    """Return the candidates that are furthest through their slow start, and have a weight.
+
+    If all are equally far, the result is the list `candidates` itself, which callers test for.
+    """
     warmths = {candidate.warmth for candidate in candidates if candidate.weight > 0}
     if len(warmths) < 2:
         return candidates
     warmest = max(warmths)
-    return [each for each in candidates if each.weight > 0 and each.warmth == warmest]
+    return [backend for backend in candidates if backend.weight > 0 and backend.warmth == warmest]
 
 
 HASH_BYTES = 8
@@ -491,7 +555,7 @@ class Rendezvous:
     hashes_key: ClassVar[bool] = True
 
     def __init__(self, find_offset: FindOffset = no_offset) -> None:
-        """Choose in turn if there is no key; for `find_offset`, see `RoundRobin`."""
+        """Use round robin for requests without a key; for `find_offset`, see `RoundRobin`."""
         self._without_key = RoundRobin(find_offset)
 
     def choose(self, candidates: Sequence[C], key: bytes) -> C | None:
@@ -513,14 +577,17 @@ class Rendezvous:
 
 
 def score(key: bytes, name: str, weight: int) -> float:
-    """Return the score of the backend `name` for `key`; it is positive for a positive weight."""
+    """Return the rendezvous score of the backend `name` for `key`; the highest score wins."""
+    # BLAKE2b takes a key of at most 64 bytes.
     digest = hashlib.blake2b(name.encode(), digest_size=HASH_BYTES, key=key[:64]).digest()
-    drawn = (int.from_bytes(digest) + 0.5) / 2 ** (8 * HASH_BYTES)
+    uniform = (int.from_bytes(digest) + 0.5) / 2 ** (8 * HASH_BYTES)  # Between 0 and 1.
     # Rounding may make it 1.0, whose logarithm is 0.
-    return -weight / math.log(min(drawn, 1 - 2**-53))
+    return -weight / math.log(min(uniform, 1 - 2**-53))
 
 
 PROBES: Final = 21
+"""The number of points on the ring that a key is hashed to, as in the paper on multi-probe hashing.
+"""
 
 RING: Final = 1 << 32
 
@@ -536,11 +603,14 @@ class MultiProbe:
     hashes_key: ClassVar[bool] = True
 
     def __init__(self, find_offset: FindOffset = no_offset) -> None:
-        """Choose in turn if there is no key; for `find_offset`, see `RoundRobin`."""
+        """Use round robin for requests without a key; for `find_offset`, see `RoundRobin`."""
         self._without_key = RoundRobin(find_offset)
         self._seen: Sequence[Any] | None = None
+        """The list of candidates for which the ring was built."""
         self._places: list[int] = []
+        """The backends' points on the ring, in ascending order."""
         self._owners: list[tuple[Any, float]] = []
+        """For each of these points: its backend, and its part of that backend's share."""
 
     def choose(self, candidates: Sequence[C], key: bytes) -> C | None:
         """Return the backend that is closest to `key`, or the next in turn without a key."""
@@ -549,21 +619,21 @@ class MultiProbe:
         if candidates is not self._seen:
             self._lay_out(candidates)
             self._seen = candidates
-        places = self._places
+        points = self._places
         owners = self._owners
-        if not places:
+        if not points:
             return None
         best: C | None = None
-        least = 0.0
+        least_distance = 0.0
         for probe in _PROBES.unpack(hashlib.shake_128(key).digest(_PROBES.size)):
-            at = bisect_left(places, probe)
-            if at == len(places):
-                at = 0
-            owner, weight = owners[at]
-            distance = (places[at] - probe) % RING / weight
-            if best is None or distance < least:
+            index = bisect_left(points, probe)
+            if index == len(points):
+                index = 0  # The ring wraps around.
+            owner, weight = owners[index]
+            distance = (points[index] - probe) % RING / weight
+            if best is None or distance < least_distance:
                 best = owner
-                least = distance
+                least_distance = distance
         return best
 
     def put_back(self, chosen: Candidate) -> None:
@@ -573,28 +643,31 @@ class MultiProbe:
         self._without_key.keep_only(names)
 
     def _lay_out(self, candidates: Sequence[C]) -> None:
-        """Give each candidate its places on the ring, and each place its part of the weight.
+        """Give each candidate its points on the ring, and divide its share among these points.
 
-        A place only reaches as far as the next one, so a candidate that is heavier than most has
-        several. A slow start changes no places.
+        A point can only win the probes that fall between it and the previous point, whatever its
+        weight. So a candidate that is heavier than most gets several points. A slow start changes
+        only their shares.
         """
         weights = [candidate.weight for candidate in candidates if candidate.weight > 0]
-        # A power of two, so that a change of other weights seldom affects it.
-        unit = 1 << ((sum(weights) // len(weights)).bit_length() - 1) if weights else 1
+        # The weight per point is the mean weight, rounded down to a power of two so that a change
+        # of other weights seldom affects it.
+        weight_per_point = 1 << ((sum(weights) // len(weights)).bit_length() - 1) if weights else 1
         ring: list[tuple[int, str, float, int]] = []
         shares = shares_of(candidates)
-        for number, candidate in enumerate(candidates):
+        for index, candidate in enumerate(candidates):
             weight = candidate.weight
             if weight <= 0:
                 continue
-            count = -(-weight // unit)
+            point_count = -(-weight // weight_per_point)  # Division that rounds up.
             name = candidate.name.encode()
-            digest = hashlib.shake_128(name).digest(count * PLACE_BYTES)
-            for place in struct.unpack(f"<{count}I", digest):
-                ring.append((place, candidate.name, shares[number] / count, number))
+            digest = hashlib.shake_128(name).digest(point_count * PLACE_BYTES)
+            for point in struct.unpack(f"<{point_count}I", digest):
+                ring.append((point, candidate.name, shares[index] / point_count, index))
+
         ring.sort()
-        self._places = [place for place, _, _, _ in ring]
-        self._owners = [(candidates[number], weight) for _, _, weight, number in ring]
+        self._places = [point for point, _, _, _ in ring]
+        self._owners = [(candidates[index], weight) for _, _, weight, index in ring]
 
 
 _POLICIES: Final[Mapping[str, Callable[[FindOffset], Policy]]] = MappingProxyType(
@@ -607,24 +680,32 @@ _POLICIES: Final[Mapping[str, Callable[[FindOffset], Policy]]] = MappingProxyTyp
 )
 
 HASHED_MAX: Final = 64
-"""The size of a pool up to which each new key is hashed with the name of every backend."""
+"""The largest pool for which `rendezvous` hashes each new key with the name of every backend.
+Larger pools use `MultiProbe`.
+"""
 
 
 def weights_that_fit(weights: Mapping[N, int], free: Mapping[N, int], moving: int) -> dict[N, int]:
-    """Return weights that spread `moving` connections over backends with `free` capacity.
+    """Return weights that spread the `moving` connections of a drained backend over the others.
 
-    This is for *rooms*: keys whose many clients must share a backend, even if it fills up later.
-    So `weights` stay only if each backend has space for its part, or if all are full. Otherwise the
-    backends that have that space are preferred.
+    This is for rooms: session keys whose many clients must share a backend, even if it fills up
+    later. So `weights` stay only if each backend has capacity for its part, or if all are full.
+    Otherwise the backends that have that capacity are preferred, weighted by their free capacity.
+
+    Args:
+        weights: the weights that would be used otherwise.
+        free: how many more connections each backend can take.
+        moving: the number of connections to move.
     """
     total = sum(weights.values()) or 1
-    parts = {name: moving * weights.get(name, 0) / total for name in free}
-    roomy = {name: count for name, count in free.items() if count >= max(1, parts[name])}
-    if weights.keys() <= roomy.keys():
+    expected = {name: moving * weights.get(name, 0) / total for name in free}
+    with_capacity = {name: count for name, count in free.items() if count >= max(1, expected[name])}
+    if weights.keys() <= with_capacity.keys():
         return dict(weights)
-    if sum(roomy.values()) < moving:
-        roomy = {name: count for name, count in free.items() if count > 0}
-    return roomy or dict(weights)
+    if sum(with_capacity.values()) < moving:
+        # These cannot take all connections, so use every backend that has any capacity.
+        with_capacity = {name: count for name, count in free.items() if count > 0}
+    return with_capacity or dict(weights)
 
 
 def policy_named(name: str, *, backends: int = 1, find_offset: FindOffset = no_offset) -> Policy:
@@ -632,7 +713,8 @@ def policy_named(name: str, *, backends: int = 1, find_offset: FindOffset = no_o
 
     Args:
         name: the policy's name in the configuration (`balance`).
-        backends: how many backends are configured, on all nodes, whatever their state.
+        backends: the number of configured backends, whatever their state, so that all nodes choose
+            the same kind of hashing.
         find_offset: see `RoundRobin`.
     """
     if name == "rendezvous" and backends > HASHED_MAX:

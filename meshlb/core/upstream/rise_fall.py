@@ -13,16 +13,17 @@ class Health:
     """The health of one backend, according to its probes.
 
     Attributes:
-        against: how many of the latest results in a row contradict the present health.
+        against: how many of the latest results in a row contradict the present state: failures
+            while the backend is up, or successes while it is down.
     """
 
     def __init__(self, *, rise: int, fall: int, up: bool | None = None) -> None:
-        """Start with the health that is known.
+        """Start in the state `up`.
 
         Args:
-            rise: good results in a row that bring the backend up; from 1.
-            fall: failed results in a row that take it down; from 1.
-            up: whether the backend is up; None: the first result decides.
+            rise: the number of good results in a row that bring the backend up; at least 1.
+            fall: the number of failed results in a row that take it down; at least 1.
+            up: whether the backend is up; with None, the first result decides.
         """
         assert rise >= 1
         assert fall >= 1
@@ -33,7 +34,7 @@ class Health:
 
     def record(self, *, good: bool) -> bool:
         """Add a result; return whether the backend is up now."""
-        if self._up is None or good is self._up:
+        if self._up is None or good is self._up:  # The first result, or one that changes nothing.
             self._up = good
             self.against = 0
             return good

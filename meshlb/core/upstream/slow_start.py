@@ -1,7 +1,7 @@
-"""Computes a backend's *warmth*: the part of its full share that it gets during a slow start.
+"""Slow start: computes the fraction of its full share (its warmth) that a new backend gets.
 
-A slow start begins when a node sees the backend start to take new sessions. But if another node has
-used the backend for longer without a failed probe, that earlier time counts: the first node was
+A slow start begins when a node sees the backend start to accept new sessions. But if another node
+has used the backend for longer without a failed probe, that earlier time counts: the first node was
 merely cut off, or got its configuration late. A node's own start begins no slow start. All nodes
 combine the same observations, and reach the same result.
 
@@ -14,11 +14,11 @@ from collections.abc import Collection
 from typing import Final, NamedTuple
 
 STEPS: Final = 100
-"""The number of steps from cold to warm; a backend begins with the first one."""
+"""The number of steps in which the share grows. A backend begins at step 1, not at zero."""
 
 
 class Observation(NamedTuple):
-    """What one node has seen of a backend that takes its new sessions."""
+    """One node's view of a backend that currently accepts new sessions."""
 
     started_at: float | None
     """When the backend began to take new sessions; None if that was before the node started."""
@@ -26,21 +26,23 @@ class Observation(NamedTuple):
     """Since when the backend has taken new sessions without a failed probe."""
 
     def ages(self, now: float) -> tuple[int | None, int]:
-        """Return both times as milliseconds before `now`, for a reader with another clock."""
+        """Return both times as milliseconds before `now`, for a peer, whose clock is different."""
         started_ms = None if self.started_at is None else round(1_000 * (now - self.started_at))
         return started_ms, round(1_000 * (now - self.steady_since))
 
     @classmethod
     def of_ages(cls, started_ms: int | None, steady_ms: int, *, now: float) -> "Observation":
-        """Return the observation whose `ages` these are."""
+        """Return the observation for the result of a peer's `ages`, in this node's time."""
         started_at = None if started_ms is None else now - started_ms / 1_000
         return cls(started_at, now - steady_ms / 1_000)
 
 
-def warmth_at(now: float, seen: Collection[Observation], *, duration_s: float) -> float:
-    """Return the part of its full share that a backend gets: above 0, and at most 1."""
-    starts = [each.started_at for each in seen if each.started_at is not None]
+def warmth_at(now: float, observations: Collection[Observation], *, duration_s: float) -> float:
+    """Return the fraction of its full share that a backend gets: above 0, and at most 1."""
+    starts = [view.started_at for view in observations if view.started_at is not None]
     if not starts:
-        return 1.0
-    began_at = min(max(starts), *(each.steady_since for each in seen))
-    return min(max(round(STEPS * (now - began_at) / duration_s), 1), STEPS) / STEPS
+        return 1.0  # The backend was already serving when each node started.
+    # The latest start counts, unless some node has used the backend steadily since before that.
+    slow_start_at = min(max(starts), *(view.steady_since for view in observations))
+    step = round(STEPS * (now - slow_start_at) / duration_s)
+    return min(max(step, 1), STEPS) / STEPS
