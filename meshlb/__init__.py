@@ -1,4 +1,4 @@
-"""meshlb: a sticky-session proxy whose nodes agree, peer to peer, on every pin."""
+"""meshlb: a sticky-session proxy whose nodes agree, peer to peer, on each session's backend."""
 
 from meshlb.version import current_version
 

@@ -1,8 +1,8 @@
-"""The command `meshlb`, also as `python -m meshlb`.
+"""The entry point of the command `meshlb`, and of `python -m meshlb`.
 
-Owns what cannot wait until the commands are imported, which takes a part of a second: signals that
-a node obeys later, the request for more time to start, settings that make imports cheaper, and the
-check for FIPS mode.
+Importing the commands takes a fraction of a second. This module does what cannot wait that long: it
+blocks signals that a node handles later, asks the service manager for more time to start, makes
+imports cheaper, and checks for FIPS mode.
 """
 
 import atexit
@@ -12,19 +12,23 @@ import signal
 import sys
 
 COLLECT_AFTER = 100_000
-"""New objects before a command collects garbage: more than its imports make, which leave little."""
+"""The garbage collector's threshold for commands other than `run`.
+
+It is above the number of objects that their imports create, since imports leave little garbage.
+"""
 
 
 def main() -> None:
     """Run the command line, and exit."""
     if sys.argv[1:2] == ["run"]:
-        gc.disable()  # Until all is imported: the node enables it.
-        # Optional for structlog and httpx, and not part of the node's copy of its program.
+        gc.disable()  # The node enables it again once everything is imported.
+        # structlog and httpx import `rich` if they can, but it is not in the copy of the program
+        # that a node keeps.
         sys.modules.setdefault("rich", None)  # type: ignore[arg-type]  # as if not installed
         # These signals would end the process, so they wait until the node can handle them.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP, signal.SIGUSR2})
         if os.getpid() == 1:
-            # The kernel keeps the first process of a container from what it does not handle.
+            # As PID 1 of a container, the process gets no SIGTERM unless it has a handler.
             signal.signal(signal.SIGTERM, lambda *_: os._exit(128 + signal.SIGTERM))
         from meshlb.net.start_progress import begin_extending
 
@@ -36,9 +40,9 @@ def main() -> None:
 
     if reason := why_unusable():
         sys.exit(f"meshlb: {reason}")
-    from meshlb.cli.commands import main as read
+    from meshlb.cli.commands import main as run_command
 
-    read(prog_name="meshlb")
+    run_command(prog_name="meshlb")
 
 
 if __name__ == "__main__":

@@ -1,3 +1,3 @@
-"""Which commit this program is of. `git archive` fills it in, and so do builds, see `setup.py`."""
+"""The commit of this program. `git archive` fills it in, and so do builds (see `setup.py`)."""
 
 REVISION = "$Format:g%H$"

@@ -1,15 +1,19 @@
 """Caches and dictionaries with a size limit, so that no client can make them grow without end.
 
-    when it is full                            use
-    it is emptied                              `cache`, `cache_key`, `empty_if_over`
-    the same, and every few seconds            `BriefCache`, for keys that come with visitors
-    the same, also by the bytes of its keys    `Memo`, for keys that clients choose
-    it loses its oldest key                    `keep_newest`
-    it loses the keys that were not used       `RecentCache`, for records that are expensive to read
+They differ in what happens when they are full:
 
-Emptying costs one miss for each key that comes back, and a hit needs no bookkeeping. All but the
-last are plain dictionaries, so that reading them is as fast as it can be, also from C. The classes
-share the `cache_budget` of their process, and are also full when that is.
+- `cache`, `cache_key` and `empty_if_over` clear a plain dict or set.
+- `BriefCache` is cleared too, and also every few seconds. It suits keys that belong to clients.
+- `Memo` is like `BriefCache`, but also limits the bytes of its keys. It suits keys that clients
+  choose.
+- `keep_newest` evicts the oldest key of a plain dict.
+- `RecentCache` evicts the keys that were not used lately. It suits records that are expensive to
+  read.
+
+Clearing costs one miss for each key that comes back, and a hit needs no bookkeeping. All but
+`RecentCache` are dictionaries, so that reading them is as fast as it can be, also from C. The
+classes share the memory budget of their process (`cache_budget`), and also count as full when that
+is used up.
 """
 
 import math
@@ -22,26 +26,29 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 MEMO_KEY_BYTES_MAX: Final = 2 << 10
-"""The longest key that is remembered. Longer ones are rare, and take a lot of memory."""
+"""The longest key that a `Memo` stores. Longer ones are rare, and take a lot of memory."""
 
 MEMO_ENTRIES_MAX: Final = 4096
 MEMO_BYTES_MAX: Final = 2 << 20
-"""The total size of the keys that a memo holds."""
+"""The most entries of one `Memo`, and the largest total size of their keys."""
 
 ENTRY_BYTES: Final = 400
-"""About what an entry of a few small objects takes, such as a pin or an opened cookie."""
+"""The estimated memory of an entry of a few small objects, such as a decrypted cookie."""
 
 MEMO_COPIES: Final = 3
-"""The copies of a key that a memo holds: most values are the key in pieces, and rewritten."""
+"""A `Memo` entry is estimated to take this many times the length of its key.
+
+Most values contain the key again, once split into pieces and once rewritten.
+"""
 
 BRIEF_S: Final = 4.0
-"""How long an entry stays that takes only microseconds to make again."""
+"""The lifetime of cache entries that take only microseconds to compute again."""
 
 HOSTS_S: Final = 3_600.0
-"""How long the entries of a `HostMemo` stay."""
+"""The lifetime of the entries of a `HostMemo`."""
 
 UNUSED_S: Final = 120.0
-"""How long other records stay without being used."""
+"""The idle time after which records that are expensive to get again are evicted."""
 
 
 def cache(table: dict[K, V], key: K, value: V, keys_max: int) -> V:
@@ -53,20 +60,23 @@ def cache(table: dict[K, V], key: K, value: V, keys_max: int) -> V:
 
 
 def cache_key(keys: set[K], key: K, keys_max: int) -> None:
-    """Do the same as `cache`, for keys without values."""
+    """Add `key` to a set; a full set is emptied first."""
     if len(keys) >= keys_max:
         keys.clear()
     keys.add(key)
 
 
 def empty_if_over(table: dict[Any, Any] | set[Any], keys_max: int) -> None:
-    """Empty a cache that exceeds its limit. This is for keys that have to be stored together."""
+    """Empty a cache that exceeds its limit.
+
+    Use this instead of `cache` if several keys have to be stored together.
+    """
     if len(table) > keys_max:
         table.clear()
 
 
 def keep_newest(table: dict[K, V], key: K, value: V, keys_max: int) -> None:
-    """Store `value` as the newest; a full `table` loses the key that was stored longest ago."""
+    """Store `value` as the newest entry; a full `table` first evicts its oldest one."""
     table.pop(key, None)
     if len(table) >= keys_max:
         del table[next(iter(table))]
@@ -74,11 +84,12 @@ def keep_newest(table: dict[K, V], key: K, value: V, keys_max: int) -> None:
 
 
 class _Emptied(dict[K, V]):
-    """A cache that loses all entries at once; implements `Budgeted`."""
+    """A cache that drops all its entries at once, when full or old; implements `Budgeted`."""
 
     __slots__ = ("__weakref__", "_is_old", "room_bytes", "size_bytes")
 
     kept_s: ClassVar[float] = BRIEF_S
+    """How long after the first call of `age` the cache is cleared."""
 
     def __init__(self) -> None:
         self.size_bytes = 0
@@ -86,12 +97,15 @@ class _Emptied(dict[K, V]):
         self._is_old = False
 
     def forget(self) -> None:
-        """Forget everything."""
+        """Drop all entries."""
         self.clear()
         self.size_bytes = 0
 
     def age(self, now: float) -> float:
-        """Forget everything at the second call."""
+        """Start the lifetime at one call, and drop all entries at the next.
+
+        Return when to call again; infinity once the cache is empty.
+        """
         self._is_old = not self._is_old
         if self._is_old:
             return now + self.kept_s
@@ -99,12 +113,12 @@ class _Emptied(dict[K, V]):
         return math.inf
 
     def shrink(self, by_bytes: float) -> None:
-        """Forget everything."""
+        """Drop all entries, whatever `by_bytes` is."""
         self.forget()
 
 
 class BriefCache(_Emptied[K, V]):
-    """A cache of small entries. Read it with `get`, and write it only with `keep`."""
+    """A short-lived cache of small entries. Read it with `get`, and write it only with `keep`."""
 
     __slots__ = ()
 
@@ -119,7 +133,7 @@ class BriefCache(_Emptied[K, V]):
 
 
 class Memo(_Emptied[bytes, V]):
-    """A cache with bytes as keys. Read it with `get`, and write it only with `keep`."""
+    """A short-lived cache with bytes as keys. Read it with `get`; write it only with `keep`."""
 
     __slots__ = ()
 
@@ -132,6 +146,7 @@ class Memo(_Emptied[bytes, V]):
         size = self.size_bytes = self.size_bytes + entry_bytes
         if (
             entries > MEMO_ENTRIES_MAX
+            # This is the limit on the total size of the keys, derived from `size`.
             or size - entries * ENTRY_BYTES > MEMO_COPIES * MEMO_BYTES_MAX
             or (size > self.room_bytes and not budget.grant(self, size))
         ):
@@ -141,7 +156,10 @@ class Memo(_Emptied[bytes, V]):
 
 
 class HostMemo(Memo[V]):
-    """A memo by host. Hosts outlast visitors, and among thousands most are asked for rarely."""
+    """A `Memo` with host names as keys, whose entries live much longer.
+
+    Hosts outlast clients, and among thousands of hosts most are requested rarely.
+    """
 
     __slots__ = ()
 
@@ -149,10 +167,11 @@ class HostMemo(Memo[V]):
 
 
 class RecentCache(Generic[K, V]):
-    """A cache with two generations, whose records take `size_max` together at most.
+    """An approximate LRU cache with two generations, of a total size of at most `size_max`.
 
-    A hit costs one look-up in a dict, and no record is moved to make room. A record that is used
-    within one generation stays for the next. Implements `Budgeted`.
+    When the current generation is half of that size, it becomes the previous one, and the one
+    before is dropped. A record that is used is copied to the current generation. So most hits cost
+    one look-up in a dict, and eviction moves no records. Implements `Budgeted`.
 
     Attributes:
         current: the records of the current generation, where most hits are.
@@ -184,7 +203,7 @@ class RecentCache(Generic[K, V]):
         Args:
             size_of: returns how much of `size_max` a record takes; by default each takes 1.
             unit_bytes: the memory that a size of 1 stands for.
-            unused_s: a record goes when it was not used for this long, or for half of it.
+            unused_s: an unused record is dropped after between half of this time and all of it.
         """
         self._room = size_max // 2
         self._size_of = size_of
@@ -222,7 +241,7 @@ class RecentCache(Generic[K, V]):
         self._previous.pop(key, None)
 
     def age(self, now: float) -> float:
-        """Drop the records that were not used since the last call."""
+        """Drop the records that were not used since the last call; return when to call again."""
         self.shrink()
         return now + self._unused_s / 2 if self.size_bytes else math.inf
 

@@ -1,8 +1,8 @@
 """The counters of a node: plain numbers, incremented where things happen, read on request.
 
-Workers report their counters to the node's main process, which adds them up. A new number is
-declared here, and exported in `meshlb.monitoring.prometheus.metrics`; sum and format then include
-it automatically.
+Worker processes report their counters to the node's main process, which adds them up. Declare a new
+number here, and export it in `meshlb.monitoring.prometheus.metrics`. Summing and packing then
+include it automatically. The names of the fields are keys in the messages between processes.
 """
 
 import math
@@ -29,32 +29,34 @@ class Histogram:
     """A histogram of durations, as Prometheus defines it."""
 
     counts: list[int] = field(default_factory=lambda: [0] * len(BUCKETS_S))
-    """How many durations are at most as long as each of `BUCKETS_S`; the last one counts all."""
+    """The cumulative counts: how many durations are at most as long as each of `BUCKETS_S`."""
     sum_us: int = 0
     """The sum in whole microseconds, so that sums over processes are exact."""
 
     def add(self, durations_s: Iterable[float]) -> None:
         """Add these durations."""
         ordered = sorted(durations_s)
+        # `bisect_right` counts the durations up to each bound.
         self.counts[:] = map(add, self.counts, map(partial(bisect_right, ordered), BUCKETS_S))
         self.sum_us += round(1e6 * sum(ordered))
 
     def add_one(self, duration_s: float) -> None:
         """Add one duration."""
         first = bisect_left(BUCKETS_S, duration_s)
+        # The counts are cumulative, so add 1 to this bucket and to all later ones.
         self.counts[first:] = map((1).__add__, self.counts[first:])
         self.sum_us += round(1e6 * duration_s)
 
     def add_counted(self, by_bucket: Mapping[int, int], sum_s: float) -> None:
-        """Add durations that are counted by their index in `BUCKETS_S`, and total `sum_s`."""
-        for first, count in by_bucket.items():
-            self.counts[first:] = [known + count for known in self.counts[first:]]
+        """Add durations that are already counted by bucket index, and that total `sum_s`."""
+        for index, count in by_bucket.items():
+            self.counts[index:] = [previous + count for previous in self.counts[index:]]
         self.sum_us += round(1e6 * sum_s)
 
 
 @dataclass(slots=True)
 class RequestCounters:
-    """Requests of one listener that one backend has handled, or this node for a pool."""
+    """The requests of one listener that one backend has handled, or that the node has answered."""
 
     answered: list[int] = field(default_factory=lambda: [0] * 10)
     """Responses by the first digit of the status."""
@@ -66,7 +68,7 @@ class RequestCounters:
     retries: int = 0
     """Requests that had to be sent again, to the same backend or to another one."""
     discarded: Counter[str] = field(default_factory=Counter)
-    """The responses that such requests had got, by the outcome that they would have been."""
+    """The responses that were discarded for a retry, by the outcome that they would have been."""
     up_bytes: int = 0
     """The bytes of request bodies."""
     down_bytes: int = 0
@@ -75,7 +77,7 @@ class RequestCounters:
 
 @dataclass(slots=True)
 class QueueCounters:
-    """The queue of requests and tunnels for a backend that has reached its limit."""
+    """The queue of requests and tunnels for a backend that has reached its connection limit."""
 
     waiting: int = 0
     """How many are waiting now."""
@@ -86,10 +88,10 @@ class QueueCounters:
 
 
 OUTCOMES_MAX: Final = 4_096
-"""The most outcomes of a listener that name a route; further ones are counted without it."""
+"""The most keys of a listener's `outcomes`; further outcomes are counted without their route."""
 
 AT_LISTENER: Final = "//"
-"""The labels of clients that have reached no route. Labels are `pool/backend/route`."""
+"""The labels (`pool/backend/route`, all empty) of clients that have reached no route."""
 
 
 class OutcomeRow(NamedTuple):
@@ -105,27 +107,27 @@ class OutcomeRow(NamedTuple):
 
 @dataclass(slots=True)
 class ListenerCounters:
-    """The counters of one listener; `answered` is indexed by the first digit of the status."""
+    """The counters of one listener."""
 
     answered: list[int] = field(default_factory=lambda: [0] * 10)
+    """Responses by the first digit of the status."""
     aborted: int = 0
     """Requests whose clients left before there was a response."""
     connections: int = 0
+    """The connections that are open now."""
     accepted: int = 0
     pauses: int = 0
     """How often accepting has paused: at the connection limit, or out of descriptors."""
     full_by_limit: int = 0
-    """Processes that accept no clients now, and have not for a while, as `max_connections` is
-    reached."""
+    """The processes that have accepted no clients for a while, because of `max_connections`."""
     full_by_descriptors: int = 0
-    """Processes that accept no clients now, and have not for a while, as they have no free
-    descriptor."""
+    """The processes that have accepted no clients for a while, for lack of file descriptors."""
     waiting: int = 0
-    """New clients that wait for their turn now, because the process is busy."""
+    """The new clients that are in the overload queue now, because the process is busy."""
     waits: Histogram = field(default_factory=Histogram)
-    """How long such clients have waited, whether they were served or not."""
+    """How long clients have waited in the overload queue, whether they were served or not."""
     shed: Counter[str] = field(default_factory=Counter)
-    """Such clients that were not served, by one of `overload_queue.SHED_REASONS`."""
+    """Clients that were shed from the overload queue, by one of `overload_queue.SHED_REASONS`."""
     unserved: int = 0
     """Connections of a `tcp` listener for which no backend was available."""
     proxy_headers_refused: int = 0
@@ -140,16 +142,15 @@ class ListenerCounters:
     unrouted: int = 0
     """Requests that got 404 because no route matches them."""
     beyond_limits: Counter[str] = field(default_factory=Counter)
-    """Requests that a route's limits have refused: by `rate` or `body`, a space, and the route's
-    name."""
+    """Requests that a route's limits have refused, by `rate ROUTE` or `body ROUTE`."""
     by_python: Counter[str] = field(default_factory=Counter)
-    """Requests that Python has carried, wholly or in part, by the reason."""
+    """Requests that Python has handled wholly or in part instead of the C fast path, by reason."""
     floods: int = 0
     """HTTP/2 connections closed because of thousands of cancelled requests or useless frames."""
     requests: dict[str, RequestCounters] = field(default_factory=dict)
     """The requests by `pool/backend`; one or both names are empty if the node itself responded."""
     outcomes: Counter[str] = field(default_factory=Counter)
-    """What has become of clients, by `reason/pool/backend/route`."""
+    """The clients by their outcome, with keys of the form `reason/pool/backend/route`."""
     brief_tunnels: Counter[str] = field(default_factory=Counter)
     """The served tunnels that their backend has closed at once, with the keys of `outcomes`."""
     samples: Counter[str] = field(default_factory=Counter)
@@ -157,18 +158,18 @@ class ListenerCounters:
     tunnel_bytes: Counter[str] = field(default_factory=Counter)
     """The bytes of tunnels and UDP flows, by `direction/pool/backend`."""
     tunnel_use: Counter[str] = field(default_factory=Counter)
-    """The `active_s`, `websockets` and `dropped` of a `Tally`, by `figure/pool/backend`."""
+    """The figures `active_s`, `websockets` and `dropped` for rollouts, by `figure/pool/backend`."""
 
     def count(self, reason: Reason, labels: str = AT_LISTENER, times: int = 1) -> None:
         """Count an outcome under `labels`, which are `pool/backend/route`."""
         key = f"{reason.label}/{labels}"
         outcomes = self.outcomes
         if key not in outcomes and len(outcomes) >= OUTCOMES_MAX:
-            key = "/".join([*key.split("/")[:3], ""])
+            key = "/".join([*key.split("/")[:3], ""])  # Leave out the route.
         outcomes[key] += times
 
     def outcome_rows(self, part: Counter[str] | None = None) -> Iterator[OutcomeRow]:
-        """Yield the outcomes since the start, or only the `part` that another field counts."""
+        """Yield the rows of `outcomes`, or of `part`, another counter with such keys."""
         for key, clients in (self.outcomes if part is None else part).items():
             reason, pool, backend, route = key.split("/", 3)
             yield OutcomeRow(route, pool, backend, reason, clients)
@@ -176,17 +177,18 @@ class ListenerCounters:
 
 @dataclass(slots=True)
 class BufferCounters:
-    """The counters of buffered bodies."""
+    """The counters of buffered request and response bodies."""
 
     memory_bytes: int = 0
-    """What they take in memory now."""
+    """The bytes that are buffered in memory now."""
     disk_bytes: int = 0
-    """What they take in files now."""
+    """The bytes that are buffered in files now."""
     written_bytes: int = 0
+    """The bytes that were written to files since the start."""
     refused: Counter[str] = field(default_factory=Counter)
-    """Requests for which there was no room, by `Overflow.why`."""
+    """Requests that were refused because their body could not be buffered, by `Overflow.why`."""
     streamed: Counter[str] = field(default_factory=Counter)
-    """Responses for which there was no room, by the same reasons."""
+    """Responses that were streamed because they could not be buffered, by the same reasons."""
 
 
 @dataclass(slots=True)
@@ -194,9 +196,11 @@ class ProxyCounters:
     """The counters of the data plane of one process."""
 
     pins_hit: int = 0
+    """Routing decisions that followed a session's existing pin (its binding to a backend)."""
     pins_new: int = 0
     relayed_up_bytes: int = 0
     relayed_down_bytes: int = 0
+    """The bytes of tunnels and UDP flows: up is towards the backend, down towards the client."""
     connects: int = 0
     """Attempted connections to backends."""
     connect_failures: int = 0
@@ -212,14 +216,14 @@ class ProxyCounters:
     access_lines_lost: int = 0
     """Lines of access logs that could not be written."""
     spans_lost: int = 0
-    """Spans that no collector has taken."""
+    """Tracing spans that could not be delivered to a collector."""
     response_heads_refused: int = 0
     """Responses whose head was larger than `RESPONSE_HEAD_BYTES_MAX`."""
     log_lines_dropped: int = 0
-    """Lines of a worker's log that were not read in time."""
+    """Lines of a worker's log that were dropped because they were not read in time."""
     datagrams_dropped: Counter[str] = field(default_factory=Counter)
-    """Datagrams of UDP listeners that were not passed on, by reason; also flows ended to make
-    room."""
+    """Datagrams of UDP listeners that were not passed on, and flows that were evicted, by reason.
+    """
     sessions: Counter[str] = field(default_factory=Counter)
     """The `SessionMeter.counts` of sticky pools, by `pool/name`."""
     buffers: BufferCounters = field(default_factory=BufferCounters)
@@ -244,13 +248,15 @@ class WorkerCounters:
     idle_upstreams: int = 0
     """Idle connections to backends."""
     claims_refused: int = 0
-    """Claims refused without asking the main process, because too many were waiting."""
+    """Claims that a worker refused without asking the main process, because too many were waiting.
+
+    A claim asks the cluster to agree on the backend of a new session.
+    """
     messages_dropped: int = 0
-    """Pins, and uses of pins, that were not reported to the main process, because too many were
-    waiting."""
+    """Stick-table updates that were not sent to the main process, because too many were waiting."""
 
     def retire(self, ended: "WorkerCounters") -> None:
-        """Add the counters of a worker that has ended; its connections are gone."""
+        """Add the counters of a worker that has ended, after resetting its gauges to 0."""
         ended.tunnels = ended.websockets = ended.idle_upstreams = 0
         ended.tunnels_at.clear()
         ended.tunnels_of.clear()
@@ -285,7 +291,7 @@ class WorkerCounters:
     def unpack_known(cls, packed: object) -> "WorkerCounters":
         """Return the counters that a process of any release has packed.
 
-        Counters that it lacks, or has in another form, are 0.
+        Counters that the other release lacks, or packs in another form, are 0.
         """
         counters = cls()
         _unpack(packed, counters, skipped=_MALFORMED)
@@ -294,19 +300,20 @@ class WorkerCounters:
 
 @dataclass(slots=True)
 class MeshCounters:
-    """The counters of a node about its cluster, since the start of the process."""
+    """The counters of a node's traffic with its cluster, since the start of the process."""
 
     datagrams_received: int = 0
     """Authentic datagrams from members."""
     datagrams_sent: int = 0
     datagrams_unsent: int = 0
-    """Datagrams that the kernel did not take."""
+    """Datagrams that the kernel refused to send."""
     datagrams_refused: Counter[str] = field(default_factory=Counter)
     """Refused datagrams by reason: a reason of `meshlb.wire.seal.DatagramError`, `messages` or
     `unproven`."""
     messages_unknown: int = 0
     """Ignored messages, of a type that only a later version of the protocol defines."""
     links_opened: int = 0
+    """The TCP connections (links) to other members that were opened."""
     links_closed: Counter[str] = field(default_factory=Counter)
     """Closed links by reason: one of `meshlb.cluster.transport.link.CloseReason`."""
     handshakes_refused: Counter[str] = field(default_factory=Counter)
@@ -316,16 +323,22 @@ class MeshCounters:
     refused_by_peers: Counter[str] = field(default_factory=Counter)
     """Handshakes in which a peer refused this node, by reason."""
     claims: Counter[str] = field(default_factory=Counter)
-    """This node's claims by their outcome: `hit`, `new`, `moved`, `provisional`."""
+    """This node's requests to agree on a session's backend: `hit`, `new`, `moved`, `provisional`.
+    """
     sessions_refused: int = 0
-    """New or moved sessions that strict mode has refused."""
+    """New or moved sessions that were refused in strict mode, for lack of a majority."""
     deltas_sent: int = 0
     deltas_received: int = 0
+    """The incremental updates of the stick table that were sent to peers, and received from them.
+    """
     pulls_started: int = 0
+    """The whole stick tables that this node has requested from a peer."""
     pulls_served: int = 0
+    """The whole stick tables that peers have requested from this node."""
     pins_pulled: int = 0
+    """The records that this node has received in the tables that it requested."""
     comparisons: int = 0
-    """How often this node has begun to compare its table with that of a peer."""
+    """How often this node has begun to compare its stick table with that of a peer."""
     keys_repaired: int = 0
     """Keys that differed in such a comparison, and were repaired."""
 
@@ -349,38 +362,41 @@ NAMED: Final = {
     "queues": QueueCounters,
     "requests": RequestCounters,
 }
-"""The types of the counters in fields that map names to counters."""
+"""For each field that maps names to nested counters, the class of those counters."""
 
 
 def total(counters: Iterable[WorkerCounters]) -> WorkerCounters:
     """Return the sum over several processes."""
-    total_ = WorkerCounters()
-    for each in counters:
-        _add(total_, each)
-    return total_
+    result = WorkerCounters()
+    for process_counters in counters:
+        _add(result, process_counters)
+    return result
 
 
-def _add(to: Counters, more: Counters) -> None:
-    for field_name in to.__dataclass_fields__:
-        if not (theirs := getattr(more, field_name)):
+def _add(target: Counters, more: Counters) -> None:
+    """Add `more` to `target` in place, field by field and recursively."""
+    for field_name in target.__dataclass_fields__:
+        addend = getattr(more, field_name)
+        if not addend:
             continue
-        match ours := getattr(to, field_name):
+        match current := getattr(target, field_name):
             case int():
-                setattr(to, field_name, ours + theirs)
+                setattr(target, field_name, current + addend)
             case Counter():
-                ours.update(theirs)
+                current.update(addend)
             case list():
-                ours[:] = map(add, ours, theirs)
+                current[:] = map(add, current, addend)
             case dict():
-                for name, counters in theirs.items():
-                    if name not in ours:
-                        ours[name] = NAMED[field_name]()
-                    _add(ours[name], counters)
+                for name, counters in addend.items():
+                    if name not in current:
+                        current[name] = NAMED[field_name]()
+                    _add(current[name], counters)
             case _:
-                _add(ours, theirs)
+                _add(current, addend)
 
 
 def _pack(counters: Counters) -> dict[str, Any]:
+    """Return a deep copy of `counters` that consists of plain dicts, lists and numbers."""
     packed: dict[str, Any] = {}
     for field_name in counters.__dataclass_fields__:
         match value := getattr(counters, field_name):
@@ -398,39 +414,42 @@ def _pack(counters: Counters) -> dict[str, Any]:
 
 
 _MALFORMED: Final = (ValueError, TypeError, AttributeError, LookupError)
-"""The errors that a counter raises if it is missing, or packed in another form."""
+"""The errors that unpacking raises if a counter is missing, or is packed in another form."""
 
 
 def _unpack(packed: Any, counters: Counters, *, skipped: tuple[type[Exception], ...]) -> None:
     """Fill `counters` from `packed`; skip each counter that raises one of the `skipped` errors."""
-    for each in fields(counters):
+    for counter_field in fields(counters):
         with suppress(*skipped):
-            value, ours = packed[each.name], getattr(counters, each.name)
-            match ours:
+            value = packed[counter_field.name]
+            current = getattr(counters, counter_field.name)
+            match current:
                 case int() | Counter() | list():
-                    _unpack_numbers(value, counters, each.name)
+                    _unpack_numbers(value, counters, counter_field.name)
                 case dict():
                     for name, inner in value.items():
-                        named: Any = ours.setdefault(str(name), NAMED[each.name]())
-                        _unpack(inner, named, skipped=skipped)
+                        nested: Any = current.setdefault(str(name), NAMED[counter_field.name]())
+                        _unpack(inner, nested, skipped=skipped)
                 case _:
-                    _unpack(value, ours, skipped=skipped)
+                    _unpack(value, current, skipped=skipped)
 
 
 def _unpack_numbers(value: Any, counters: Counters, name: str) -> None:
-    match ours := getattr(counters, name):
+    """Validate `value`, and store it in the field `name`: a number, a list or a `Counter`."""
+    match current := getattr(counters, name):
         case Counter():
-            ours.update({str(key): _number(count) for key, count in value.items()})
+            current.update({str(key): _number(count) for key, count in value.items()})
         case list():
-            ours[:] = [_number(count) for _, count in zip(ours, value, strict=True)]
+            current[:] = [_number(count) for _, count in zip(current, value, strict=True)]
         case _:
             setattr(counters, name, _number(value))
 
 
 def growth(before: Any, now: Any) -> Any:
-    """Return by how much packed counters have grown, in the same form; none is negative.
+    """Return by how much the packed counters `now` exceed `before`, in the same form.
 
-    A listener's samples are left out, because their sum would grow without end.
+    No difference is negative, and unchanged keys are left out. So are a listener's `samples`,
+    because their sum would grow without end.
     """
     if before is None:
         return now
@@ -438,6 +457,7 @@ def growth(before: Any, now: Any) -> Any:
         return {
             name: growth(before.get(name), inner)
             for name, inner in now.items()
+            # Only the counters of a listener have the key "outcomes".
             if inner != before.get(name) and not (name == "samples" and "outcomes" in now)
         }
     return list(map(growth, before, now)) if isinstance(now, list) else max(0, now - before)
@@ -474,9 +494,9 @@ class RedisCounters:
     connections: int = 0
     """All clients that were accepted."""
     refused: int = 0
-    """Clients refused because of their limit, `CLIENTS_MAX`, or for lack of a descriptor."""
+    """Clients refused because `CLIENTS_MAX` was reached, or for lack of a file descriptor."""
     denied: Counter[Reason] = field(default_factory=Counter)
-    """Clients that `from`, `not_from`, `limit` or `tls` have refused."""
+    """Clients that the options `from`, `not_from`, `limit` or `tls` have refused."""
     rebalanced: int = 0
     """Clients that were disconnected so that they spread over the nodes."""
     logins_refused: int = 0

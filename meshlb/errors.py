@@ -12,13 +12,18 @@ MeshlbError
 │   └── UpgradeError         the new process does not take over
 ├── ListenError          an address that cannot be bound
 ├── NameServerError      a name server: silent, failing, or it does not know the name
-├── AuthorityError       a certificate authority: unreachable, or it refuses  (says what to do)
+├── AuthorityError       a certificate authority: unreachable, or it refuses
 ├── DescriptorError      this machine: it allows the node too few open files
 ├── WorkerError          another process of this node: stuck, or it sends malformed messages
 │   └── WorkerGoneError      that process has ended
 ├── DownstreamError      the client: bad syntax, limits, time-outs        (has an HTTP status)
 ├── UpstreamError        the backend: refused, reset, invalid or late     (has an HTTP status)
-│   └── SharedKeyError       no other backend may stand in for it
+│   ├── SharedKeyError       many clients share its session, so no other backend may take over
+│   └── LongResponseHeadError
+├── ValuesError          the cluster: it cannot read or change replicated data  (has a code)
+│   ├── NoMajorityError
+│   │   └── MissedWritesError
+│   └── StoreFullError
 └── PeerError            another member, or a machine that claims to be one
     ├── WireError        bytes that are not a message of this protocol
     └── SealError        bytes that none of our keys decrypts
@@ -43,7 +48,7 @@ class ConfigError(MeshlbError):
 
 
 class StoreError(MeshlbError):
-    """The store cannot be opened or written; nothing was changed."""
+    """The store on the disk cannot be opened or written; nothing was changed."""
 
 
 class UnusableStoreError(StoreError):
@@ -51,13 +56,13 @@ class UnusableStoreError(StoreError):
 
 
 class DamagedStoreError(UnusableStoreError):
-    """The store is this node's own, but its files are not what the node has written."""
+    """The store belongs to this node, but its files are corrupted."""
 
 
 class KeyCommandError(MeshlbError):
-    """The operator's command would cut members off, or names an unknown secret; nothing changed.
+    """A command for the cluster's secrets would cut members off, or names an unknown secret.
 
-    `code` is a constant for programs.
+    Nothing has changed. `code` is a machine-readable name of the error.
     """
 
     def __init__(self, code: str, message: str) -> None:
@@ -68,8 +73,8 @@ class KeyCommandError(MeshlbError):
 class AdminError(MeshlbError):
     """A request to the admin API names something unknown, or asks for something impossible.
 
-    Nothing has changed. `status` is the HTTP status, `code` a constant for programs; `faults` lists
-    each fault if there can be several.
+    Nothing has changed. `status` is the HTTP status, and `code` a machine-readable name of the
+    error. `faults` lists each fault if there can be several.
     """
 
     def __init__(
@@ -94,13 +99,14 @@ class NameServerError(MeshlbError):
 
 
 class AuthorityError(MeshlbError):
-    """A certificate could not be obtained; the message says why.
+    """A certificate could not be obtained from an ACME certificate authority (CA).
 
-    `was_reached`: whether the authority was reached, and is not at fault itself.
-    `ends_order`: whether the order has failed permanently.
-    `retry_after_s`: how long the authority asks to be left alone; 0 if it does not ask.
-    `blamed`: the names because of which it refuses the order; empty if it does not name any;
-    None if the reason is another one.
+    Attributes:
+        was_reached: whether the CA has responded, and the error is not one of its own.
+        ends_order: whether the ACME order has failed permanently.
+        retry_after_s: the CA's `Retry-After`; 0 if it sent none.
+        blamed: the host names because of which the CA refuses the order. It is empty if the CA does
+            not say which, and None if the error is not about names.
     """
 
     def __init__(
@@ -124,11 +130,11 @@ class DescriptorError(MeshlbError):
 
 
 class HandOverError(MeshlbError):
-    """The other process of an upgrade does not do its part; this one continues with what it has."""
+    """The other process of a hot upgrade does not cooperate; this one goes on with what it has."""
 
 
 class UpgradeError(HandOverError):
-    """The new process does not take over; the old one continues with everything."""
+    """The new process of a hot upgrade does not take over; the old one keeps serving."""
 
     def __init__(self, message: str, faults: Sequence[str] = ()) -> None:
         super().__init__(message)
@@ -144,7 +150,7 @@ class WorkerGoneError(WorkerError):
 
 
 class Cause(enum.StrEnum):
-    """Why an exchange has ended badly, in the one word that its log line and its span have."""
+    """Why a request has failed, as the single word in its access-log line and its tracing span."""
 
     BAD_REQUEST = enum.auto()
     DENIED = enum.auto()
@@ -172,14 +178,18 @@ class DownstreamError(MeshlbError):
 
 
 class UpstreamError(MeshlbError):
-    """The backend is at fault; `status` is the HTTP status that the client gets.
+    """The backend is at fault.
 
-    `code`: the HTTP/2 error code by which a backend has refused or cancelled the request; else 0.
-    `is_unprocessed`: whether the backend has said that it has not begun with the request.
-    `may_be_restart`: whether nothing answers at the backend's address, as during a restart.
-    `outcome`: what is counted for the client; the log's `Cause` follows from it. By default, status
-    503 means that this node is overloaded, and any other that the response is invalid.
-    `took_s`: how long a failed attempt to connect has waited for the network.
+    Attributes:
+        status: the HTTP status that the client gets.
+        code: the HTTP/2 error code with which the backend has refused or cancelled the request;
+            otherwise 0.
+        is_unprocessed: whether the backend has said that it has not begun to process the request.
+        may_be_restart: whether nothing answers at the backend's address, as during a restart.
+        outcome: what is counted for the client; the log's `Cause` follows from it. By default,
+            status 503 means that this node is overloaded, and any other that the response is
+            invalid.
+        took_s: how long a failed attempt to connect has waited for the network.
     """
 
     def __init__(
@@ -202,7 +212,10 @@ class UpstreamError(MeshlbError):
 
 
 class SharedKeyError(UpstreamError):
-    """The backend of a shared key cannot be reached, and no other one may stand in."""
+    """The backend of a session key that many clients share (a room) cannot be reached.
+
+    All clients of such a key have to meet at one backend, so no other backend may take over.
+    """
 
     def __init__(self, reason: str, *, outcome: Reason = Reason.NO_BACKEND) -> None:
         super().__init__(503, reason, outcome=outcome)
@@ -225,9 +238,10 @@ class SealError(PeerError):
 
 
 class ValuesError(MeshlbError):
-    """The cluster cannot read or change a replicated value now; the message is for its users.
+    """The cluster cannot read or change a replicated value, such as Redis data, at present.
 
-    `code`: the prefix by which Redis clients recognize the kind of error.
+    The message is for the client. `code` is the prefix by which Redis clients recognise the kind of
+    error.
     """
 
     def __init__(self, code: str, reason: str) -> None:
@@ -261,13 +275,13 @@ class StoreFullError(ValuesError):
 
 
 def too_old(names: Iterable[str], what: str) -> AdminError:
-    """Return the error for a change that the releases of these nodes would ignore."""
+    """Return the error for a change that needs the feature `what`, which nodes `names` lack."""
     message = f"all nodes must support {what}, but these run an older release: {', '.join(names)}"
     return AdminError(409, "node_too_old", f"{message}. Upgrade them first; nothing was changed")
 
 
 def first_of(error: BaseException) -> BaseException:
-    """Return the first error in a group, however deep; `error` itself if it is not a group."""
+    """Return the first error in an exception group, however nested; else `error` itself."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error

@@ -10,27 +10,36 @@ NodeName = NewType("NodeName", str)
 """The stable name of a node, 1 to 63 bytes of `[A-Za-z0-9._-]`."""
 
 BootId = NewType("BootId", int)
-"""64 random bits, drawn once per start of a node."""
+"""64 random bits that identify one start of a node."""
 
 PoolName = NewType("PoolName", str)
 BackendName = NewType("BackendName", str)
 
 BackendId = tuple[PoolName, BackendName]
-"""Names a backend among those of all pools."""
+"""The identity of a backend across all pools."""
 
 BACKUP_WEIGHT = -1
-"""Stands for the weight of a split's pool that gets new sessions only if no other one can."""
+"""A special weight for a pool in a route's weighted split.
+
+Such a pool gets new sessions only if no other pool of the split can take them.
+"""
 
 WEIGHT_MAX = 1_000
 """The highest weight of a backend; it allows shares as small as a thousandth."""
 
 SessionKey = NewType("SessionKey", bytes)
-"""16 bytes: the keyed BLAKE2b hash of (pool, kind of key, name, value). Never the value itself."""
+"""16 bytes that identify a sticky session.
+
+They are the keyed BLAKE2b hash of (pool, kind of key, name, value), and never the value itself.
+"""
 
 SESSION_KEY_BYTES = 16
 
 POSITIONS = 1 << 16
-"""The number of positions of session keys, by which a backend's sessions move a part at a time."""
+"""The size of the range 0 to 65,535, onto which `position_of` maps session keys.
+
+A backend's sessions can be moved gradually, one slice of this range at a time.
+"""
 
 
 def position_of(key: SessionKey) -> int:
@@ -39,10 +48,10 @@ def position_of(key: SessionKey) -> int:
 
 
 KeyId = NewType("KeyId", bytes)
-"""4 bytes that name a cluster secret without telling it."""
+"""4 bytes that identify a cluster secret without revealing it."""
 
 ClusterSecret = NewType("ClusterSecret", bytes)
-"""32 random bytes that all members share. Never logged, shown or sent unsealed."""
+"""32 random bytes that all members share. Never logged, shown or sent unencrypted."""
 
 HashKey = NewType("HashKey", bytes)
 """32 bytes that key the hash of session keys; the same on all nodes."""
@@ -77,11 +86,14 @@ class Address:
 
     @property
     def is_wildcard(self) -> bool:
-        """Whether a socket there is reached at all addresses of its version of IP."""
+        """Whether a socket bound here is reached at all addresses of its IP version."""
         return self.host in ("0.0.0.0", "::")
 
     def meets(self, other: "Address") -> bool:
-        """Whether some client could mean both; all sockets of this program have IPV6_V6ONLY."""
+        """Return whether sockets bound to the two addresses could get the same client.
+
+        IPv4 and IPv6 never overlap, since all sockets of this program have IPV6_V6ONLY.
+        """
         if self.port != other.port or (":" in self.host) != (":" in other.host):
             return False
         return self.host == other.host or self.is_wildcard or other.is_wildcard
@@ -95,7 +107,7 @@ class Address:
 class UnixAddress(Address):
     """A Unix socket of this machine, as in `unix:/run/app.sock`.
 
-    It has neither a host nor a port; `host` is what the program there is called in requests.
+    It has no real host or port. `host` is only the name by which requests address the server.
     """
 
     path: str
@@ -111,7 +123,10 @@ class UnixAddress(Address):
 
 
 class MemberState(enum.IntEnum):
-    """What the view thinks of a member; the order decides between equal incarnations."""
+    """The state of a cluster member in SWIM.
+
+    Of two reports with the same incarnation number, the one with the higher state wins.
+    """
 
     ALIVE = 0
     SUSPECT = 1
@@ -120,20 +135,20 @@ class MemberState(enum.IntEnum):
 
 
 class BackendState(enum.StrEnum):
-    """What routing may do with a backend; never to be mixed with `MemberState`."""
+    """The state of a backend for routing; not to be confused with `MemberState`."""
 
     UP = "up"
     DOWN = "down"
     DRAINING = "draining"
-    """Keeps its pinned sessions and gets no new ones."""
+    """The backend keeps its pinned sessions, and gets no new ones."""
     MAINTENANCE = "maintenance"
-    """Gets nothing; its pins move when they are next used."""
+    """The backend gets no requests; each of its sessions moves with its next request."""
 
 
 class KeySource(enum.StrEnum):
-    """Where a session key is read from, as pins record it.
+    """Where a session key was read from, as recorded in its pin (stick-table entry).
 
-    The store numbers them in this order: append only.
+    The store numbers the members in this order, so only append new ones.
     """
 
     COOKIE = "cookie"

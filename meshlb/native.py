@@ -1,6 +1,6 @@
-"""Whether this process uses the native part of the data plane, and the structs that it shares.
+"""Says whether this process uses the C fast path, and stores Python attributes in its structs.
 
-See `proxy.fast_path.loading` for what that part does. Any layer may import this module.
+See `proxy.fast_path.loading` for what the fast path does. Any layer may import this module.
 """
 
 import os
@@ -28,6 +28,7 @@ def is_compiled() -> bool:
 
 
 def _is_wanted() -> bool:
+    """Return whether the environment allows the C extension."""
     return os.environ.get("MESHLB_NATIVE") != "0"
 
 
@@ -37,33 +38,42 @@ def is_installed() -> bool:
 
 
 def c_struct(cls: type[T]) -> type[T]:
-    """Store those slots of a class in C that are fields of the struct with its name.
+    """Decorate a class so that the C code can access its attributes as the fields of a struct.
 
-    The structs are in `proxy/native/structs`. The class annotates each field, and its bases have no
-    slots. Plain Python leaves the class unchanged.
+    The struct has the name of the class, and is defined in `proxy/native/structs`. The class is
+    rebuilt on top of the struct's type, which stores those of its `__slots__` that are fields. The
+    class has to annotate each field, and its bases must have no slots. Without the C extension, the
+    class is returned unchanged.
     """
     struct = getattr(_structs(), cls.__name__, None)
     if struct is None:
         return cls
+
     slots = vars(cls)["__slots__"]
     body = {name: value for name, value in vars(cls).items() if name not in slots}
     body["__slots__"] = [name for name in slots if name not in vars(struct)]
-    made: Any = type(cls.__name__, (struct, *cls.__bases__), body)
-    made.__slots__ = slots  # `copy` finds the attributes by this.
+    rebuilt: Any = type(cls.__name__, (struct, *cls.__bases__), body)
+    rebuilt.__slots__ = slots  # `copy` finds the attributes by this list, so it needs all of them.
+
+    # A method that calls `super()` has its class in a closure cell; put the new class there.
     for method in body.values():
         for cell in getattr(method, "__closure__", None) or ():
-            if cell.cell_contents is cls:  # The method calls `super()`.
-                cell.cell_contents = made
-    return cast("type[T]", made)
+            if cell.cell_contents is cls:
+                cell.cell_contents = rebuilt
+    return cast("type[T]", rebuilt)
 
 
 @cache
 def _structs() -> ModuleType | None:
-    """Return the module with the types of the structs, which is in the file of the fast path."""
+    """Return the module with the types of the structs; None without the C extension.
+
+    It is a second module in the shared library of the fast path.
+    """
     library = find_spec("meshlb.proxy._fast_path") if _is_wanted() else None
     if library is None or library.origin is None:
         return None
-    # The path has no suffix if an installation has replaced the file; see `files.kept_imports`.
+    # Name the loader explicitly: the path has no suffix if an installation has replaced the file
+    # (see `files.kept_imports`).
     loader = ExtensionFileLoader("meshlb.proxy._structs", library.origin)
     spec = spec_from_file_location(loader.name, loader.path, loader=loader)
     assert spec is not None
@@ -74,7 +84,10 @@ def _structs() -> ModuleType | None:
 
 
 def check_struct(cls: type[Any], fields: str) -> None:
-    """Raise `TypeError` unless `cls` has a struct with `fields`, as in `at:float n:int`."""
+    """Raise `TypeError` unless `cls` is a `c_struct` whose annotations match `fields`.
+
+    `fields` has names and types, as in `at:float n:int`.
+    """
     if cls.__base__ is not getattr(_structs(), cls.__name__, None):
         raise TypeError(f"the C code expects {cls.__name__} to be a `c_struct`; {_REBUILD}")
     for field in fields.split():
@@ -85,25 +98,29 @@ def check_struct(cls: type[Any], fields: str) -> None:
 def check_type(cls: type[Any], name: str, expected: str) -> None:
     """Raise `TypeError` unless the annotation of an attribute fits `expected`, as in `int | None`.
 
-    The C code calls this when it is imported. The type checker holds Python to its annotations.
+    The C code calls this when it is imported. Checking the annotation is enough, because the type
+    checker ensures that the Python code stores nothing else.
     """
-    declared = (getattr(each, "__annotations__", {}) for each in cls.__mro__)
-    found = next((each[name] for each in declared if name in each), None)
-    if found is None or not _fits(found, expected.split(" | ")):
+    declared = (getattr(base, "__annotations__", {}) for base in cls.__mro__)
+    annotation = next((by_name[name] for by_name in declared if name in by_name), None)
+    if annotation is None or not _fits(annotation, expected.split(" | ")):
         raise TypeError(
             f"the C code expects {cls.__name__}.{name} to be {expected},"
-            f" but found {found or 'no annotation'}; {_REBUILD}"
+            f" but found {annotation or 'no annotation'}; {_REBUILD}"
         )
 
 
 def _fits(annotation: Any, names: list[str]) -> bool:
-    """Return whether each value that `annotation` allows has a class with one of `names`."""
+    """Return whether each value that `annotation` allows is an instance of a class in `names`."""
     if "object" in names:
         return True
-    if isinstance(annotation, str):  # It names classes that cannot be imported there.
+    if isinstance(annotation, str):  # A quoted annotation, whose classes cannot be imported there.
         return all(each.partition("[")[0] in names for each in annotation.split(" | "))
     if get_origin(annotation) in (Union, UnionType):
         return all(_fits(each, names) for each in get_args(annotation))
+
+    # Reduce `list[int]` to `list`, and a `NewType` to its base type.
     cls = get_origin(annotation) or getattr(annotation, "__supertype__", annotation)
+    # `bool` is a subclass of `int`, but is not accepted as one.
     bases = (bool,) if cls is bool else getattr(cls, "__mro__", ())
-    return any(each.__name__.replace("NoneType", "None") in names for each in bases)
+    return any(base.__name__.replace("NoneType", "None") in names for base in bases)

@@ -1,12 +1,18 @@
-"""What can become of a request, tunnel, flow or connection: the closed table of reasons.
+"""The fixed table of outcomes that a request, tunnel, UDP flow or connection can have.
 
-Each has a label for metrics and other nodes (`connect_refused`), a description, and a `Blame`.
+Metrics and the detection of outages count clients by these. Each `Reason` has a label for metrics
+and other nodes (`connect_refused`), a description, and a `Blame`.
 
-A request is served if its response has a status below 400, is not cut by the backend, and has no
-gRPC server error. A TCP connection is served if the backend sends a byte within 4 s, or the client
-sends and closes without waiting; a WebSocket also if both sides stay silent. A UDP flow is served
-if the backend replies, a DNS client if it gets a record, and a Redis client if it reads, writes or
-publishes. A request that is silent for 4 to 9 s counts once for that, and once more at its end.
+What counts as served depends on the protocol:
+
+- A request: its response has a status below 400, is not truncated by the backend, and has no gRPC
+  server error. A request without a response for 4 to 9 s counts once for that, and once more at its
+  end.
+- A TCP connection: the backend sends a byte within 4 s, or the client sends and closes without
+  waiting. A WebSocket is also served if both sides stay silent.
+- A UDP flow: the backend replies.
+- A DNS client: it gets a record.
+- A Redis client: it reads, writes or publishes.
 """
 
 import enum
@@ -14,13 +20,16 @@ from typing import Final, NamedTuple, Self
 
 REDIS_PORT: Final = "[redis]"
 NAME_SERVER: Final = "[dns]"
-"""The names under which these two are counted among the listeners."""
+"""The listener names under which the clients of the Redis port and the name server are counted."""
 
 SILENT_S: Final = 4.0
-"""A client that has had no answer for this long is counted, although it still waits."""
+"""A client that has had no response for this long is counted, although it is still waiting."""
 
 WAITED_S: Final = 0.5
-"""A client that leaves sooner than this has not given up: it did not want an answer."""
+"""The least wait after which a client that disconnects counts as having given up.
+
+A client that leaves sooner is taken not to have wanted a response.
+"""
 
 REDIRECTS: Final = frozenset((301, 302, 303, 307, 308))
 
@@ -32,19 +41,29 @@ class Blame(enum.StrEnum):
     SERVICE = enum.auto()
     """The node or a backend is at fault."""
     DOUBTFUL = enum.auto()
-    """Scanners, long polls or one-way protocols look the same; only history tells them apart."""
+    """The fault may be either side's, and only history can tell.
+
+    Scanners, long polls and one-way protocols have the same outcomes as the victims of an outage.
+    """
     CLIENT = enum.auto()
 
 
+# Short aliases for the table below.
 _OURS: Final = Blame.SERVICE
 _DOUBT: Final = Blame.DOUBTFUL
 
 
 class Reason(enum.Enum):
-    """An outcome. Its `label` is a public interface, and must not change."""
+    """The outcome of one client; each member's value is (blame, description).
+
+    Its `label` is a public interface, and must not change.
+    """
 
     def __init__(self, blame: Blame, words: str) -> None:
-        self.blame, self.words, self.label = blame, words, self.name.lower()
+        self.blame = blame
+        self.words = words
+        """The description, as a clause for messages to the operator."""
+        self.label = self.name.lower()
 
     @classmethod
     def find(cls, label: str) -> Self | None:
@@ -157,51 +176,63 @@ PROVOKABLE: Final = labels(
 
 
 class Remark(enum.StrEnum):
-    """How an outcome compares with earlier traffic; nodes send it as in `served:slow`."""
+    """A tag that says how an outcome compares with earlier traffic.
+
+    Nodes append it to the outcome's label, as in `served:slow`. `core.monitoring.served_before`
+    chooses the tags.
+    """
 
     # The symptoms: clients were served, but worse than before.
     REDIRECTED = enum.auto()
     SLOW = enum.auto()
     BRIEF = enum.auto()
-    """The backend has said something, such as "too many connections", and closed at once."""
+    """The backend has sent something, such as "too many connections", and closed at once."""
 
     STRANGER = enum.auto()
-    """The client is at fault: it asks for what was never served, fails alone, or lies."""
+    """The client is at fault: it asks for what was never served, fails alone, or claims falsely."""
     LOST = enum.auto()
-    """The client would have been served before."""
+    """The same request would have been served earlier."""
     CROWD = enum.auto()
-    """Clients from many addresses fare alike."""
+    """Clients from many addresses have the same outcome."""
     IMAGE = enum.auto()
-    """The lost page is an image within another page."""
+    """The missing page is an image that is embedded in another page."""
 
 
 class ClientSample(NamedTuple):
-    """One client of a listener; its address, page and family are checksums."""
+    """One sampled client of a listener, for telling scanners from real users.
+
+    Its `address`, `page`, `family` and `query` are checksums.
+    """
 
     serial: int
+    """A random number, which tells otherwise equal samples apart."""
     address: int
     page: int
     """The method, host, path and names of parameters; 0 if the client has sent no request."""
     family: int
-    """The same without the segments that have a digit, which are mostly ids."""
+    """Like `page`, without the path segments that have a digit, which are mostly ids."""
     query: int
     """The checksum of the parameters with their values; 0 if there are none."""
     took_ms: int
     redirects: int
+    """1 if the response was a redirect, otherwise 0."""
     is_crawler: int
     wants_image: int
-    """Both are the client's own claims, so they may only make its trouble count for less."""
+    """`is_crawler` and `wants_image` are 1 or 0, according to the request's headers.
+
+    A client can forge both, so they may only make its trouble count for less.
+    """
     outcome: str
     pool: str
     backend: str
     route: str
 
     def pack(self) -> str:
-        """Return the key for `ListenerCounters.samples`; only a route's name has slashes."""
+        """Return the key for `ListenerCounters.samples`; only `route` can contain slashes."""
         return "/".join(map(str, self))
 
     @classmethod
     def unpack(cls, key: str) -> Self:
-        """Return the sample that `pack` has made a key of."""
+        """Return the sample that `pack` has turned into `key`."""
         *numbers, outcome, pool, backend, route = key.split("/", len(cls._fields) - 1)
         return cls._make((*map(int, numbers), outcome, pool, backend, route))

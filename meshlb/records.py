@@ -2,8 +2,10 @@
 
 The standard library compiles some five methods for each class when its module is imported. A node
 has hundreds of such classes, needs most of their constructors late or never, and prints or compares
-few: generating them took a quarter of its start-up time. Only the type checker enforces `frozen`,
-for a dataclass that is frozen at run time takes five times as long to make.
+few of them. Generating all methods up front would take a quarter of its start-up time.
+
+Only the type checker enforces `frozen`, because an instance that is frozen at run time takes five
+times as long to create.
 """
 
 import dataclasses
@@ -15,17 +17,20 @@ if TYPE_CHECKING:
 else:
 
     def dataclass(cls=None, /, **options):
-        """The decorator, with the options of the standard library."""
+        """Declare a dataclass; the options are those of the standard library."""
         return _declare(cls, **options) if cls else lambda cls: _declare(cls, **options)
 
 
 _ORDER = ("__lt__", "__le__", "__gt__", "__ge__")
 _declared: list[type[Any]] = []
-"""Classes that `constructors` has yet to look at."""
+"""The classes that `constructors` has yet to check for an `__init__` that is not generated."""
 
 
 def constructors() -> Iterator[str]:
-    """Generate the remaining constructors, one per step, so that they cause no pause later."""
+    """Generate the remaining constructors, so that they cause no pause later.
+
+    Yield the name of each class after its constructor was generated.
+    """
     while _declared:
         cls = _declared.pop()
         if isinstance(cls.__dict__.get("__init__"), _Unwritten):
@@ -42,22 +47,29 @@ def _declare(
     unsafe_hash: bool = False,
     **options: Any,
 ) -> type[Any]:
+    """Make `cls` a dataclass whose methods are placeholders, generated at their first use."""
     # Without a docstring the standard library makes one of the constructor's signature.
     cls.__doc__ = cls.__doc__ or cls.__name__
-    made = dataclasses.dataclass(init=False, repr=False, eq=False, **options)(cls)
+    declared = dataclasses.dataclass(init=False, repr=False, eq=False, **options)(cls)
     is_hashable = unsafe_hash or (eq and frozen)
-    names = ["__init__", "__repr__", *["__eq__"] * eq, *_ORDER * order, *["__hash__"] * is_hashable]
-    for name in names:
-        if made.__dict__.get(name) is None:
-            setattr(made, name, _Unwritten(made, name))
-    if eq and not is_hashable and "__hash__" not in made.__dict__:
-        made.__hash__ = None  # type: ignore[assignment]  # as for any class with __eq__ alone
-    _declared.append(made)
-    return made
+    method_names = ["__init__", "__repr__"]
+    if eq:
+        method_names += ["__eq__"]
+    if order:
+        method_names += _ORDER
+    if is_hashable:
+        method_names += ["__hash__"]
+    for name in method_names:
+        if declared.__dict__.get(name) is None:  # A method that the class defines itself stays.
+            setattr(declared, name, _Unwritten(declared, name))
+    if eq and not is_hashable and "__hash__" not in declared.__dict__:
+        declared.__hash__ = None  # type: ignore[assignment]  # as for any class with __eq__ alone
+    _declared.append(declared)
+    return declared
 
 
 class _Unwritten:
-    """Stands for a method until somebody asks the class or an instance for it."""
+    """A descriptor that stands in for a method, and generates it at the first access."""
 
     __slots__ = ("_cls", "_name")
 
@@ -75,7 +87,10 @@ class _Unwritten:
 
 
 def _write(cls: type[Any], name: str) -> Any:
-    """Have the standard library write one method, for a class with the same fields."""
+    """Generate the method `name`, set it on `cls`, and return it.
+
+    The standard library generates it for a temporary class with the same fields.
+    """
     namespace = {"__doc__": cls.__name__}
     if hasattr(cls, "__post_init__"):
         namespace["__post_init__"] = cls.__post_init__

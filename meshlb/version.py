@@ -1,4 +1,4 @@
-"""The version of this program. Between two releases it tells commits apart.
+"""The version of this program, which includes the commit unless it is a release.
 
 The commit is known in a checkout, in an archive of one, and in whatever was built from these. It is
 read without the program `git`, which a machine may lack, and which refuses the checkout of another
@@ -10,7 +10,7 @@ import os
 from meshlb._revision import REVISION
 
 NEXT_RELEASE = "0.9.0.dev0"
-"""The version without the commit, which is appended only if this contains `dev`."""
+"""The version without the commit. The commit is appended only if this contains `dev`."""
 
 REVISION_CHARACTERS = 9
 """The length of the revision that is shown: `g` and eight digits, as in `git describe`."""
@@ -21,16 +21,16 @@ def current_version() -> str:
     return version_at(revision())
 
 
-def version_at(found: str) -> str:
-    """The version of the program at a revision; an empty one is unknown."""
+def version_at(commit: str) -> str:
+    """Return the version of the program at the revision `commit`, which is empty if unknown."""
     is_release = "dev" not in NEXT_RELEASE
-    label = "" if is_release or not found else f"+{found[:REVISION_CHARACTERS]}"
+    label = "" if is_release or not commit else f"+{commit[:REVISION_CHARACTERS]}"
     return NEXT_RELEASE + label
 
 
 def revision() -> str:
     """Return `g` followed by the commit's hash; empty if that is not known."""
-    if not REVISION.startswith("$"):
+    if not REVISION.startswith("$"):  # `git archive` or a build has replaced the placeholder.
         return REVISION
     commit = _commit_of(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     return f"g{commit}" if commit else ""
@@ -39,19 +39,20 @@ def revision() -> str:
 def _commit_of(checkout: str) -> str:
     """Return the hash of the commit at HEAD; see gitrepository-layout(5)."""
     try:
-        place = os.path.join(checkout, ".git")
-        if os.path.isfile(place):  # A worktree or a submodule.
-            place = os.path.join(checkout, _read(place).removeprefix("gitdir: "))
-        head = _read(place, "HEAD")
-        if not head.startswith("ref: "):
+        git_dir = os.path.join(checkout, ".git")
+        if os.path.isfile(git_dir):  # A worktree or a submodule.
+            git_dir = os.path.join(checkout, _read(git_dir).removeprefix("gitdir: "))
+        head = _read(git_dir, "HEAD")
+        if not head.startswith("ref: "):  # A detached HEAD is the hash itself.
             return head
-        name = head.removeprefix("ref: ")
-        if os.path.isfile(os.path.join(place, "commondir")):
-            place = os.path.join(place, _read(place, "commondir"))
-        if os.path.isfile(os.path.join(place, name)):
-            return _read(place, name)
-        packed = (line.partition(" ") for line in _read(place, "packed-refs").splitlines())
-        return next((commit for commit, _, ref in packed if ref == name), "")
+        ref_name = head.removeprefix("ref: ")
+        # A worktree shares the refs of its main repository.
+        if os.path.isfile(os.path.join(git_dir, "commondir")):
+            git_dir = os.path.join(git_dir, _read(git_dir, "commondir"))
+        if os.path.isfile(os.path.join(git_dir, ref_name)):
+            return _read(git_dir, ref_name)
+        packed = (line.partition(" ") for line in _read(git_dir, "packed-refs").splitlines())
+        return next((commit for commit, _, ref in packed if ref == ref_name), "")
     except OSError:
         return ""
 

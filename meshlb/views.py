@@ -1,7 +1,11 @@
 """The schema of the admin API's responses: the fields of these classes are the fields of the JSON.
 
-Must not know where a node gets the values from. The docstrings are also for users of the API:
-`make reference` writes them into docs/openapi.json.
+This module must not know where a node gets the values from. The docstrings are also for users of
+the API: `make reference` writes them into docs/openapi.json.
+
+A pin is a stick-table entry, which binds a session key to a backend. A push applies one
+configuration file on all nodes. A finding is something that is wrong, as `meshlb status` reports
+it. The glossary in docs/how-it-works.md has the other terms.
 """
 
 from collections.abc import Mapping
@@ -15,6 +19,7 @@ from meshlb.records import dataclass
 
 def utc_time(wall_s: float) -> datetime:
     """Return a time within the years 1000 to 9999, since a faulty member may send any number."""
+    # The bounds are the first second of the year 1000 and the last of 9999, in Unix time.
     return datetime.fromtimestamp(max(-30_610_224_000, min(wall_s, 253_402_300_799)), UTC)
 
 
@@ -36,6 +41,7 @@ class KeepsJson:
         return hasattr(self, "json") and name not in self.json
 
 
+# The table is the stick table; members compare theirs to repair missed updates.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncView:
     """The latest comparison of this node's table with that of a peer."""
@@ -60,6 +66,8 @@ class RebalanceNodeView:
     """The connections above the mean; 0 once the nodes are even."""
 
 
+# A rebalance closes long-lived connections at the fullest nodes, so that their clients reconnect
+# and spread evenly.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RebalanceView(KeepsJson):
     """A rebalance; the defaults say that there was none."""
@@ -86,6 +94,8 @@ class RebalanceView(KeepsJson):
     """Why nodes do not take part, by name."""
 
 
+# A pin is a stick-table entry. When a network partition ends, the sides merge their pins, and a
+# session that had a different backend on each side moves.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MoveView:
     """A pin that moved when a partition healed."""
@@ -124,12 +134,15 @@ class StoreView:
     """The records that were dropped because too many were waiting."""
 
 
+# A push applies one configuration file on all nodes.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PushedView:
     """The most recently pushed file."""
 
+    # How many pushes have been applied, including this one.
     number: int
     digest: str
+    # The user that pushed the file.
     by: str
     at: str
     files: tuple[str, ...] = ()
@@ -157,11 +170,13 @@ class ConfigView:
     """The credentials whose rotation this node cannot follow, and why."""
 
 
+# The result of a push, which applies one configuration file on all nodes.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PushView:
     """A file that all live members use, or soon will."""
 
     number: int
+    # The live members that use the file already, and those that do not yet.
     taken_by: tuple[str, ...]
     waiting_for: tuple[str, ...]
     to_upgrade: tuple[str, ...] = ()
@@ -174,6 +189,7 @@ class PushView:
     """The files that are new or changed since the previous push, unless all members had them."""
     other_admin_token: tuple[str, ...] = ()
     """Members whose `admin.token_file` has another token than this node's."""
+    # Witnesses are members that only vote, and serve no clients.
     for_witnesses: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """The changes that an operator has to repeat on each witness."""
 
@@ -305,6 +321,7 @@ class WorkerView:
     restarts: int
 
 
+# After a hot upgrade, the old process stays until the connections that could not move have ended.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EarlierProcessView:
     """A process that still has connections from before an upgrade."""
@@ -446,6 +463,7 @@ class FindingView:
     text: str
     detail: str
     since: str
+    # How many findings this one represents; it is 1 except in the summary described below.
     stands_for: int
     """After ten findings of a kind, the status has one more, which counts the rest here."""
     id: str
@@ -474,6 +492,7 @@ class EventView(KeepsJson):
     """The fields of the log line, with long values shortened."""
 
 
+# A split divides a route's new sessions between several pools by weight, as for a canary.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SplitPoolView:
     """One pool of a split."""
@@ -580,6 +599,7 @@ class StatusView(KeepsJson):
     protocol: int | None
     """The protocol version that all live members speak; None if they have none in common."""
     listeners: Mapping[str, str]
+    # The latest comparison of stick tables with each peer.
     sync: Mapping[str, SyncView] = field(default_factory=dict)
     store: StoreView = StoreView()
     workers: tuple[WorkerView, ...] = ()
@@ -594,6 +614,7 @@ class StatusView(KeepsJson):
     values: ValuesView | None = None
     certificates: tuple[CertificateView, ...] = ()
     """Those that are ordered automatically, and one for each name that has failed."""
+    # Whether the node has the C fast path.
     compiled: bool = False
     openssl: OpenSslView | None = None
 
@@ -606,6 +627,7 @@ class MemberView:
     address: str
     state: str
     """`alive`, `suspect`, `dead` or `left`."""
+    # As in SWIM: the number that a member raises to refute a suspicion.
     incarnation: int
     boot_id: str
     """16 hexadecimal digits, which identify its current life together with `incarnation`."""
@@ -627,6 +649,8 @@ class MemberView:
     witness: bool = False
     clock_ahead_s: float | None = None
     """How far its clock is ahead of this node's; None if that is unknown."""
+    # A sick member is alive but degraded, and leaves work (duties) to healthy ones; see `Duty` in
+    # `core.fitness.checks`.
     duties_given_up: tuple[str, ...] = ()
     """Empty unless it is sick: any of `slots`, `awaited`, `address`, `dns` and `redis`."""
     condition: str = ""
@@ -643,6 +667,7 @@ class MemberView:
     """The URL of its dashboard; empty if that is unknown, or only for its own machine."""
 
 
+# An override is set by a command, and takes precedence over the configuration file.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OverrideView:
     """The state that an operator has last set for a backend; `order` in the responses."""
@@ -686,6 +711,7 @@ class CountedNodesView:
     """Nodes whose release reports no traffic, or counts tunnels as `in_flight`."""
 
 
+# This and `RemainderView` show what still uses a backend that is being drained.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeRemainderView:
     """What one node has of a backend; `state` is None if it does not know the backend."""
@@ -799,6 +825,7 @@ class BackendView(KeepsJson):
     """Whether it is `down` only because it is a healthy standby."""
     reserve: str = ""
     """Why new sessions begin elsewhere although it is up: it is a backup, or in another zone."""
+    # The state that an operator has set by a command; None if there is no such override.
     order: OverrideView | None = None
     configured_weight: int = 1
     """The weight from the file or from DNS."""
@@ -821,6 +848,7 @@ class BackendView(KeepsJson):
     clients: ClientsView | None = None
 
 
+# A request is `keyless` if it has no session key, such as a cookie.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionsView:
     """How a sticky pool's clients have found their backends in the last five to ten minutes."""
@@ -963,6 +991,7 @@ class ClusterTrafficView:
     """The nodes whose figures begin later than those of others, and when."""
 
 
+# A pin is a stick-table entry, which binds a session key to a backend.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PinView:
     """A live pin of this node's replica."""
@@ -977,6 +1006,7 @@ class PinView:
     """The `by` of the `sticky` rule; the same as `by` if several rules may have made the pin."""
     epoch: int
     """How often the pin has moved."""
+    # Who has agreed on the pin: nodes of the majority, nodes of a minority, or a single node.
     rank: str
     """`quorate`, `minority` or `provisional`; an explanation has `cookie` for one without a pin."""
     made_by: str
@@ -996,6 +1026,7 @@ RANK_OF_COOKIES = "cookie"
 """The `rank` in the explanation of a load-balancer cookie whose pin the node does not have."""
 
 
+# A room is a session whose key many clients share, such as a document that they edit together.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoomView:
     """The WebSockets, streams and TCP connections that share a session key."""
@@ -1010,6 +1041,7 @@ class RoomView:
 class Explanation(PinView):
     """Why a session key is routed to its backend."""
 
+    # Two nodes agree on the pin of each key: its primary (`home`) and its `backup`.
     home: str
     """The key's primary, which decides on it; empty for a single node."""
     backup: str

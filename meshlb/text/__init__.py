@@ -1,1 +1,1 @@
-"""Texts that others have written: how they are read, and how they are shown safely."""
+"""Helpers that parse untrusted text, and that format text safely for people."""

@@ -1,7 +1,7 @@
-"""Reads whole numbers that others have written in decimal digits.
+"""Parses untrusted decimal numbers strictly.
 
-`int` alone does not do: it takes signs, blanks and the digits of other scripts, and raises an error
-for more than 4,300 digits, even if they are leading zeros.
+`int` alone is not enough: it accepts signs, blanks and the digits of other scripts, and raises an
+error for more than 4,300 digits, even if they are leading zeros.
 """
 
 

@@ -1,14 +1,14 @@
-"""Writes and splits `host:port`, where an IPv6 address stands in brackets (RFC 3986 3.2.2).
+"""Formats and splits `host:port`, where an IPv6 address is in brackets (RFC 3986 3.2.2).
 
-Also spells host names in ASCII. Checks nothing else; `model.Address.parse` does. Imports no other
-module of meshlb: every command needs this.
+It also converts international host names to ASCII. Other validation is left to
+`model.Address.parse`. This module imports no other part of meshlb, because every command loads it.
 """
 
 import re
 
 
 def in_brackets(host: str) -> str:
-    """Return `host` as it is written in a URL, or in front of a port."""
+    """Return `host` with brackets if it is an IPv6 address, as in a URL or before a port."""
     return f"[{host}]" if ":" in host and not host.startswith("[") else host
 
 
@@ -31,13 +31,14 @@ def in_ascii(text: str) -> str:
     """
     if text.isascii():
         return text
-    scheme = next((each for each in ("http://", "https://") if text.startswith(each)), "")
+    scheme = next((prefix for prefix in ("http://", "https://") if text.startswith(prefix)), "")
     authority, slash, path = text.removeprefix(scheme).partition("/")
     return scheme + re.sub(r"[^.:]+", lambda label: _punycode(label[0]), authority) + slash + path
 
 
 def _punycode(label: str) -> str:
-    if label.isascii() or label.isdigit():  # Other digits must not become a port or an address.
+    # Non-ASCII digits stay unchanged: converted, they could turn into a port or an IP address.
+    if label.isascii() or label.isdigit():
         return label
     import idna  # Python's own codec follows an earlier standard, which turns `ß` into `ss`.
 

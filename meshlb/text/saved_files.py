@@ -1,6 +1,6 @@
 """Decodes text files that an editor may have saved with a byte order mark, or in UTF-16.
 
-Imports no other module of meshlb: every command needs this.
+This module imports no other part of meshlb, because every command loads it.
 """
 
 import codecs
@@ -15,8 +15,8 @@ def text_of(path: Path, content: bytes) -> str:
     """
     try:
         # Some editors begin a file with a byte order mark, and some then go on in UTF-16.
-        marked = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        return content.decode("utf-16" if marked else "utf-8-sig")
+        is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        return content.decode("utf-16" if is_utf16 else "utf-8-sig")
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         raise ValueError(

@@ -2,7 +2,7 @@
 
 Backends, clients, name servers and other members supply text that operators read. An escape
 sequence in it could change the terminal's title, clipboard or screen (ECMA-48), and bidirectional
-marks could reorder a line. Imports nothing, as every command needs it.
+marks could reorder a line. This module imports little, because every command loads it.
 """
 
 from typing import Any
@@ -16,7 +16,10 @@ def legible(text: str) -> str:
     if text.isprintable():
         return text
     return "".join(
-        [each if each.isprintable() else each.encode("unicode_escape").decode() for each in text]
+        [
+            character if character.isprintable() else character.encode("unicode_escape").decode()
+            for character in text
+        ]
     )
 
 
@@ -30,7 +33,7 @@ def legible_answer(value: Any) -> Any:
     if isinstance(value, str):
         return legible(value)
     if isinstance(value, list):
-        return [legible_answer(each) for each in value]
+        return [legible_answer(item) for item in value]
     if isinstance(value, dict):
-        return {legible(name): legible_answer(each) for name, each in value.items()}
+        return {legible(name): legible_answer(item) for name, item in value.items()}
     return value

@@ -1,13 +1,15 @@
-"""The destinations open to clients of a forward proxy: `allow` entries, and public addresses.
+"""Checks which destinations the clients of a forward proxy may connect to (the `allow` option).
 
-The check has two steps. A request names a host and a port, which an entry has to allow. A host name
-then leads to addresses, each of which has to be public or allowed as an address. Otherwise the
-owner of a public name could lead clients into the network around the proxy.
+The check has two steps. First, an entry has to allow the host and port in the request. Second, each
+address to which the host name resolves has to be public, or to have an entry of its own. Otherwise
+the owner of a public name could point it into the network around the proxy (SSRF).
+
+An entry has one of these forms:
 
     control.example:443      this name
-    *.control.example:443    one label before it
-    .control.example:443     this name, and all below it
-    10.0.0.7:8443            this address, also if an allowed name leads to it
+    *.control.example:443    its direct subdomains
+    .control.example:443     this name, and its subdomains at any depth
+    10.0.0.7:8443            this address, also if an allowed name resolves to it
     10.0.0.0/8:443           a network of addresses
     *:443                    every host with a public address
 
@@ -27,6 +29,7 @@ from meshlb.records import dataclass
 from meshlb.text.digits import whole_number
 
 ANY: Final = "*"
+"""The wildcard for any host, port or user."""
 
 PORT_MAX: Final = 65_535
 """The highest port of TCP and UDP."""
@@ -68,15 +71,15 @@ _METADATA: Final = Networks(
         "fd00:42::42/128",
     )
 )
-"""The private addresses at which clouds give a machine its credentials."""
+"""The private addresses of clouds' metadata services, which hand out credentials."""
 
 _NAT64: Final = IPv6Network("64:ff9b::/96")
-"""The IPv4 addresses as hosts without IPv4 see them (RFC 6052 2.1)."""
+"""The prefix under which IPv6-only hosts reach IPv4 addresses (RFC 6052 2.1)."""
 
 
 @dataclass(frozen=True, slots=True)
 class AllowedDestination:
-    """An entry of `allow`."""
+    """One parsed entry of a destination list such as `allow`."""
 
     text: str
     """The entry as it is written in the configuration."""
@@ -106,22 +109,23 @@ class AllowedDestination:
 
 
 def _read_host(host: str) -> tuple[str, IPv4Network | IPv6Network | None]:
+    """Parse the host of an entry into (name, None), or into ("", network) for an IP address."""
     if host.startswith("[") and host.endswith("]"):
         return "", IPv6Network(host[1:-1])
-    name = host.lower()
-    if name.replace(".", "").replace("/", "").isdigit():
+    lowered = host.lower()
+    if lowered.replace(".", "").replace("/", "").isdigit():
         return "", IPv4Network(host)
-    if name != ANY and _is_name(re.sub(r"\A\*?\.", "", name)) is None:
+    if lowered != ANY and _is_name(re.sub(r"\A\*?\.", "", lowered)) is None:
         raise ValueError(f"{host!r} is neither a host name nor an address")
-    return name, None
+    return lowered, None
 
 
 def read_ports(text: str) -> range:
     """Return the ports of `443`, `8000-8999` or `*`; raise `ValueError` for any other text."""
     if text == ANY:
         return ALL_PORTS
-    ends = [whole_number(each, at_least=1, at_most=PORT_MAX) for each in text.split("-", 1)]
-    first, last = ends[0], ends[-1]
+    bounds = [whole_number(part, at_least=1, at_most=PORT_MAX) for part in text.split("-", 1)]
+    first, last = bounds[0], bounds[-1]
     if first is None or last is None or first > last:
         raise ValueError(f"{text!r} is not a port")
     return range(first, last + 1)
@@ -132,63 +136,69 @@ def with_nat64(entries: Iterable[AllowedDestination]) -> Iterator[AllowedDestina
     for entry in entries:
         yield entry
         if isinstance(network := entry.network, IPv4Network):
-            first = _NAT64[int(network[0])]
-            length = _NAT64.prefixlen + network.prefixlen
-            yield AllowedDestination(entry.text, "", IPv6Network((first, length)), entry.ports)
+            first_address = _NAT64[int(network[0])]
+            prefix_length = _NAT64.prefixlen + network.prefixlen
+            yield AllowedDestination(
+                entry.text, "", IPv6Network((first_address, prefix_length)), entry.ports
+            )
 
 
 class AllowList:
-    """A list of destinations, with an index: lists of blocked names have thousands of entries."""
+    """An indexed list of destinations; a list of blocked names may have thousands of entries."""
 
     def __init__(self, entries: Iterable[AllowedDestination], *, private: bool = False) -> None:
         """Index `entries`; treat private addresses like public ones if `private` is set."""
         self._private = private
         self._names: dict[str, list[range]] = {}
+        """The port ranges of each name pattern."""
         networks: dict[range, list[object]] = {}
         for entry in entries:
             if entry.network is None:
                 self._names.setdefault(entry.name, []).append(entry.ports)
             else:
                 networks.setdefault(entry.ports, []).append(entry.network)
-        self._networks = {ports: Networks.of(each) for ports, each in networks.items()}
+        self._networks = {ports: Networks.of(listed) for ports, listed in networks.items()}
+        """The networks of each port range."""
 
     def has_name(self, name: str, port: int) -> bool:
         """Return whether an entry matches the host `name`, which is in lower case."""
         labels = name.split(".")
-        domains = ["." + ".".join(labels[start:]) for start in range(len(labels))]
-        spellings = (ANY, name, "*." + name.partition(".")[2], *domains)
-        return any(port in ports for each in spellings for ports in self._names.get(each, ()))
+        suffixes = ["." + ".".join(labels[start:]) for start in range(len(labels))]
+        # Look up each pattern that an entry could use for this name, instead of scanning all
+        # entries.
+        patterns = (ANY, name, "*." + name.partition(".")[2], *suffixes)
+        return any(port in ports for pattern in patterns for ports in self._names.get(pattern, ()))
 
     def has_address(self, ip: Ip, port: int) -> bool:
-        """Return whether an entry with an address or a network matches."""
+        """Return whether an entry with an address or a network matches `ip` and `port`."""
         ip = unmapped(ip)
-        return any(port in ports and each.has(ip) for ports, each in self._networks.items())
+        return any(port in ports and networks.has(ip) for ports, networks in self._networks.items())
 
     def has_networks(self, port: int) -> bool:
         """Return whether any entry for `port` names an address or a network."""
         return any(port in ports for ports in self._networks)
 
     def takes_host(self, destination: Address) -> bool:
-        """Return whether a request may name `destination`, a result of `destination_of`."""
+        """Return whether a request may ask for `destination`, as parsed by `destination_of`."""
         ip = as_ip(destination.host)
         if ip is not None:
             return self.takes_address(ip, destination.port, is_named=False)
         return self.has_name(destination.host, destination.port)
 
     def takes_address(self, ip: Ip, port: int, *, is_named: bool = True) -> bool:
-        """Return whether a connection to `ip` may be made.
+        """Return whether the proxy may connect to `ip` and `port`.
 
         Args:
-            ip: the very address to connect to.
-            is_named: whether an allowed host name has led to `ip`; otherwise the client itself
-                named it.
+            is_named: whether `ip` was resolved from an allowed host name. If not, the client has
+                asked for the address itself.
         """
         if self.has_address(ip, port):
             return True
-        is_open = is_public(ip) or (
+        counts_as_public = is_public(ip) or (
             self._private and _PRIVATE.has(unmapped(ip)) and not _METADATA.has(unmapped(ip))
         )
-        return is_open and (is_named or self.has_name(ANY, port))
+        # An address that the client wrote itself, and that has no entry, needs the wildcard.
+        return counts_as_public and (is_named or self.has_name(ANY, port))
 
 
 _with_port: Final[Memo[Address]] = Memo()
@@ -196,37 +206,41 @@ _with_port: Final[Memo[Address]] = Memo()
 
 
 def destination_of(authority: bytes, *, default_port: int | None = None) -> Address | None:
-    """Return the host and port that a request names, in normal form; None if it names none.
+    """Return the host and port of a request's `authority`, normalised; None if it is invalid.
 
     Args:
         authority: `host:port`, as in RFC 3986 3.2, without user information.
-        default_port: the port for an authority without one.
+        default_port: the port for an authority without one. If None, a port is required.
     """
-    found = _with_port.get(authority)
-    if found is None:
-        found = _parse_destination(authority, default_port)
-        if found is not None and default_port is None:
-            _with_port.keep(authority, found)
-    return found
+    destination = _with_port.get(authority)
+    if destination is None:
+        destination = _parse_destination(authority, default_port)
+        # The key does not include `default_port`, so cache only results that cannot depend on it.
+        if destination is not None and default_port is None:
+            _with_port.keep(authority, destination)
+    return destination
 
 
 def _parse_destination(authority: bytes, default_port: int | None) -> Address | None:
     text = authority.decode("latin-1").lower()
     host, colon, port = text.rpartition(":")
-    if not colon or port.endswith("]"):
+    if not colon or port.endswith("]"):  # In `[::1]`, the last colon is part of the address.
         host = text
         port = ""
+    port_number = default_port
     if port:
-        default_port = whole_number(port, at_least=1, at_most=PORT_MAX)
-    if default_port is None:
+        port_number = whole_number(port, at_least=1, at_most=PORT_MAX)
+    if port_number is None:
         return None
+
     if host.startswith("["):
+        # An address with a zone, as in `[fe80::1%eth0]`, is refused.
         ip = as_ip(host[1:-1]) if host.endswith("]") and "%" not in host else None
-        return None if ip is None else Address(str(unmapped(ip)), default_port)
+        return None if ip is None else Address(str(unmapped(ip)), port_number)
     host = host.removesuffix(".")
     if _is_name(host) is None and not isinstance(as_ip(host), IPv4Address):
         return None
-    return Address(host, default_port)
+    return Address(host, port_number)
 
 
 def is_public(ip: Ip) -> bool:
@@ -241,5 +255,5 @@ def is_public(ip: Ip) -> bool:
         if ip.sixtofour is not None:
             return is_public(ip.sixtofour)
         return ip in _UNICAST and ip.is_global
-    is_near = ip.is_multicast or ip.is_reserved or any(ip in network for network in _NEAR)
-    return ip.is_global and not is_near
+    is_special = ip.is_multicast or ip.is_reserved or any(ip in network for network in _NEAR)
+    return ip.is_global and not is_special

@@ -1,10 +1,13 @@
 """Decides which client of a forward proxy may reach which destination: the `access` rules.
 
-The first rule that matches decides. A rule may depend on the address to which a name resolves, and
-a refused name must not even be looked up. So there are two steps: `allowed_addresses_of` checks all
-that the request says, and the resulting `AllowedAddresses` checks the addresses. Clients with equal
-results may share connections to a destination. For example, a rule that denies `10.0.0.0/8:*` can
-judge `db.example:443` only in the second step.
+The first rule that matches decides. A rule may depend on the address to which a name resolves, but
+a refused name must not even be looked up. So there are two steps:
+
+1. `allowed_addresses_of` checks everything that is known from the request itself.
+2. Its result, an `AllowedAddresses`, checks the addresses after the DNS look-up.
+
+For example, a rule that denies `10.0.0.0/8:*` can judge `db.example:443` only in the second step.
+Clients whose `AllowedAddresses` are equal may share connections to a destination.
 """
 
 from collections.abc import Iterable, Sequence
@@ -20,16 +23,16 @@ from meshlb.model import Address
 from meshlb.records import dataclass
 
 PATH_BYTES_MAX: Final = 8_192
-"""The longest path that expressions search, which bounds their time. A longer one gets 414."""
+"""The longest path that regular expressions search, to bound their time; a longer one gets 414."""
 
 
 class AccessRequest(NamedTuple):
-    """The facts about a request that rules can test.
+    """The properties of a request that rules can test.
 
     Attributes:
-        client: None: its address is not known.
-        user: empty if the client has not logged in.
-        path: with the query; empty for CONNECT.
+        client: the client's IP address; None if it is not known.
+        user: the login name; empty if the client has not logged in.
+        path: the path and the query; empty for CONNECT.
     """
 
     client: Ip | None
@@ -45,14 +48,24 @@ class AccessRequest(NamedTuple):
         return unquote_to_bytes(self.path)
 
     def url(self) -> bytes:
-        """Return the URL in one spelling; `host:port` for CONNECT."""
-        place = str(self.destination).encode()
-        return b"http://" + place.removesuffix(b":80") + self.decoded_path() if self.path else place
+        """Return the normalised URL, without the default port; `host:port` for CONNECT."""
+        authority = str(self.destination).encode()
+        if self.path:
+            return b"http://" + authority.removesuffix(b":80") + self.decoded_path()
+        return authority
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AccessCondition:
-    """Tests that a request must all pass; empty ones are skipped. `among` lists client networks."""
+    """A set of tests that a request has to pass, all of them; empty ones are skipped.
+
+    Attributes:
+        among: networks, one of which must contain the client's address.
+        not_among: networks that must not contain the client's address.
+        users: login names; `*` stands for any client that has logged in.
+        hosts, paths, urls: regular expressions, of which at least one in each list must match.
+        to: the destinations, one of which must match.
+    """
 
     among: Networks | None = None
     not_among: Networks | None = None
@@ -64,18 +77,24 @@ class AccessCondition:
     to: AllowList | None = None
 
     def test(self, asked: AccessRequest) -> bool | AllowList:
-        """Return whether the request passes, or the list that its resolved address must be in."""
+        """Return whether the request meets this condition.
+
+        If that depends on the address to which its host name resolves, return the list that has to
+        contain this address instead.
+        """
         if not (self._takes_client(asked) and self._takes_request(asked)):
             return False
-        to = self.to
+        destinations = self.to
         host = asked.destination.host
         port = asked.destination.port
-        if to is None or to.has_name(host, port):
+        if destinations is None or destinations.has_name(host, port):
             return True
-        if not to.has_networks(port):
+        if not destinations.has_networks(port):
             return False
         ip = as_ip(host)
-        return to if ip is None else to.has_address(ip, port)
+        if ip is None:  # The host is a name, so only a DNS look-up can decide.
+            return destinations
+        return destinations.has_address(ip, port)
 
     def _takes_client(self, asked: AccessRequest) -> bool:
         if self.among or self.not_among:
@@ -97,11 +116,17 @@ class AccessCondition:
 
 
 def _is_found(expressions: Iterable[Expression], text: bytes) -> bool:
-    return bool(text) and any(each.matches(text) for each in expressions)
+    return bool(text) and any(expression.matches(text) for expression in expressions)
 
 
 class AddressRule(NamedTuple):
-    """The part of a rule that is left to check once a name has been looked up."""
+    """The part of a rule that is left to check once a name has been resolved.
+
+    Attributes:
+        allowed: the destinations that the rule allows; None for a rule that denies.
+        inside: the rule matches only an address that is in all of these lists.
+        outside: the rule does not match an address that is in any of these lists.
+    """
 
     allowed: AllowList | None
     inside: tuple[AllowList, ...]
@@ -113,11 +138,11 @@ class AddressRule(NamedTuple):
         return bool(self.inside or self.outside)
 
     def matches(self, ip: Ip | None, port: int) -> bool:
-        """Return whether the rule is for `ip`; None stands for a name without an address."""
+        """Return whether the rule matches `ip`, which is None for a name that has no address."""
         if ip is None:
             return not self.inside
-        is_inside = all(each.has_address(ip, port) for each in self.inside)
-        return is_inside and not any(each.has_address(ip, port) for each in self.outside)
+        is_inside = all(listed.has_address(ip, port) for listed in self.inside)
+        return is_inside and not any(listed.has_address(ip, port) for listed in self.outside)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +150,10 @@ class AccessRule:
     """A rule of `access`, or the listener's `allow`.
 
     Attributes:
-        allowed: None: the rule refuses the requests that it matches.
+        allowed: the destinations that the rule allows; None if it denies the requests that it
+            matches.
+        required: the conditions that a request has to meet for the rule to match.
+        unless: the exceptions; the rule does not match a request that meets any of them.
     """
 
     allowed: AllowList | None
@@ -136,22 +164,25 @@ class AccessRule:
         """Return the checks that are left for addresses; None if the rule does not match."""
         if self.allowed is not None and not self.allowed.takes_host(asked.destination):
             return None
-        left: dict[bool, list[AllowList]] = {True: [], False: []}
-        for wanted, conditions in ((True, self.required), (False, self.unless)):
+        # Conditions that need the resolved address: under True those that must hold, under False
+        # those that must not.
+        deferred: dict[bool, list[AllowList]] = {True: [], False: []}
+        for must_hold, conditions in ((True, self.required), (False, self.unless)):
             for condition in conditions:
                 result = condition.test(asked)
                 if isinstance(result, AllowList):
-                    left[wanted].append(result)
-                elif result != wanted:
+                    deferred[must_hold].append(result)
+                elif result != must_hold:
                     return None
-        return AddressRule(self.allowed, tuple(left[True]), tuple(left[False]))
+        return AddressRule(self.allowed, tuple(deferred[True]), tuple(deferred[False]))
 
 
 @dataclass(frozen=True, slots=True)
 class AllowedAddresses:
-    """The addresses of its destination that one request may be sent to."""
+    """Decides to which of its destination's resolved addresses one request may be sent."""
 
     rules: tuple[AddressRule, ...]
+    """The rules that the request may match, in their configured order."""
 
     @property
     def needs_addresses(self) -> bool:
@@ -173,28 +204,30 @@ class AllowedAddresses:
 
         One refused address refuses the name, as the others lead to the same service.
         """
-        each: Sequence[Ip | None] = addresses or [None]
+        candidates: Sequence[Ip | None] = addresses or [None]
+        # For each address, the first rule that matches has to be one that allows.
         return all(
             next((rule.allowed for rule in self.rules if rule.matches(ip, port)), None) is not None
-            for ip in each
+            for ip in candidates
         )
 
 
 def allowed_addresses_of(rules: Iterable[AccessRule], asked: AccessRequest) -> AllowedAddresses:
-    """Return the addresses to which the request may be sent.
+    """Apply `rules` to the request itself; return the checks that are left for its addresses.
 
     Raises:
-        DownstreamError: it is refused, whatever its destination resolves to.
+        DownstreamError: the request is refused, whatever its destination resolves to.
     """
-    left = []
+    address_rules = []
     reason = "is not in `allow`"
     for number, rule in enumerate(rules):
-        if (found := rule.match(asked)) is None:
+        if (address_rule := rule.match(asked)) is None:
             continue
-        if found.allowed is None and not found.is_conditional:
+        if address_rule.allowed is None and not address_rule.is_conditional:
+            # This rule denies every address, so later rules cannot matter.
             reason = f"is denied by `access[{number}]`"
             break
-        left.append(found)
-    if all(each.allowed is None for each in left):
+        address_rules.append(address_rule)
+    if all(candidate.allowed is None for candidate in address_rules):
         raise DownstreamError(403, f"`{asked.destination}` {reason}")
-    return AllowedAddresses(tuple(left))
+    return AllowedAddresses(tuple(address_rules))

@@ -1,4 +1,4 @@
-"""Lists of IP networks, in which an address is found by bisection.
+"""Lists of IP networks for access rules, in which an address is found by binary search.
 
 A list may have all networks of a country, and many routes may share it. So it holds only strings,
 such as `10.0.0.0/8`, and turns them into sorted ranges at the first look-up.
@@ -33,17 +33,20 @@ def network_text(text: str) -> str:
 
 
 def _usual_range(text: str) -> tuple[int, int] | None:
-    """Like `_range`, but faster, for forms such as `10.0.0.0/8` and `2001:db8::/32`; else None."""
-    if found := _usual_ipv4(text):
-        a, b, c, d, length = map(int, found.groups("32"))
+    """Like `_range`, but faster, for common forms such as `10.0.0.0/8` and `2001:db8::/32`.
+
+    Return None for any other form, and for a network with bits to the right of its mask.
+    """
+    if match := _usual_ipv4(text):
+        a, b, c, d, prefix_length = map(int, match.groups("32"))  # The default is a single address.
         offset = 0
         first = a << 24 | b << 16 | c << 8 | d
-        size = 1 << 32 - length
-    elif found := _usual_ipv6(text):
-        digits = "".join([group.zfill(4) for group in found[1].split(":")]).ljust(32, "0")
+        size = 1 << (32 - prefix_length)
+    elif match := _usual_ipv6(text):
+        digits = "".join([group.zfill(4) for group in match[1].split(":")]).ljust(32, "0")
         offset = _IPV6_FROM
         first = int(digits, 16)
-        size = 1 << 128 - int(found[2])
+        size = 1 << (128 - int(match[2]))
     else:
         return None
     return None if first % size else (offset + first, offset + first + size)
@@ -61,7 +64,7 @@ def _number(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> int:
 
 
 class Networks(tuple[str, ...]):
-    """Networks in their given order, each as `network_text` writes it."""
+    """A tuple of networks in their given order, each in the form that `network_text` returns."""
 
     @classmethod
     def of(cls, networks: Iterable[object]) -> "Networks":
@@ -70,6 +73,7 @@ class Networks(tuple[str, ...]):
 
     def has(self, address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> bool:
         """Return whether `address` is in one of the networks."""
+        # Starts and ends alternate, so an odd index is between a start and its end.
         return bisect_right(self._bounds, _number(address)) % 2 == 1
 
     @cached_property

@@ -1,8 +1,14 @@
-"""The password hashes that `htpasswd`, `mkpasswd` and `openssl passwd` write.
+"""Verifies passwords against the hashes that `htpasswd`, `mkpasswd` and `openssl passwd` write.
 
-Checks a password against a hash such as `$2y$05$...`, and refuses hashes that are too slow. Bcrypt
-is computed in C. The others are loops over a digest, and exist for existing password files: `apr1`
-and `1` are Poul-Henning Kamp's, `5` and `6` are Ulrich Drepper's SHA-crypt, version 0.6.
+It also refuses hashes that are too slow to check. The prefix of a hash names its algorithm:
+
+- `$2y$` and the like: bcrypt, which is computed in C.
+- `$apr1$` and `$1$`: Poul-Henning Kamp's MD5-crypt.
+- `$5$` and `$6$`: Ulrich Drepper's SHA-crypt, version 0.6, with SHA-256 and SHA-512.
+- `{SHA}` and `{SSHA}`: a single SHA-1, without and with a salt.
+
+All but bcrypt exist for the sake of existing password files. MD5-crypt and SHA-crypt are Python
+loops over a digest, whose odd steps are those that the algorithms prescribe.
 """
 
 import base64
@@ -21,9 +27,9 @@ Each step doubles the time of a login; at 14 it is about a second.
 """
 
 SHA_ROUNDS_MAX: Final = 100_000
-"""The most rounds of SHA-crypt; more are refused.
+"""The most rounds of SHA-crypt; a hash with more is refused.
 
-These take a sixth of a second.
+This many rounds take a sixth of a second.
 """
 
 SHA_ROUNDS: Final = 5_000
@@ -36,7 +42,7 @@ BCRYPT_BYTES_MAX: Final = 72
 """The most bytes of a password that bcrypt takes into account."""
 
 PASSWORD_BYTES_MAX: Final = 512
-"""The longest password for the other hashes; a longer one is wrong.
+"""The longest password for hashes other than bcrypt; a longer one never matches.
 
 The time of a login grows with the length.
 """
@@ -49,10 +55,13 @@ ROUNDS_PER_STEP: Final = 250
 ALPHABET: Final = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 
 _bcrypt = re.compile(rb"\$2[abxy]\$([0-9]{2})\$[./A-Za-z0-9]{53}").fullmatch
+"""Matches a bcrypt hash; the group is its cost."""
 _md5 = re.compile(rb"(\$(?:apr1|1)\$)([!-#%-9;-~]{0,8})\$([./0-9A-Za-z]{22})").fullmatch
+"""Matches an MD5-crypt hash; the groups are its prefix, salt and checksum."""
 _sha = re.compile(
     rb"\$([56])\$(?:rounds=([0-9]{1,9})\$)?([!-#%-9;-~]{0,16})\$([./0-9A-Za-z]{43}|[./0-9A-Za-z]{86})"
 ).fullmatch
+"""Matches a SHA-crypt hash; the groups are its variant (5 or 6), rounds, salt and checksum."""
 _sha1 = re.compile(
     rb"\{S?SHA\}((?:[A-Za-z0-9+/]{4}){6}[A-Za-z0-9+/]{3}(?:=|[A-Za-z0-9+/]"
     rb"(?:[A-Za-z0-9+/]{4}){0,10}(?:[A-Za-z0-9+/]{2}(?:==|[A-Za-z0-9+/]=))?))"
@@ -79,7 +88,7 @@ _UNKNOWN: Final = (
 
 
 def fault_of(hashed: bytes) -> str:
-    """Return what is wrong with `hashed`; empty if `matches` accepts it."""
+    """Return why `hashed` is not supported, as a message; empty if `matches` can check it."""
     if (match := _bcrypt(hashed)) is not None:
         if int(match[1]) > BCRYPT_COST_MAX:
             return f"a cost above {BCRYPT_COST_MAX} takes seconds for each login"
@@ -87,12 +96,13 @@ def fault_of(hashed: bytes) -> str:
     if (match := _sha(hashed)) is not None:
         if int(match[2] or 0) > SHA_ROUNDS_MAX:
             return f"more than {SHA_ROUNDS_MAX} rounds take too long; `htpasswd -B` is just as safe"
+        # The checksum has 43 characters with SHA-256, and 86 with SHA-512.
         return "" if len(match[4]) == (43 if match[1] == b"5" else 86) else _UNKNOWN
     return "" if _md5(hashed) or _sha1(hashed) else _UNKNOWN
 
 
 def matches(hashed: bytes, password: bytes) -> bool:
-    """Return whether `hashed`, in which `fault_of` finds no fault, is the hash of `password`.
+    """Return whether `hashed` is the hash of `password`; `hashed` must have passed `fault_of`.
 
     Raises:
         ValueError: no hash can exist for such a password.
@@ -101,44 +111,49 @@ def matches(hashed: bytes, password: bytes) -> bool:
 
 
 def is_bcrypt(hashed: bytes) -> bool:
-    """Return whether `hashed` is computed in one long step, without the interpreter lock."""
+    """Return whether `hashed` is bcrypt, which runs in one long step that releases the GIL."""
     return hashed.startswith(b"$2")
 
 
 def match_in_steps(hashed: bytes, password: bytes) -> Iterator[bool | None]:
-    """Do as `matches`: yield None after each part of the work, and the result at the end."""
+    """Check a password like `matches`, but in short steps, between which other work can run.
+
+    Yield None after each step, and the result at the end.
+    """
     if is_bcrypt(hashed):
         yield bcrypt.checkpw(password[:BCRYPT_BYTES_MAX], hashed)
     elif len(password) > PASSWORD_BYTES_MAX:
         yield False
     elif (match := _sha1(hashed)) is not None:
-        stated = base64.b64decode(match[1])
-        yield hmac.compare_digest(hashlib.sha1(password + stated[20:]).digest(), stated[:20])
+        stored = base64.b64decode(match[1])  # 20 bytes of digest, then the salt.
+        yield hmac.compare_digest(hashlib.sha1(password + stored[20:]).digest(), stored[:20])
     elif (match := _md5(hashed)) is not None:
-        written = yield from _md5_crypt(password, match[2], match[1])
-        yield hmac.compare_digest(written, match[3])
+        checksum = yield from _md5_crypt(password, match[2], match[1])
+        yield hmac.compare_digest(checksum, match[3])
     else:
         match = _sha(hashed)
         assert match is not None
         rounds = max(SHA_ROUNDS_MIN, int(match[2] or SHA_ROUNDS))
-        written = yield from _sha_crypt(password, match[3], rounds, *_SHA[match[1]])
-        yield hmac.compare_digest(written, match[4])
+        checksum = yield from _sha_crypt(password, match[3], rounds, *_SHA[match[1]])
+        yield hmac.compare_digest(checksum, match[4])
 
 
 _SHA: Final[dict[bytes, tuple[Callable[[bytes], "hashlib._Hash"], tuple[tuple[int, ...], ...]]]] = {
     b"5": (hashlib.sha256, _SHA256_ORDER),
     b"6": (hashlib.sha512, _SHA512_ORDER),
 }
+"""The hash function and the output byte order of each variant of SHA-crypt."""
 
 
 def _md5_crypt(password: bytes, salt: bytes, magic: bytes) -> Generator[None, None, bytes]:
+    """Return the MD5-crypt checksum, yielding now and then; `magic` is the hash's prefix."""
     size = len(password)
-    inner = hashlib.md5(password + salt + password, usedforsecurity=False).digest()
-    start = password + magic + salt + _stretched(inner, size)
+    alternate_digest = hashlib.md5(password + salt + password, usedforsecurity=False).digest()
+    initial_input = password + magic + salt + _stretched(alternate_digest, size)
     while size:
-        start += b"\0" if size & 1 else password[:1]
+        initial_input += b"\0" if size & 1 else password[:1]
         size >>= 1
-    digest = hashlib.md5(start, usedforsecurity=False).digest()
+    digest = hashlib.md5(initial_input, usedforsecurity=False).digest()
     for n in range(MD5_ROUNDS):
         digest = hashlib.md5(_mixed(n, digest, password, salt), usedforsecurity=False).digest()
         if not n % ROUNDS_PER_STEP:
@@ -150,23 +165,24 @@ def _sha_crypt(
     password: bytes,
     salt: bytes,
     rounds: int,
-    make: Callable[[bytes], "hashlib._Hash"],
-    order: tuple[tuple[int, ...], ...],
+    hash_function: Callable[[bytes], "hashlib._Hash"],
+    byte_order: tuple[tuple[int, ...], ...],
 ) -> Generator[None, None, bytes]:
+    """Return the SHA-crypt checksum, yielding every `ROUNDS_PER_STEP` rounds."""
     size = len(password)
-    inner = make(password + salt + password).digest()
-    start = password + salt + _stretched(inner, size)
+    alternate_digest = hash_function(password + salt + password).digest()
+    initial_input = password + salt + _stretched(alternate_digest, size)
     while size:
-        start += inner if size & 1 else password
+        initial_input += alternate_digest if size & 1 else password
         size >>= 1
-    digest = make(start).digest()
-    password = _stretched(make(password * len(password)).digest(), len(password))
-    salt = _stretched(make(salt * (16 + digest[0])).digest(), len(salt))
+    digest = hash_function(initial_input).digest()
+    password = _stretched(hash_function(password * len(password)).digest(), len(password))
+    salt = _stretched(hash_function(salt * (16 + digest[0])).digest(), len(salt))
     for n in range(rounds):
-        digest = make(_mixed(n, digest, password, salt)).digest()
+        digest = hash_function(_mixed(n, digest, password, salt)).digest()
         if not n % ROUNDS_PER_STEP:
             yield
-    return _written(digest, order)
+    return _written(digest, byte_order)
 
 
 def _mixed(n: int, digest: bytes, password: bytes, salt: bytes) -> bytes:
@@ -176,14 +192,16 @@ def _mixed(n: int, digest: bytes, password: bytes, salt: bytes) -> bytes:
 
 
 def _stretched(digest: bytes, size: int) -> bytes:
+    """Repeat `digest` until it has exactly `size` bytes."""
     return (digest * (size // len(digest) + 1))[:size]
 
 
-def _written(digest: bytes, order: tuple[tuple[int, ...], ...]) -> bytes:
-    written = bytearray()
-    for places in order:
-        number = int.from_bytes(bytes([digest[place] for place in places]))
-        for _ in range(len(places) + 1):
-            written.append(ALPHABET[number & 63])
+def _written(digest: bytes, byte_order: tuple[tuple[int, ...], ...]) -> bytes:
+    """Encode `digest` in the base64 variant of crypt, taking its bytes in `byte_order`."""
+    encoded = bytearray()
+    for indexes in byte_order:
+        number = int.from_bytes(bytes([digest[index] for index in indexes]))
+        for _ in range(len(indexes) + 1):
+            encoded.append(ALPHABET[number & 63])
             number >>= 6
-    return bytes(written)
+    return bytes(encoded)

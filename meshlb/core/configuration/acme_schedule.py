@@ -1,9 +1,9 @@
 """Decides when an ACME certificate is ordered, and which node may order it.
 
 If every node renewed on its own, the cluster would run into the rate limits of the certificate
-*authority*. So all nodes share one `Issuance` record for each certificate. It says which node holds
-the lease to order, when to renew, how long to back off after a failure, and which failing names
-were split off. The functions here compute the next record; `node.acme.orders` does the I/O.
+authority (CA). So all nodes share one `Issuance` record for each certificate. It says which node
+holds the lease to order, when to renew, how long to back off after a failure, and which failing
+names were split off. The functions here compute the next record; `node.acme.orders` does the I/O.
 
 Times are in milliseconds since 1970, by the clock that all members share.
 
@@ -29,60 +29,61 @@ DAY_MS: Final = 86_400 * SECOND_MS
 LEASE_MS: Final = 10 * SECOND_MS
 """How long a node's exclusive lease to order a certificate lasts unless it is renewed.
 
-If it dies, another node continues its order after this time.
+If the holder dies, another node continues its order after this time.
 """
 
 RENEWED_AT: Final = 2 / 3
-"""The part of its lifetime after which a certificate is renewed, as Let's Encrypt recommends.
+"""The fraction of its lifetime after which a certificate is renewed, as Let's Encrypt recommends.
 
-This applies if the authority says nothing about it.
+This applies unless the CA suggests a time through ACME Renewal Information (ARI, RFC 9773).
 """
 
 SHORT_LIFE_MS: Final = 10 * DAY_MS
-"""The lifetime below which a certificate is renewed after half of it."""
+"""A certificate with a shorter lifetime than this is renewed after half of its lifetime."""
 
 JITTER: Final = 1 / 30
-"""The part of the lifetime by which a renewal may come earlier.
+"""The fraction of the lifetime by which a renewal may come earlier.
 
-The time is random, because others renew at round hours.
+The time is random, because other clients of the CA renew at round hours.
 """
 
 PAUSES_S: Final = (10, 60, 300, 900, 3_600, 10_800, 21_600, 43_200)
-"""The pause after each failure in a row; the last one applies to all further failures.
+"""The back-off after each consecutive failure; the last value applies to all further failures.
 
 Let's Encrypt lets a name fail five times an hour.
 """
 
 UNREACHED_PAUSES_S: Final = (5, 10, 20, 60, 300, 900, 3_600)
-"""The pauses after failures to reach the authority, and after its own failures."""
+"""Like `PAUSES_S`, for when the CA is unreachable or has an error of its own."""
 
 PAUSE_S_MAX: Final = 7 * 86_400
-"""The longest pause that an authority can ask for; it is asked again then, whatever it wanted."""
+"""The longest `Retry-After` of the CA that is honoured; a longer one is cut to this."""
 
 URGENT_PAUSE_S_MIN: Final = 900
-"""The lowest limit of the pauses while a certificate that is due for renewal is still served.
+"""The lowest cap on the back-off while a certificate that is due for renewal is still valid.
 
-The limit is an eighth of what is left of its lifetime, but never less than this.
+The cap is an eighth of the certificate's remaining lifetime, but never less than this.
 """
 
 ASK_S_MIN, ASK_S_USUAL, ASK_S_MAX = 60.0, 6 * 3_600.0, 86_400.0
-"""The shortest, usual and longest pause between questions to the authority about when to renew.
+"""The shortest, default and longest interval between polls for the CA's renewal time (ARI).
 
-The authority may choose the pause within these limits. The usual one applies if it says nothing
-that can be understood (RFC 9773 4.3).
+The CA may choose the interval within these limits. The default applies if the CA gives no valid
+interval (RFC 9773 4.3).
 """
 
 EARLY_RENEWAL_PAUSES_S: Final = (0, 3_600, 21_600, 86_400)
 """The least time until the next order, by how many certificates in a row were replaced early.
 
-A faulty authority may want every certificate replaced at once, while it allows only some each week.
+A faulty CA may ask for every certificate to be replaced at once, although it issues only a few each
+week.
 """
 
 EARLY_PART: Final = 1 / 3
-"""A certificate counts as replaced early within this first part of its lifetime."""
+"""A certificate counts as replaced early if that happens within this fraction of its lifetime."""
 
 KEPT_MS: Final = 90 * DAY_MS
-"""How long the value is kept after it was last written, or after its certificate has expired."""
+"""How long an `Issuance` is stored after its last write, or after its certificate has expired."""
 
 SPLIT_PAUSE_MS: Final = SECOND_MS
 """The pause between an order that has failed for some names and the order for the others."""
@@ -91,13 +92,13 @@ RETRY_PAUSES_S: Final = PAUSES_S[:4]
 """The shorter pauses that `expedited` applies, by the number of failures in a row."""
 
 PERSISTENT_FAILURES: Final = 6
-"""The failures in a row after which one name, or the order under way, is suspected as the cause.
+"""The consecutive failures after which a single name, or the pending order, is suspected.
 
-They take more than an hour. A faulty authority may keep failing on just that name or order.
+So many failures take more than an hour. A faulty CA may keep failing on just that name or order.
 """
 
 FAULT_CHARACTERS_MAX: Final = 500
-"""The most characters that are kept of a failure's text."""
+"""The most characters of an error message that are stored."""
 
 
 class CertificatePair(NamedTuple):
@@ -109,25 +110,30 @@ class CertificatePair(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Issuance:
-    """One certificate, the order of its successor, and the node that takes care of it."""
+    """The replicated state of one certificate and of its renewal.
+
+    The names of the fields are the keys of the stored record.
+    """
 
     chain: bytes = b""
-    """The chain in PEM format, the server's own certificate first; empty before there is any."""
+    """The chain in PEM format, leaf certificate first; empty until the first one is issued."""
     key: bytes = field(default=b"", repr=False)
     """The private key of the certificate, in PEM format."""
     names: str = ""
     """The names that the certificate is for, in lower case, separated by spaces."""
     begins_ms: int = 0
+    """The start of the certificate's validity (`notBefore`)."""
     ends_ms: int = 0
+    """The end of the certificate's validity (`notAfter`)."""
     renew_ms: int = 0
     """When to order the next certificate."""
     ask_ms: int = 0
-    """When to ask the authority again whether to renew the certificate earlier; 0: never."""
+    """When to poll the CA next for its suggested renewal time (ARI); 0 means never."""
     holder: str = ""
-    """The node that deals with the authority until `held_until_ms`."""
+    """The node that holds the lease, and so talks to the CA, until `held_until_ms`."""
     held_until_ms: int = 0
     order: str = ""
-    """The URL of the order under way; empty if there is none."""
+    """The URL of the pending ACME order; empty if there is none."""
     order_key: bytes = field(default=b"", repr=False)
     """The private key for the order, in PEM format."""
     thumbprint: str = ""
@@ -137,18 +143,18 @@ class Issuance:
     failures: int = 0
     """How many attempts in a row have failed."""
     retry_ms: int = 0
-    """The time before which nobody orders."""
+    """The end of the back-off: no node orders before this time."""
     fault: str = ""
-    """Why the last attempt has failed; empty after a success."""
+    """The error message of the last attempt; empty after a success."""
     apart: str = ""
-    """Names that have certificates of their own since an order with them has failed.
+    """The names that were split off into certificates of their own, after an order had failed.
 
     Each line has the names of one of these certificates, separated by spaces.
     """
     haste: int = 0
     """How many certificates in a row were replaced early; see `EARLY_PART`."""
     contact: str = ""
-    """The contact address that the authority was given."""
+    """The contact address that was registered with the CA."""
     unknown: tuple[tuple[str, Any], ...] = field(default=(), repr=False)
     """The (key, value) pairs that a later release has added; `pack` writes them back."""
 
@@ -160,23 +166,24 @@ class Issuance:
 
 
 _NAMES: Final = frozenset(each.name for each in fields(Issuance)) - {"unknown"}
+"""The fields of a stored record that this release knows."""
 
 
 def pack(issuance: Issuance) -> bytes:
     """Serialize the record with MessagePack."""
-    known = {name: getattr(issuance, name) for name in sorted(_NAMES)}
-    packed: bytes = msgpack.packb(known | dict(issuance.unknown))
+    values = {name: getattr(issuance, name) for name in sorted(_NAMES)}
+    packed: bytes = msgpack.packb(values | dict(issuance.unknown))
     return packed
 
 
 def unpack(data: bytes) -> Issuance:
-    """Return the value from its bytes; fields added by later releases are kept for `pack`."""
-    known: dict[str, Any] = msgpack.unpackb(data)
-    unknown = tuple((name, known.pop(name)) for name in list(known) if name not in _NAMES)
-    return Issuance(**known, unknown=unknown)
+    """Deserialize a record; fields added by later releases are kept for `pack`."""
+    values: dict[str, Any] = msgpack.unpackb(data)
+    unknown = tuple((name, values.pop(name)) for name in list(values) if name not in _NAMES)
+    return Issuance(**values, unknown=unknown)
 
 
-# What is next ------------------------------------------------------------------------------
+# What to do next ---------------------------------------------------------------------------
 
 
 class IssuanceTask(enum.Enum):
@@ -184,9 +191,9 @@ class IssuanceTask(enum.Enum):
 
     WAIT = enum.auto()
     ORDER = enum.auto()
-    """Order a certificate, or continue the order under way."""
+    """Order a certificate, or continue the pending order."""
     ASK = enum.auto()
-    """Ask the authority when the certificate should be renewed."""
+    """Poll the CA for its suggested renewal time (ARI)."""
 
 
 class IssuanceStep(NamedTuple):
@@ -200,47 +207,54 @@ def next_step(issuance: Issuance, node: NodeName, now_ms: int) -> IssuanceStep:
     """Return what `node` has to do now; with `WAIT`, also when it should check again."""
     if issuance.held_until_ms > now_ms and issuance.holder != node:
         return IssuanceStep(IssuanceTask.WAIT, issuance.held_until_ms)
+
     order_ms = next_order_ms(issuance)
     if now_ms >= order_ms:
         return IssuanceStep(IssuanceTask.ORDER, now_ms)
-    ask_ms = issuance.ask_ms if now_ms < issuance.ends_ms else 0
-    if ask_ms and now_ms >= ask_ms:
+
+    # An expired certificate is not polled for; 0 means never.
+    poll_ms = issuance.ask_ms if now_ms < issuance.ends_ms else 0
+    if poll_ms and now_ms >= poll_ms:
         return IssuanceStep(IssuanceTask.ASK, now_ms)
-    return IssuanceStep(IssuanceTask.WAIT, min(order_ms, ask_ms or order_ms))
+    return IssuanceStep(IssuanceTask.WAIT, min(order_ms, poll_ms or order_ms))
 
 
 def next_order_ms(issuance: Issuance) -> int:
-    """Return when the next attempt begins."""
+    """Return when the next attempt to order is due."""
+    # Without a certificate, or with a pending order, only the back-off delays the attempt.
     due_ms = issuance.renew_ms if issuance.chain and not issuance.order else 0
     return max(due_ms, issuance.retry_ms)
 
 
 def held(issuance: Issuance, node: NodeName, now_ms: int) -> Issuance | None:
-    """Give `node` the lease; return None while another node holds it."""
+    """Return the record with the lease taken by `node`; None while another node holds it."""
     if issuance.held_until_ms > now_ms and issuance.holder != node:
         return None
     return replace(issuance, holder=node, held_until_ms=now_ms + LEASE_MS)
 
 
 def shares(hosts: Sequence[str], issuance: Issuance) -> list[tuple[str, ...]]:
-    """Divide `hosts` among certificates; the first share is for `issuance`, and never empty.
+    """Divide `hosts` into groups, each of which gets one certificate.
 
-    IP addresses are not ordered together with DNS names, because public authorities only issue
-    certificates for them that are valid for days.
+    The first group belongs to `issuance`, and is never empty. The others are the names that were
+    split off after failures, and the IP addresses. Addresses are not ordered together with DNS
+    names, because public CAs only issue certificates for them that are valid for days.
     """
     split_off = [frozenset(line.split()) for line in issuance.apart.splitlines()]
-    # A release up to 0.2.0.dev0 also writes the value, and drops `apart`.
+    # Releases up to 0.2.0.dev0 drop `apart` when they write the record. So treat the hosts that the
+    # certificate lacks as split off.
     if issuance.chain and not split_off:
         split_off.append(frozenset(hosts).difference(issuance.names.split()))
     split_off.append(frozenset(host for host in hosts if as_ip(host) is not None))
-    own = tuple(hosts)
-    others = []
+
+    remaining = tuple(hosts)
+    other_groups = []
     for names in split_off:
-        share = tuple(host for host in own if host in names)
-        if 0 < len(share) < len(own):
-            others.append(share)
-            own = tuple(host for host in own if host not in names)
-    return [own, *others]
+        group = tuple(host for host in remaining if host in names)
+        if 0 < len(group) < len(remaining):
+            other_groups.append(group)
+            remaining = tuple(host for host in remaining if host not in names)
+    return [remaining, *other_groups]
 
 
 def released(issuance: Issuance) -> Issuance:
@@ -248,7 +262,7 @@ def released(issuance: Issuance) -> Issuance:
     return replace(issuance, holder="", held_until_ms=0)
 
 
-# What has happened -------------------------------------------------------------------------
+# Recording the result of an attempt --------------------------------------------------------
 
 
 def issued(
@@ -261,12 +275,18 @@ def issued(
     ends_ms: int,
     draw: float,
 ) -> Issuance:
-    """Store the certificate that the authority has issued; `draw` is a random number from 0 to 1.
+    """Record the certificate that the CA has issued, and schedule its renewal.
 
-    The next question to the authority is when it wants the certificate renewed.
+    A poll for the CA's suggested renewal time becomes due at once.
+
+    Args:
+        begins_ms, ends_ms: the certificate's period of validity.
+        draw: a random number from 0 to 1, for the jitter.
     """
-    life_ms = ends_ms - begins_ms
-    part = RENEWED_AT if life_ms >= SHORT_LIFE_MS else 1 / 2
+    lifetime_ms = ends_ms - begins_ms
+    renewal_fraction = RENEWED_AT if lifetime_ms >= SHORT_LIFE_MS else 1 / 2
+
+    # Back off if the previous certificate is being replaced early in its life.
     early_until_ms = issuance.begins_ms + EARLY_PART * (issuance.ends_ms - issuance.begins_ms)
     early_renewals = issuance.haste + 1 if issuance.chain and now_ms < early_until_ms else 0
     pause_s = EARLY_RENEWAL_PAUSES_S[min(early_renewals, len(EARLY_RENEWAL_PAUSES_S) - 1)]
@@ -277,7 +297,7 @@ def issued(
         names=" ".join(names),
         begins_ms=begins_ms,
         ends_ms=ends_ms,
-        renew_ms=begins_ms + round(life_ms * (part - JITTER * draw)),
+        renew_ms=begins_ms + round(lifetime_ms * (renewal_fraction - JITTER * draw)),
         ask_ms=now_ms,
         order="",
         order_key=b"",
@@ -292,12 +312,12 @@ def issued(
 def advised(
     issuance: Issuance, now_ms: int, *, renew_ms: int | None, ask_after_s: float | None
 ) -> Issuance:
-    """Store the authority's answer to the question when the certificate should be renewed.
+    """Record the CA's response to a poll for the renewal time (ARI).
 
     Args:
-        renew_ms: the time that it has named; None if it has named none. The authority can bring the
-            renewal forward, but not delay it so much that the certificate may expire.
-        ask_after_s: how soon it wants to be asked again; None if it has not said.
+        renew_ms: the time that the CA suggests; None if it suggests none. The CA can bring the
+            renewal forward, but cannot delay it into the last tenth of the lifetime.
+        ask_after_s: the CA's interval until the next poll; None if it gave none.
     """
     latest_ms = issuance.ends_ms - (issuance.ends_ms - issuance.begins_ms) // 10
     wait_s = ASK_S_USUAL if ask_after_s is None else min(max(ask_after_s, ASK_S_MIN), ASK_S_MAX)
@@ -317,33 +337,35 @@ def failed(
     ends_order: bool,
     retry_after_s: float = 0.0,
 ) -> Issuance:
-    """Record a failed attempt.
+    """Record a failed attempt, and back off.
 
     Args:
-        was_reached: whether the authority has answered, and is not at fault itself.
-        ends_order: whether the order under way is of no more use.
-        retry_after_s: how long the authority wants to be left alone; 0 if it has not said.
+        fault: the error message.
+        was_reached: whether the CA has responded, and the error is not one of its own.
+        ends_order: whether the pending order can no longer be used.
+        retry_after_s: the CA's `Retry-After`; 0 if it sent none.
     """
     pauses = PAUSES_S if was_reached else UNREACHED_PAUSES_S
     pause_s: float = pauses[min(issuance.failures, len(pauses) - 1)]
-    if issuance.chain and (left_ms := issuance.ends_ms - now_ms) > 0:
-        pause_s = min(pause_s, max(URGENT_PAUSE_S_MIN, left_ms / SECOND_MS / 8))
+    if issuance.chain and (remaining_ms := issuance.ends_ms - now_ms) > 0:
+        # The closer the certificate is to its expiry, the more often its renewal is tried.
+        pause_s = min(pause_s, max(URGENT_PAUSE_S_MIN, remaining_ms / SECOND_MS / 8))
     pause_s = max(pause_s, min(retry_after_s, PAUSE_S_MAX))
-    after = replace(
+    updated = replace(
         released(issuance),
         failures=issuance.failures + 1,
         retry_ms=now_ms + round(pause_s * SECOND_MS),
         fault=fault[:FAULT_CHARACTERS_MAX],
     )
-    if ends_order or after.failures >= PERSISTENT_FAILURES:
-        after = replace(after, order="", order_key=b"", digests={})
-    return after
+    if ends_order or updated.failures >= PERSISTENT_FAILURES:
+        updated = replace(updated, order="", order_key=b"", digests={})
+    return updated
 
 
 def expedited(issuance: Issuance, now_ms: int, *, at_once: bool) -> Issuance:
-    """Retry sooner, because an operator may have fixed what has failed.
+    """Shorten the back-off, because an operator may have fixed the cause of the failures.
 
-    `at_once` says that the operator has changed the settings.
+    `at_once` skips the back-off altogether; it is set if the operator has changed the settings.
     """
     if not issuance.failures:
         return issuance
@@ -355,14 +377,15 @@ def expedited(issuance: Issuance, now_ms: int, *, at_once: bool) -> Issuance:
 
 
 def outcasts(names: Sequence[str], blamed: Collection[str]) -> tuple[str, ...]:
-    """Return the names that get a certificate of their own after the authority refused an order.
+    """Return the names that get a certificate of their own after the CA has refused an order.
 
-    These are the names that it has `blamed`. If it has blamed none, they are half of all names, so
-    that bisection isolates the failing name. There are none if no name would be left.
+    These are the names that the CA's error has `blamed`. If it has blamed none, they are half of
+    all names, so that bisection isolates the failing name. The result is empty if no name would
+    remain.
     """
-    half = names[(len(names) + 1) // 2 :]
-    found = tuple(name for name in names if name in blamed) if blamed else tuple(half)
-    return found if len(found) < len(names) else ()
+    second_half = names[(len(names) + 1) // 2 :]
+    split_off = tuple(name for name in names if name in blamed) if blamed else tuple(second_half)
+    return split_off if len(split_off) < len(names) else ()
 
 
 def without(issuance: Issuance, names: Sequence[str], *, soon_ms: int | None = None) -> Issuance:
@@ -372,12 +395,12 @@ def without(issuance: Issuance, names: Sequence[str], *, soon_ms: int | None = N
     That replaces any back-off. See also `inherited`.
     """
     split_off = "\n".join(filter(None, [issuance.apart, " ".join(names)]))
-    after = replace(issuance, order="", order_key=b"", digests={}, apart=split_off)
-    return after if soon_ms is None else replace(after, retry_ms=soon_ms + SPLIT_PAUSE_MS)
+    updated = replace(issuance, order="", order_key=b"", digests={}, apart=split_off)
+    return updated if soon_ms is None else replace(updated, retry_ms=soon_ms + SPLIT_PAUSE_MS)
 
 
 def inherited(issuance: Issuance, parent: Issuance, names: Sequence[str]) -> Issuance:
-    """Return what is known of the certificate for `names` alone, which were a part of `parent`.
+    """Update the record of `names` from `parent`, the record from which they were split off.
 
     The certificate of `parent` serves them until they have another one, or until it expires.
     """
@@ -397,45 +420,51 @@ def inherited(issuance: Issuance, parent: Issuance, names: Sequence[str]) -> Iss
 
 
 def stand_ins(names: Iterable[str], others: Iterable[Issuance]) -> list[Issuance]:
-    """Return few existing certificates that cover `names` until their own one is issued.
+    """Return a few existing certificates that cover `names` until their own one is issued.
 
-    So adding a name to the configuration does not leave the other names without a certificate.
+    This way, adding a name to the configuration does not leave the other names without a
+    certificate.
     """
-    uncovered, found = {*names}, []
-    candidates = [(frozenset(each.names.split()), each) for each in others if each.chain]
+    uncovered = {*names}
+    chosen = []
+    candidates = [(frozenset(other.names.split()), other) for other in others if other.chain]
     while candidates:
-        best = max(candidates, key=lambda each: (len(uncovered & each[0]), each[1].ends_ms))
-        if not uncovered & best[0]:
+        # Greedy set cover: take the certificate with the most uncovered names, and among equals
+        # the one that expires last.
+        best_names, best = max(
+            candidates, key=lambda pair: (len(uncovered & pair[0]), pair[1].ends_ms)
+        )
+        if not uncovered & best_names:
             break
-        found.append(best[1])
-        uncovered -= best[0]
-    return found
+        chosen.append(best)
+        uncovered -= best_names
+    return chosen
 
 
-# What listeners need of it -----------------------------------------------------------------
+# What listeners serve ----------------------------------------------------------------------
 
 
 class ChallengeResponse(NamedTuple):
-    """The answer to an authority that checks whether a name is ours."""
+    """The response to an ACME challenge, by which a CA checks that we control a name."""
 
     thumbprint: str
     """The thumbprint of the account's key (RFC 8555 8.1)."""
     digest: bytes
     """The SHA-256 digest of the key authorization.
 
-    It is empty if the node that deals with the authority has a release up to 0.2.0.dev0, which does
-    not report it; then any request of the authority is answered.
+    It is empty if the lease holder runs a release up to 0.2.0.dev0, which does not report the
+    digest. Then any challenge of the CA is answered.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class IssuedCertificates:
-    """The certificates that a node's listeners serve, and their answers to authorities."""
+    """The certificates that a node's listeners serve, and their responses to ACME challenges."""
 
     pairs: Mapping[bytes, Sequence[CertificatePair]] = field(default_factory=dict, repr=False)
-    """The certificates by the `ident` of a listener's `acme`; the first one is the default."""
+    """The certificates of each `acme` table of the configuration, by its `ident`; default first."""
     answers: Mapping[str, Sequence[ChallengeResponse]] = field(default_factory=dict)
-    """The answers by name, in lower case, the latest last; empty unless authorities ask."""
+    """The responses by lower-case host name, latest last; empty unless a challenge is pending."""
 
 
 NOTHING_ISSUED: Final = IssuedCertificates()

@@ -1,10 +1,12 @@
-"""The configuration file that all nodes share, and how they agree on it.
+"""The replicated record through which all nodes agree on a pushed configuration file.
 
-Suppose an operator pushes a new file to one node. The file is first `proposed` in `AgreedFile`, a
-replicated value. Every node tries it out, and then it is `accepted` or `dropped`. Whichever of
-these happens first is final, so a node that dies in the middle leaves nothing undecided.
+Suppose an operator pushes a new file to one node. That node writes it as a proposal into
+`AgreedFile`, a value that the cluster replicates by consensus (`proposed`). Every node tries the
+file out, and then the proposal is committed (`accepted`) or aborted (`dropped`). Whichever of these
+happens first is final, so a node that dies in the middle leaves nothing undecided.
 
-Times are in milliseconds since 1970, by the clock that all members share.
+The functions here compute the next record; `node.config` does the I/O. Times are in milliseconds
+since 1970, by the clock that all members share.
 
 Spec: protocol/spec/broadcast.md, B19 to B21.
 """
@@ -27,27 +29,27 @@ FILE_BYTES_MAX: Final = 4 << 20
 """The largest configuration file; a larger one is refused. Thousands of routes and backends fit."""
 
 PACKED_BYTES_MAX: Final = 500_000
-"""The largest compressed size of a file, including those attached to it.
+"""The largest compressed size of a configuration file together with its attachments.
 
-The file in force and a proposed one fit into one value. Each can have some 50,000 backends, or 150
-certificates.
+The file in force and a proposed one have to fit into one replicated value. Each can have some
+50,000 backends, or 150 certificates.
 """
 
 EARLIER_MAX: Final = 64
 """The most digests of earlier files that are kept; an older file looks like a manual edit."""
 
 REPLACED_MAX: Final = 1_024
-"""The most replaced contents of single files that are remembered; an older one is taken as new."""
+"""The most entries of `AgreedFile.replaced`; content replaced longer ago is taken to be new."""
 
 SIGNATURE_BYTES: Final = 8
-"""Half of the identifier of a push."""
+"""The length of a push's signature, and also of the random bytes before it in the push's id."""
 
 MAIN: Final = "the main file"
-"""The name of the configuration itself among the files of a push."""
+"""The label of the configuration file itself among the files of a push."""
 
 
 class AttachedFile(NamedTuple):
-    """A file that is attached to the configuration."""
+    """A file that is pushed together with the configuration, such as a certificate."""
 
     content: bytes
     since_ms: int
@@ -60,18 +62,19 @@ class PushedFile(NamedTuple):
     ident: bytes
     """The id of the push: 8 random bytes, then the 8-byte signature that `signed` adds."""
     packed: bytes
-    """The compressed content, followed by the attached files, if there are any.
+    """Two zlib streams: the configuration file, and then the attachments, if there are any.
 
-    They are a map, keyed by the names that the configuration uses. Releases up to 0.2.0.dev0 ignore
-    the map.
+    The attachments are a MessagePack map, keyed by the file names that the configuration uses.
+    Releases up to 0.2.0.dev0 ignore them.
     """
     digest: bytes
+    """The result of `digest_of` for the file and those that it includes."""
     by: str
     """The user that pushed the file, for operators to see."""
     asked: NodeName
-    """The node that received the push."""
+    """The node that received the push from the operator, and proposes it."""
     unknown: tuple[Any, ...] = ()
-    """The trailing fields of later releases."""
+    """Further fields that a later release has appended; `pack` writes them back."""
 
     @classmethod
     def of(
@@ -84,61 +87,88 @@ class PushedFile(NamedTuple):
         beside: Mapping[str, AttachedFile] = MappingProxyType({}),
         included: Iterable[str] = (),
     ) -> "PushedFile":
-        """Compress `content`, and the files attached to it, of which some may be `included`.
+        """Compress the configuration file `content` and its attachments.
+
+        Args:
+            beside: the attachments, by file name.
+            included: the names of the attachments that the configuration includes as text. Only
+                these count towards the digest.
 
         Raises:
-            ValueError: they are too large.
+            ValueError: the files are too large.
         """
         packed = zlib.compress(content)
-        others = b""
+        packed_attachments = b""
         if beside:
-            others = msgpack.packb(dict(beside))
-            packed += zlib.compress(others)
-        if max(len(content), len(others)) > FILE_BYTES_MAX or len(packed) > PACKED_BYTES_MAX:
-            among = f" and the {len(beside)} sent with it have {len(others):,}" if beside else ""
-            raise ValueError(
-                f"the file has {len(content):,} bytes{among}, {len(packed):,} when compressed; the"
-                f" limits are {FILE_BYTES_MAX:,} and {PACKED_BYTES_MAX:,}"
+            packed_attachments = msgpack.packb(dict(beside))
+            packed += zlib.compress(packed_attachments)
+        if (
+            max(len(content), len(packed_attachments)) > FILE_BYTES_MAX
+            or len(packed) > PACKED_BYTES_MAX
+        ):
+            attachments_note = (
+                f" and the {len(beside)} sent with it have {len(packed_attachments):,}"
+                if beside
+                else ""
             )
-        parts = {name: beside[name].content for name in included}
-        return cls(ident, packed, digest_of(content, parts), by, asked)
+            raise ValueError(
+                f"the file has {len(content):,} bytes{attachments_note}, {len(packed):,} when"
+                f" compressed; the limits are {FILE_BYTES_MAX:,} and {PACKED_BYTES_MAX:,}"
+            )
+        included_contents = {name: beside[name].content for name in included}
+        return cls(ident, packed, digest_of(content, included_contents), by, asked)
 
     def signed(self, secret: bytes) -> "PushedFile":
-        """Put a signature into `ident`, as releases up to 0.5.0 would drop a field of its own."""
-        drawn = self.ident[:SIGNATURE_BYTES]
-        signature = hmac.digest(secret, b"meshlb push" + drawn + self.packed, "sha256")
-        return self._replace(ident=drawn + signature[:SIGNATURE_BYTES])
+        """Return a copy whose `ident` ends with a signature by `secret`.
+
+        The signature has no field of its own, because releases up to 0.5.0 would drop that field.
+        """
+        nonce = self.ident[:SIGNATURE_BYTES]
+        signature = hmac.digest(secret, b"meshlb push" + nonce + self.packed, "sha256")
+        return self._replace(ident=nonce + signature[:SIGNATURE_BYTES])
 
     @property
     def content(self) -> bytes:
+        """The decompressed configuration file, without its attachments."""
         return zlib.decompressobj().decompress(self.packed, FILE_BYTES_MAX)
 
     @property
     def beside(self) -> dict[str, AttachedFile]:
         """The attached files, by their names."""
-        first = zlib.decompressobj()
-        first.decompress(self.packed, FILE_BYTES_MAX + 1)
-        if not first.unused_data:
+        main_stream = zlib.decompressobj()
+        # Decompress the first zlib stream only to find where the second one begins.
+        main_stream.decompress(self.packed, FILE_BYTES_MAX + 1)
+        if not main_stream.unused_data:
             return {}
-        others = zlib.decompressobj().decompress(first.unused_data, FILE_BYTES_MAX)
-        return {name: AttachedFile(*each) for name, each in msgpack.unpackb(others).items()}
+        packed_attachments = zlib.decompressobj().decompress(
+            main_stream.unused_data, FILE_BYTES_MAX
+        )
+        return {
+            name: AttachedFile(*row) for name, row in msgpack.unpackb(packed_attachments).items()
+        }
 
     def fingerprints(self) -> dict[bytes, str]:
-        """Return the name of each file, by a digest of its name and content."""
-        files = {posixpath.normpath(name): each.content for name, each in self.beside.items()}
-        named = {digest_of(b"", {name: files[name]})[:16]: name for name in sorted(files)}
-        return {digest_of(self.content)[:16]: MAIN, **named}
+        """Return {fingerprint: name} for each file; a fingerprint hashes name and content."""
+        files = {
+            posixpath.normpath(name): attachment.content for name, attachment in self.beside.items()
+        }
+        attached = {digest_of(b"", {name: files[name]})[:16]: name for name in sorted(files)}
+        return {digest_of(self.content)[:16]: MAIN, **attached}
 
     def changes_from(self, other: "PushedFile | None") -> dict[bytes, str]:
-        """Return the `fingerprints` that `other` lacks."""
-        same = {} if other is None else other.fingerprints()
-        return {key: name for key, name in self.fingerprints().items() if key not in same}
+        """Return the `fingerprints` of the files that are missing or different in `other`."""
+        other_fingerprints = {} if other is None else other.fingerprints()
+        return {
+            fingerprint: name
+            for fingerprint, name in self.fingerprints().items()
+            if fingerprint not in other_fingerprints
+        }
 
 
 def digest_of(content: bytes, included: Mapping[str, bytes] = MappingProxyType({})) -> bytes:
-    """Return the digest that identifies a file together with those that it includes.
+    """Return the digest that identifies a file together with the files that it includes.
 
-    If there are none, `sha256sum` prints the same one in hexadecimal.
+    Without included files, it is the plain SHA-256 that `sha256sum` prints.
     """
     digest = hashlib.sha256(content)
     for name in sorted(included):
@@ -148,68 +178,75 @@ def digest_of(content: bytes, included: Mapping[str, bytes] = MappingProxyType({
 
 @dataclass(frozen=True, slots=True)
 class AgreedFile:
-    """The file that the nodes have agreed on; with the number 0, none was pushed yet."""
+    """The pushed configuration that the nodes have agreed on, and any pending proposal."""
 
     number: int = 0
-    """How many files have been applied, including this one."""
+    """How many pushes have been committed, including this one; 0 before the first."""
     file: PushedFile | None = None
     """The file in force; None before the first push, and after `withdrawn`."""
     at_ms: int = 0
-    """Since when it has been in force."""
+    """Since when `file` has been in force."""
     proposed: PushedFile | None = None
     """The file that nodes are trying out."""
     until_ms: int = 0
-    """When the proposed file is dropped, unless it has been applied by then."""
+    """The deadline of the proposal, after which it is dropped unless it was committed."""
     earlier: tuple[bytes, ...] = ()
     """The digests of the files that were in force before, the latest first."""
     replaced: tuple[bytes, ...] = ()
-    """The fingerprints of single files that pushes have replaced or removed, the latest first."""
+    """The fingerprints of the files that pushes have replaced or removed, the latest first."""
     unknown: tuple[tuple[str, Any], ...] = ()
     """The (key, value) pairs that a later release has added; `pack` writes them back."""
 
     def outdated_in(self, file: PushedFile) -> list[str]:
-        """Return the names of the files that this push would revert to already replaced content."""
-        return [name for key, name in file.changes_from(self.file).items() if key in self.replaced]
+        """Return the names of the files that pushing `file` would revert to replaced content."""
+        return [
+            name
+            for fingerprint, name in file.changes_from(self.file).items()
+            if fingerprint in self.replaced
+        ]
 
     def is_outdated(self, file: PushedFile) -> bool:
-        """Return whether `file`, or a part of it, was in force, and a push has replaced it."""
-        counts = self.file is not None and self.file.digest == file.digest
-        return (file.digest in self.earlier and not counts) or bool(self.outdated_in(file))
+        """Return whether `file`, or a part of it, was once in force, but has been replaced."""
+        is_in_force = self.file is not None and self.file.digest == file.digest
+        return (file.digest in self.earlier and not is_in_force) or bool(self.outdated_in(file))
 
 
 _NAMES: Final = tuple(each.name for each in fields(AgreedFile) if each.name != "unknown")
+"""The fields of a stored record that this release knows."""
 
 
 def pack(agreed: AgreedFile) -> bytes:
     """Serialize the record with MessagePack."""
-    known = {name: getattr(agreed, name) for name in _NAMES}
+    values = {name: getattr(agreed, name) for name in _NAMES}
     files = {"file": _row(agreed.file), "proposed": _row(agreed.proposed)}
-    packed: bytes = msgpack.packb(known | files | dict(agreed.unknown))
+    packed: bytes = msgpack.packb(values | files | dict(agreed.unknown))
     return packed
 
 
 def unpack(data: bytes) -> AgreedFile:
-    """Return the value from its bytes; fields added by later releases are kept for `pack`."""
-    known: dict[str, Any] = msgpack.unpackb(data)
+    """Deserialize a record; fields added by later releases are kept for `pack`."""
+    values: dict[str, Any] = msgpack.unpackb(data)
     return AgreedFile(
-        number=known["number"],
-        file=_file(known["file"]),
-        at_ms=known["at_ms"],
-        proposed=_file(known["proposed"]),
-        until_ms=known["until_ms"],
-        earlier=tuple(known["earlier"]),
-        replaced=tuple(known.get("replaced", ())),  # Releases up to 0.4.0 drop it.
-        unknown=tuple(each for each in known.items() if each[0] not in _NAMES),
+        number=values["number"],
+        file=_file(values["file"]),
+        at_ms=values["at_ms"],
+        proposed=_file(values["proposed"]),
+        until_ms=values["until_ms"],
+        earlier=tuple(values["earlier"]),
+        replaced=tuple(values.get("replaced", ())),  # Releases up to 0.4.0 drop it.
+        unknown=tuple(item for item in values.items() if item[0] not in _NAMES),
     )
 
 
 def _row(file: PushedFile | None) -> tuple[Any, ...] | None:
+    """Flatten `file` for MessagePack, with the contents of `unknown` as trailing fields."""
     return None if file is None else (*file[:-1], *file.unknown)
 
 
 def _file(row: list[Any] | None) -> PushedFile | None:
-    known = PushedFile._fields.index("unknown")
-    return None if row is None else PushedFile._make((*row[:known], tuple(row[known:])))
+    """Reverse `_row`: trailing fields that this release does not know go into `unknown`."""
+    known_count = PushedFile._fields.index("unknown")
+    return None if row is None else PushedFile._make((*row[:known_count], tuple(row[known_count:])))
 
 
 def proposed(
@@ -220,48 +257,63 @@ def proposed(
     until_ms: int,
     is_live: Callable[[NodeName], bool],
 ) -> AgreedFile | None:
-    """Have nodes try `file` out; return None while the push of another file is going on."""
-    other = agreed.proposed
-    is_on_trial = other is not None and now_ms < agreed.until_ms and is_live(other.asked)
-    if is_on_trial and other != file:
+    """Return the record with `file` proposed; None while another file's proposal is pending.
+
+    A proposal is no longer pending once its deadline has passed, or its node is not live.
+    """
+    previous = agreed.proposed
+    is_pending = previous is not None and now_ms < agreed.until_ms and is_live(previous.asked)
+    if is_pending and previous != file:
         return None
     return replace(agreed, proposed=file, until_ms=until_ms)
 
 
 def accepted(agreed: AgreedFile, ident: bytes, now_ms: int) -> AgreedFile | None:
-    """Apply the proposed file; return None if it was dropped before."""
+    """Return the record with the proposal `ident` in force; None if it is no longer proposed."""
     file = agreed.proposed
     if file is None or file.ident != ident:
         return None
-    before = () if agreed.file is None else (agreed.file.digest,)
-    earlier = tuple(dict.fromkeys((*before, *agreed.earlier)))[:EARLIER_MAX]
-    gone = {} if agreed.file is None else agreed.file.changes_from(file)
-    replaced = tuple(dict.fromkeys((*gone, *agreed.replaced)))[:REPLACED_MAX]
+
+    # Remember what this push replaces. `dict.fromkeys` removes duplicates, and keeps the order.
+    outgoing_digest = () if agreed.file is None else (agreed.file.digest,)
+    earlier = tuple(dict.fromkeys((*outgoing_digest, *agreed.earlier)))[:EARLIER_MAX]
+    outgoing_files = {} if agreed.file is None else agreed.file.changes_from(file)
+    replaced = tuple(dict.fromkeys((*outgoing_files, *agreed.replaced)))[:REPLACED_MAX]
+
     return AgreedFile(
         agreed.number + 1, file, now_ms, earlier=earlier, replaced=replaced, unknown=agreed.unknown
     )
 
 
 def dropped(agreed: AgreedFile, ident: bytes) -> AgreedFile:
-    """Drop the proposed file, unless it has already been applied."""
+    """Return the record without the proposal `ident`; unchanged if that is not proposed."""
     if agreed.proposed is None or agreed.proposed.ident != ident:
         return agreed
     return replace(agreed, proposed=None, until_ms=0)
 
 
 def is_still_run(pushed: bytes, *, own: bytes, others: Sequence[bytes]) -> bool:
-    """Return whether a node should give up its `own` file for the `pushed` one, by their digests.
+    """Return whether a node that has missed a push should still replace its own file with it.
 
-    `others` are the files now in force at the members that once applied that push. Their majority
-    decides. In a tie the node keeps its file if one of them runs that too.
+    Other members may have changed their files since the push, so the majority of them decides. In a
+    tie, the node keeps its file if one of them runs that file too.
+
+    Args:
+        pushed: the digest of the pushed file.
+        own: the digest of the file that this node runs.
+        others: the digests of the files now in force at the members that once applied the push.
     """
-    lead = 2 * others.count(pushed) - len(others)
+    lead = 2 * others.count(pushed) - len(others)  # Votes for the push, minus votes against.
     return lead > 0 or (lead == 0 and own not in others)
 
 
-def withdrawn(agreed: AgreedFile, unstolen: bytes | None) -> AgreedFile:
-    """Forget all pushes after a secret was stolen, unless `unstolen` signed the file in force."""
+def withdrawn(agreed: AgreedFile, safe_secret: bytes | None) -> AgreedFile:
+    """Forget all pushes after a cluster secret was stolen, since the thief may have made them.
+
+    The record stays as it is if the file in force was signed with `safe_secret`, a secret that is
+    known to be safe.
+    """
     file = agreed.file
-    if file and unstolen and hmac.compare_digest(file.signed(unstolen).ident, file.ident):
+    if file and safe_secret and hmac.compare_digest(file.signed(safe_secret).ident, file.ident):
         return agreed
     return AgreedFile(agreed.number, proposed=agreed.proposed, until_ms=agreed.until_ms)

@@ -1,13 +1,17 @@
 """Lets an operator rotate the cluster's secret while all members keep running.
 
-A rotation is three *overrides*: install the new secret, use it to *seal* (encrypt), and remove the
-old one. Members merge them into the same keyring, even if they arrive repeated, late or out of
-order. The *hash key*, which hashes session keys, outlasts rotations. It is *born* when a member
-first serves with it, and the oldest one wins.
+A rotation takes three commands: install the new secret, use it to seal (encrypt) messages, and
+remove the old one. Each command is stored as an override, a record that takes precedence over the
+configuration file. Members merge overrides into the same keyring, even if they arrive repeated,
+late or out of order.
 
-Of two overrides of one secret, the one with the greater (stamp, name of the member that took it)
-wins, and removal wins a tie. A configured secret is held unless an override has removed it, so a
-file that still lists the secret does not bring it back.
+Of two overrides of one secret, the one with the greater (timestamp, name of the member that took
+the command) wins, and removal wins a tie. A configured secret is in the keyring unless an override
+has removed it, so a file that still lists the secret does not bring it back.
+
+Two kinds of derived key outlast a rotation. The hash key hashes session keys. It records when a
+member first served clients with it (`hash_key_born_ms`), and the oldest one wins a merge. The
+cookie key of a retired secret still decrypts the load-balancer cookies that were issued before.
 
 Spec: protocol/spec/sealing.md, "Keyring".
 """
@@ -26,14 +30,16 @@ from meshlb.wire.messages import CookieKey, InstalledKey, KeyOverride, KeyringSt
 from meshlb.wire.seal import Keyring, key_id_of
 
 UNBORN: Final = 0
-"""The time of birth of a hash key under which no member has served yet."""
+"""The value of `hash_key_born_ms` until a member serves clients with that hash key."""
 
 STAMP_MS_MAX: Final = 2**64 - 1
-"""The greatest stamp that a message can carry."""
+"""The greatest timestamp that a message can carry."""
 
 REMOVALS_MAX: Final = 4_096
-"""The removals that a node remembers: eleven years of daily rotation. Beyond it the oldest is
-forgotten, unless the configuration still lists its secret."""
+"""The most removals that a node remembers: eleven years of daily rotation.
+
+Beyond it the oldest is forgotten, unless the configuration still lists its secret.
+"""
 
 
 def first_hash_key(secret: bytes) -> HashKey:
@@ -48,45 +54,50 @@ def first_hash_key(secret: bytes) -> HashKey:
 
 @dataclass(frozen=True, slots=True)
 class KeyBook:
-    """Everything that a node knows of the cluster's secrets; each change returns a new book."""
+    """Everything that a node knows of the cluster's secrets; each change returns a new copy."""
 
     configured: tuple[bytes, ...] = field(repr=False)
     """The secrets in this node's own configuration.
 
-    The first one seals until an operator chooses another.
+    The first one encrypts until an operator chooses another.
     """
     installed: tuple[InstalledKey, ...] = ()
+    """The overrides that add a secret."""
     removed: tuple[KeyOverride, ...] = ()
+    """The overrides that remove a secret, oldest first."""
     use: KeyOverride | None = None
+    """The override that chooses the secret to encrypt with; None if there has been none."""
     hash_key: HashKey = field(default=HashKey(b""), repr=False)
     hash_key_born_ms: int = UNBORN
+    """When a member first served clients with `hash_key`, in milliseconds since 1970."""
     cookie_keys: tuple[CookieKey, ...] = ()
+    """The keys that still decrypt the cookies of retired secrets, latest first."""
 
     @classmethod
     def of(cls, configured: tuple[bytes, ...]) -> Self:
-        """Return the book of a node that knows no overrides yet."""
+        """Return the state of a node that knows no overrides yet."""
         return cls(configured, hash_key=first_hash_key(configured[0]))
 
-    # What the book says ------------------------------------------------------------------
+    # Queries -----------------------------------------------------------------------------
 
     def keyring(self) -> Keyring | None:
-        """Return the secrets to open with, the first of which also seals; None if none is left."""
-        removed = {record.key_id for record in self.removed}
+        """Return the secrets that decrypt, of which the first encrypts; None if none is left."""
+        removed_ids = {record.key_id for record in self.removed}
         newest_first = sorted(self.installed, key=_rank, reverse=True)
         candidates = [
-            *(secret for secret in self.configured if key_id_of(secret) not in removed),
+            *(secret for secret in self.configured if key_id_of(secret) not in removed_ids),
             *(key.secret for key in newest_first),
         ]
         secrets = list(dict.fromkeys(candidates))
         if self.use is not None:
             # The sort is stable: the secret in use comes first, and all others keep their order.
-            used = self.use.key_id
-            secrets.sort(key=lambda secret: key_id_of(secret) != used)
+            id_in_use = self.use.key_id
+            secrets.sort(key=lambda secret: key_id_of(secret) != id_in_use)
         return Keyring(tuple(secrets[:KEYRING_SECRETS_MAX])) if secrets else None
 
     def replaced_secrets(self) -> tuple[bytes, ...]:
         """Return the cookie keys of retired secrets, in the form that `CookieSealer` accepts."""
-        return tuple(replaced_secret(each.key, each.until_s) for each in self.cookie_keys)
+        return tuple(replaced_secret(cookie.key, cookie.until_s) for cookie in self.cookie_keys)
 
     def has_removed(self, key_id: KeyId) -> bool:
         """Return whether an override has removed the secret that `key_id` names."""
@@ -98,23 +109,29 @@ class KeyBook:
         The configuration file should not list them any more.
         """
         removed = {record.key_id for record in self.removed}
-        return tuple(kid for kid in map(key_id_of, self.configured) if kid in removed)
+        return tuple(key_id for key_id in map(key_id_of, self.configured) if key_id in removed)
 
     def state(self, held_elsewhere: Iterable[KeyId] = ()) -> KeyringState:
-        """Return what this node tells its peers, and keeps for its next start.
+        """Return the message that this node sends to its peers, and saves for its next start.
 
-        If not all removals fit, up to half of the room is for secrets that are still configured
-        here or `held_elsewhere`, and the rest for the latest ones.
+        The message has space for `KEY_OVERRIDES_MAX` removals. Up to half of them are for secrets
+        that are still configured here or that peers hold (`held_elsewhere`). The latest removals
+        fill the rest.
         """
         removed = {record.key_id: record for record in reversed(self.removed)}
-        around = dict.fromkeys(kid for kid in (*self.stale(), *held_elsewhere) if kid in removed)
-        key_ids = dict.fromkeys([*islice(around, KEY_OVERRIDES_MAX // 2), *removed])
+        # These dicts serve as ordered sets.
+        still_held = dict.fromkeys(
+            key_id for key_id in (*self.stale(), *held_elsewhere) if key_id in removed
+        )
+        key_ids = dict.fromkeys([*islice(still_held, KEY_OVERRIDES_MAX // 2), *removed])
         keyring = self.keyring()
         assert keyring is not None, "a node without a secret has no peers"
         return KeyringState(
             installed=self.installed,
             removed=tuple(
-                sorted((removed[kid] for kid in islice(key_ids, KEY_OVERRIDES_MAX)), key=_rank)
+                sorted(
+                    (removed[key_id] for key_id in islice(key_ids, KEY_OVERRIDES_MAX)), key=_rank
+                )
             ),
             use=self.use,
             held=keyring.key_ids,
@@ -124,23 +141,24 @@ class KeyBook:
             cookie_keys=self.cookie_keys,
         )
 
-    # What changes the book ---------------------------------------------------------------
+    # Changes -----------------------------------------------------------------------------
 
     def merge(self, state: KeyringState) -> Self:
         """Merge the state of a peer, or of the last start of this node."""
         use = max((record for record in (self.use, state.use) if record), key=_rank, default=None)
-        born = (state.hash_key_born_ms, state.hash_key)
-        older = min((self.hash_key_born_ms, self.hash_key), born, key=_age)
+        their_hash_key = (state.hash_key_born_ms, state.hash_key)
+        born_ms, hash_key = min((self.hash_key_born_ms, self.hash_key), their_hash_key, key=_age)
         merged = self._with(self.installed + state.installed, self.removed + state.removed)
         merged = merged._with_cookie_keys(state.cookie_keys)
-        return replace(merged, use=use, hash_key=older[1], hash_key_born_ms=older[0])
+        return replace(merged, use=use, hash_key=hash_key, hash_key_born_ms=born_ms)
 
     def install(self, secret: ClusterSecret, *, by: NodeName, wall_ms: int) -> Self:
+        """Have all members add `secret`; `by` is the member that took the command."""
         record = InstalledKey(secret, self._stamp(wall_ms), by)
         return self._with((*self.installed, record), self.removed)
 
     def use_key(self, key_id: KeyId, *, by: NodeName, wall_ms: int) -> Self:
-        """Have all members seal with the secret that `key_id` names."""
+        """Have all members encrypt with the secret that `key_id` names."""
         return replace(self, use=KeyOverride(key_id, self._stamp(wall_ms), by))
 
     def remove(self, key_id: KeyId, *, by: NodeName, wall_ms: int) -> Self:
@@ -149,7 +167,7 @@ class KeyBook:
         return self._with(self.installed, (*self.removed, record))
 
     def retire(self, secrets: Iterable[bytes], *, by: NodeName, wall_ms: int, now_s: int) -> Self:
-        """Have all members drop `secrets`, but still open their cookies from before `now_s`."""
+        """Have all members drop `secrets`, but still accept their cookies from before `now_s`."""
         book = self
         for secret in secrets:
             book = book.remove(key_id_of(secret), by=by, wall_ms=wall_ms)
@@ -157,20 +175,30 @@ class KeyBook:
         return book
 
     def without_removal(self, key_id: KeyId) -> Self:
-        """Forget that a secret was removed: a thief of the old one may have removed the new one."""
-        return replace(self, removed=tuple(it for it in self.removed if it.key_id != key_id))
+        """Forget that the secret `key_id` was removed.
+
+        The thief of an old secret may have used it to remove the new one.
+        """
+        return replace(
+            self, removed=tuple(record for record in self.removed if record.key_id != key_id)
+        )
 
     def keep_only(self, key_id: KeyId, *, by: NodeName, wall_ms: int, now_s: int) -> Self:
-        """Retire all but the configured secret `key_id`, and reset future stamps set by a thief."""
+        """Retire all secrets except the configured one `key_id`, after the others were stolen.
+
+        The thief may have dated removals and cookie keys into the future, so those times are reset.
+        """
         secrets = {*self.configured, *(key.secret for key in self.installed)}
-        others = [it for it in secrets if key_id_of(it) not in (key_id, *self.stale())]
+        others = [secret for secret in secrets if key_id_of(secret) not in (key_id, *self.stale())]
         book = replace(
             self,
             installed=(),
             use=None,
-            removed=tuple(replace(it, stamp_ms=min(it.stamp_ms, wall_ms)) for it in self.removed),
+            removed=tuple(
+                replace(record, stamp_ms=min(record.stamp_ms, wall_ms)) for record in self.removed
+            ),
             cookie_keys=tuple(
-                CookieKey(it.key, min(it.until_s, now_s - 1)) for it in self.cookie_keys
+                CookieKey(cookie.key, min(cookie.until_s, now_s - 1)) for cookie in self.cookie_keys
             ),
         )
         book = book.retire(sorted(others), by=by, wall_ms=wall_ms, now_s=now_s)
@@ -181,9 +209,9 @@ class KeyBook:
         return (*(CookieKey(key, now_s) for key in self._held_cookie_keys()), *self.cookie_keys)
 
     def with_restored_cookies(self, keys: Iterable[CookieKey]) -> Self:
-        """Open the cookies of a lost cluster too, as if its secrets had been retired."""
-        held = self._held_cookie_keys()
-        return self._with_cookie_keys(each for each in keys if each.key not in held)
+        """Accept the cookies of a backup's cluster too, as if its secrets had been retired."""
+        current_keys = self._held_cookie_keys()
+        return self._with_cookie_keys(cookie for cookie in keys if cookie.key not in current_keys)
 
     def _held_cookie_keys(self) -> list[bytes]:
         keyring = self.keyring()
@@ -192,13 +220,15 @@ class KeyBook:
     def _with_cookie_keys(self, more: Iterable[CookieKey]) -> Self:
         """Add cookie keys, and keep the latest `KEY_OVERRIDES_MAX`, each with its latest time."""
         latest: dict[bytes, CookieKey] = {}
-        for each in sorted((*self.cookie_keys, *more), key=lambda it: (-it.until_s, it.key)):
-            if len(each.key) == COOKIE_KEY_BYTES:
-                latest.setdefault(each.key, each)
+        for cookie_key in sorted(
+            (*self.cookie_keys, *more), key=lambda cookie: (-cookie.until_s, cookie.key)
+        ):
+            if len(cookie_key.key) == COOKIE_KEY_BYTES:
+                latest.setdefault(cookie_key.key, cookie_key)
         return replace(self, cookie_keys=tuple(islice(latest.values(), KEY_OVERRIDES_MAX)))
 
     def serve(self, *, wall_ms: int) -> Self:
-        """Record that this node serves under its hash key, which is born now if not before."""
+        """Record when clients were first served with the hash key, unless that is known already."""
         if self.hash_key_born_ms != UNBORN:
             return self
         return replace(self, hash_key_born_ms=max(wall_ms, UNBORN + 1))
@@ -209,7 +239,7 @@ class KeyBook:
         return replace(self, hash_key=hash_key, hash_key_born_ms=born_ms)
 
     def _stamp(self, wall_ms: int) -> int:
-        """Return a stamp above those of all known overrides, whatever the clock says."""
+        """Return a timestamp later than those of all known overrides, whatever the clock says."""
         records: list[InstalledKey | KeyOverride] = [*self.installed, *self.removed]
         if self.use is not None:
             records.append(self.use)
@@ -217,26 +247,35 @@ class KeyBook:
         return min(max(wall_ms, latest_ms + 1), STAMP_MS_MAX)
 
     def _with(self, installed: Iterable[InstalledKey], removed: Iterable[KeyOverride]) -> Self:
-        """Return this book with only the latest override of each secret, sorted as everywhere."""
+        """Return a copy with these overrides, of which only the latest for each secret is kept.
+
+        They are sorted in the order that all members use.
+        """
         latest_removed: dict[KeyId, KeyOverride] = {}
         for record in sorted(removed, key=_age_of):
             latest_removed[record.key_id] = record
-        latest: dict[KeyId, InstalledKey] = {}
+
+        latest_installed: dict[KeyId, InstalledKey] = {}
         for key in sorted(installed, key=_age_of):
-            gone = latest_removed.get(key_id_of(key.secret))
-            if gone is None or _age_of(gone) < _age_of(key):
-                latest[key_id_of(key.secret)] = key
-        removals = [gone for key_id, gone in latest_removed.items() if key_id not in latest]
-        listed = {*map(key_id_of, self.configured)}
-        removals.sort(key=lambda gone: (gone.key_id in listed, _rank(gone)))
+            removal = latest_removed.get(key_id_of(key.secret))
+            if removal is None or _age_of(removal) < _age_of(key):  # Removal wins a tie.
+                latest_installed[key_id_of(key.secret)] = key
+
+        removals = [
+            removal for key_id, removal in latest_removed.items() if key_id not in latest_installed
+        ]
+        # Removals of configured secrets sort last, so that `REMOVALS_MAX` evicts others first.
+        configured_ids = {*map(key_id_of, self.configured)}
+        removals.sort(key=lambda removal: (removal.key_id in configured_ids, _rank(removal)))
         return replace(
             self,
-            installed=tuple(sorted(latest.values(), key=_rank)[-KEYRING_SECRETS_MAX:]),
+            installed=tuple(sorted(latest_installed.values(), key=_rank)[-KEYRING_SECRETS_MAX:]),
             removed=tuple(sorted(removals[-REMOVALS_MAX:], key=_rank)),
         )
 
 
 def _age_of(record: InstalledKey | KeyOverride) -> tuple[int, str]:
+    """Return the sort key by which the later of two overrides of one secret wins."""
     return record.stamp_ms, record.by
 
 
@@ -246,7 +285,7 @@ def _rank(record: InstalledKey | KeyOverride) -> tuple[int, str, bytes]:
     return record.stamp_ms, record.by, secret_or_id
 
 
-def _age(born: tuple[int, HashKey]) -> tuple[bool, int, bytes]:
-    """Return a sort key that puts the oldest first, and a key that was never born last."""
-    born_ms, hash_key = born
+def _age(dated_key: tuple[int, HashKey]) -> tuple[bool, int, bytes]:
+    """Return a sort key that puts the oldest hash key first, and one that is unused last."""
+    born_ms, hash_key = dated_key
     return born_ms == UNBORN, born_ms, hash_key

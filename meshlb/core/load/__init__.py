@@ -1,1 +1,1 @@
-"""Limits, queues and spreads the load that clients put on the nodes."""
+"""Load control: rate limits, the overload queue, and rebalancing of clients and sessions."""

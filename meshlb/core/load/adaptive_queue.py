@@ -1,13 +1,13 @@
 """A queue whose order keeps an overloaded server useful: adaptive LIFO (decision 58).
 
-In the order of arrival, an overloaded server reaches each client just as that gives up, and serves
-nobody. Always taking the newest would starve clients that are willing to wait. So the order follows
-what the clients do:
+With FIFO, an overloaded server reaches each client just as that client gives up, and so serves
+nobody. Pure LIFO would starve clients that are willing to wait. So the order follows what the
+clients do:
 
-| the queue | who is next |
+| the queue | the next client |
 |---|---|
 | is short | the oldest |
-| is long | the newest and the oldest in turn |
+| is long | the newest and the oldest, alternately |
 | is long, and clients give up | the newest |
 """
 
@@ -18,41 +18,48 @@ LONG_S: Final = 0.25
 """A queue is long if its oldest client has waited this long. Few clients give up sooner."""
 
 TURNS_PER_LOSS: Final = 8
-"""How many turns go to the newest clients for each client that has given up."""
+"""How many LIFO picks are earned by each client that gives up."""
 
 LIFO_TURNS_MAX: Final = 64
-"""The most such turns that are saved up, so that the oldest are served soon after the losses end.
-The queue counts as losing clients while at least half of this number is saved up."""
+"""The most LIFO picks that are saved up, so that the oldest are served soon once nobody gives up.
+
+The queue sheds load while at least half of this number is saved up.
+"""
 
 PREFERRED_TURNS: Final = 3
-"""How many preferred clients are served for each other one, if both kinds wait."""
+"""How many preferred clients are served for each ordinary one, if both kinds wait."""
 
 T = TypeVar("T")
 
 
 class _Lane(Generic[T]):
-    """Waiting clients of one kind, with the time at which each has joined."""
+    """The waiting clients of one priority, each with the time at which it joined."""
 
     __slots__ = ("joined_at", "took_newest")
 
     def __init__(self) -> None:
         self.joined_at: OrderedDict[T, float] = OrderedDict()
         self.took_newest = False
+        """Whether the last pick from this lane was its newest client."""
 
     def overdue(self, waited_s: float, now: float) -> T | None:
-        """Return the oldest client if it has waited for `waited_s`."""
+        """Return the oldest client if it has waited for at least `waited_s`; otherwise None."""
         for client, joined_at in self.joined_at.items():
             return client if now >= joined_at + waited_s else None
         return None
 
 
 class AdaptiveQueue(Generic[T]):
-    """Clients that wait for a turn. The owner limits their number, which is `size`."""
+    """Clients that wait to be served. The caller limits their number, which is `size`."""
 
     def __init__(self) -> None:
         self._preferred: _Lane[T] = _Lane()
         self._others: _Lane[T] = _Lane()
-        self.size = self._turns = self._lifo_turns = 0
+        self.size = 0
+        self._turns = 0
+        """How many clients have been picked so far."""
+        self._lifo_turns = 0
+        """How many of the next picks take the newest client, if the queue is long."""
 
     def __len__(self) -> int:
         """Return the number of clients that wait."""
@@ -60,15 +67,17 @@ class AdaptiveQueue(Generic[T]):
 
     def join(self, client: T, now: float, *, is_preferred: bool = False) -> None:
         """Add a client."""
-        (self._preferred if is_preferred else self._others).joined_at[client] = now
+        lane = self._preferred if is_preferred else self._others
+        lane.joined_at[client] = now
         self.size += 1
 
     def leave(self, client: T) -> float | None:
-        """Remove a client; return when it has joined, or None if it does not wait."""
+        """Remove a client; return when it joined, or None if it is not in the queue."""
         joined_at = self._others.joined_at.pop(client, None)
         if joined_at is None:
             joined_at = self._preferred.joined_at.pop(client, None)
-        self.size -= joined_at is not None
+        if joined_at is not None:
+            self.size -= 1
         if not self.size:
             self._lifo_turns = 0
         return joined_at
@@ -81,15 +90,21 @@ class AdaptiveQueue(Generic[T]):
     def choose(self, now: float) -> T:
         """Return the next client to serve; then call `leave`. The queue must not be empty."""
         self._turns += 1
-        is_for_others = not self._turns % (PREFERRED_TURNS + 1) and self._others.joined_at
-        lane = self._others if is_for_others or not self._preferred.joined_at else self._preferred
+        ordinary_is_due = not self._turns % (PREFERRED_TURNS + 1) and self._others.joined_at
+        lane = self._others if ordinary_is_due or not self._preferred.joined_at else self._preferred
+
+        # A long lane alternates between its two ends, unless LIFO picks are saved up.
         is_long = lane.overdue(LONG_S, now) is not None
         lane.took_newest = is_long and (self._lifo_turns > 0 or not lane.took_newest)
         self._lifo_turns = max(0, self._lifo_turns - 1)
         return next(reversed(lane.joined_at) if lane.took_newest else iter(lane.joined_at))
 
     def next_to_shed(self, waited_s: float, now: float) -> T | None:
-        """Return a client that has waited for `waited_s`, but only while others are giving up."""
+        """Return a client that should be refused because it has waited for `waited_s`, or None.
+
+        Clients are shed only while many others are giving up, and ordinary ones before preferred
+        ones.
+        """
         if 2 * self._lifo_turns < LIFO_TURNS_MAX:
             return None
         client = self._others.overdue(waited_s, now)

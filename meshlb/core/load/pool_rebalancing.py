@@ -1,7 +1,8 @@
-"""Decides which sessions move when an operator rebalances a pool's backends.
+"""Decides which sticky sessions move when an operator rebalances a pool's backends.
 
-Suppose three equal backends have 6, 3 and 0 sessions. Their *changes* are then -3, 0 and +3: three
-sessions of the first move to the last, and no other session moves.
+Suppose three equal backends have 6, 3 and 0 sessions. To get their fair shares, their counts have
+to change by -3, 0 and +3. So three sessions of the first move to the last, and no other session
+moves.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,19 +14,23 @@ from meshlb.core.pins.pin import Pin
 from meshlb.model import BackendName, KeySource, StickyBy
 
 DELIVERY_S_MAX: Final = 10.0
-"""By how much a pin may outlive its ttl, since each delivery to a node adds its own time."""
+"""How long a pin (stick-table entry) may outlive its TTL.
+
+Each delivery of the pin to another node adds its transit time to the expiry.
+"""
 
 
 def changes_for(
     sessions: Mapping[BackendName, int], weights: Mapping[BackendName, int]
 ) -> dict[BackendName, int]:
-    """Return how many sessions each backend in `weights` has to gain or lose for its share."""
+    """Return how many sessions each backend must gain (+) or lose (-) to match its weight."""
     total = sum(sessions[name] for name in weights)
-    all_weights = sum(weights.values())
-    changes = {name: total * weights[name] // all_weights - sessions[name] for name in weights}
-    # Shares were rounded down. The rest stays at the fullest backends, so that fewer sessions move.
-    rounded = [name for name in weights if total * weights[name] % all_weights]
-    for name in sorted(rounded, key=changes.__getitem__)[: -sum(changes.values())]:
+    total_weight = sum(weights.values())
+    changes = {name: total * weights[name] // total_weight - sessions[name] for name in weights}
+    # Shares were rounded down. The remainder stays at the fullest backends, so that fewer sessions
+    # move.
+    rounded_down = [name for name in weights if total * weights[name] % total_weight]
+    for name in sorted(rounded_down, key=changes.__getitem__)[: -sum(changes.values())]:
         changes[name] += 1
     return changes
 
@@ -33,14 +38,15 @@ def changes_for(
 def take_move(
     changes: dict[BackendName, int], source: BackendName, by_hash: BackendName | None
 ) -> BackendName | None:
-    """Return where a session at `source` moves, and count that in `changes`; None: it stays.
+    """Choose the backend to which a session at `source` moves; return None if it stays.
 
-    In a pool that hashes, `by_hash` is the only backend that the session may get.
+    The move is deducted from `changes`, the result of `changes_for`. In a pool that balances by
+    hash, `by_hash` is the only backend that the session may get; otherwise it is None.
     """
-    if changes.get(source, 0) >= 0:
+    if changes.get(source, 0) >= 0:  # The source has no surplus.
         return None
     target = by_hash or max(changes, key=changes.__getitem__)
-    if changes.get(target, 0) <= 0:
+    if changes.get(target, 0) <= 0:  # The target already has its share.
         return None
     changes[source] += 1
     changes[target] -= 1
@@ -48,41 +54,56 @@ def take_move(
 
 
 class IssuedIds:
-    """Tells which pins may stand for an id that a server has issued, and therefore stay.
+    """Recognises the pins that may belong to a session id which a backend has issued.
 
-    A pin records only its source, not its rule. So the key of a `header` rule looks like an
-    `Mcp-Session-Id`, which a `cookie` rule follows too, unless it outlives the ttl of that rule.
+    Only that backend knows such an id, so these pins must not move.
+
+    A pin records where its key came from (`Pin.by`), but not which sticky rule made it. For
+    example, the key of a `header` rule looks like an `Mcp-Session-Id`, which a pool with a `cookie`
+    rule also follows. Only a remaining lifetime beyond the TTL of that `cookie` rule tells them
+    apart.
     """
 
-    def __init__(self, of_pools: Sequence[Sequence[KeyRule]], *, hashes: bool) -> None:
-        """Take the rules of all pools that share sessions."""
-        issued = [rule for rules in of_pools for rule in _issuing(rules, hashes=hashes)]
-        others = [rule for rules in of_pools for rule in rules if rule not in issued]
+    def __init__(self, rules_by_pool: Sequence[Sequence[KeyRule]], *, hashes: bool) -> None:
+        """Sort the rules into those for backend-issued ids, and all others.
+
+        Args:
+            rules_by_pool: the sticky rules of each of the pools that share sessions.
+            hashes: whether the pool balances by hash.
+        """
+        issued = [rule for rules in rules_by_pool for rule in _issuing(rules, hashes=hashes)]
+        others = [rule for rules in rules_by_pool for rule in rules if rule not in issued]
         self._issued_ttls_s = _longest_ttls_s(issued)
         self._other_ttls_s = _longest_ttls_s(others)
 
     def may_include(self, pin: Pin, now: float) -> bool:
+        """Return whether `pin` may belong to a backend-issued id."""
         if pin.by not in self._other_ttls_s:
             return True
         if pin.by not in self._issued_ttls_s:
             return False
-        # A pin that outlives all rules is from before a reload, and may belong to any of them.
+        # Both kinds of rule have this source. The pin is ordinary only if it lives too long for an
+        # issued id. A pin that outlives all rules is from before a reload, and may belong to any of
+        # them.
         lifetime_s = pin.expires_at - now - DELIVERY_S_MAX
         return not self._issued_ttls_s[pin.by] < lifetime_s <= self._other_ttls_s[pin.by]
 
 
 def _longest_ttls_s(rules: Sequence[KeyRule]) -> dict[KeySource, float]:
-    return {rule.kind.recorded_as: rule.ttl_s for rule in sorted(rules, key=lambda it: it.ttl_s)}
+    """Return the longest TTL among `rules` for each source of keys."""
+    return {
+        rule.kind.recorded_as: rule.ttl_s for rule in sorted(rules, key=lambda rule: rule.ttl_s)
+    }
 
 
 def _issuing(rules: Sequence[KeyRule], *, hashes: bool) -> Iterator[KeyRule]:
-    """Yield the rules of a pool whose keys, or whose clients, may depend on one server."""
+    """Yield the rules of a pool whose keys, or whose clients, may depend on one backend."""
     yield from rules_for_issued_ids(rules)
     issued_names = {rule.name.lower() for rule in rules if rule.kind.is_issued}
-    for place, rule in enumerate(rules):
+    for index, rule in enumerate(rules):
         is_from_location = rule.kind.names_page and not hashes
         is_session_id = rule.name.lower() in issued_names or is_from_location
         if rule.learn or (is_session_id and not rule.is_shared):
             yield rule
             # The load-balancer cookie of an earlier rule routes the clients of these ids.
-            yield from (each for each in rules[:place] if each.by is StickyBy.COOKIE)
+            yield from (earlier for earlier in rules[:index] if earlier.by is StickyBy.COOKIE)

@@ -1,19 +1,20 @@
-"""Request limits for each client, counted by all processes of all nodes together.
+"""Rate limits for each client, counted by all processes of all nodes together.
 
 Suppose a client may send 10 requests a second, and spreads them over three nodes. Each process has
 its own leaky bucket for that client, decides without waiting, and reports what it has admitted.
 
 The level of a bucket rises by one for each request that any process admits, and falls at the rate
-of the limit. A request is admitted if it fits. The other processes hear of it a moment later, and
-add it even if the bucket overflows. So a burst at many nodes at the same moment may exceed the
-limit, but it is paid back: over time, no more is admitted than the limit allows.
+of the limit. A request is admitted if it fits. The other processes receive the report a moment
+later, and add the request even if their bucket overflows. So a burst at many nodes at the same
+moment may exceed the limit, but it is paid back: over time, no more is admitted than the limit
+allows.
 
 Two rules keep that fair and cheap:
 
-- *No client below the limit is refused.* Requests that are reported late were admitted earlier, and
-  a bucket that was empty meanwhile has leaked nothing of them. `Bucket.credit` makes up for that.
-- *Only what matters is reported.* A client that stays below the share of one process, everywhere,
-  cannot exceed the limit, and is not reported to anybody: see `Bucket.heat`.
+- No client below the limit is refused. Requests that are reported late were admitted earlier, so
+  part of them should have leaked already. `Bucket.credit` makes up for that.
+- Only busy clients are reported. A client that stays below one process's share of the limit at
+  every process cannot exceed the limit, and so is not reported: see `Bucket.heat`.
 
 `Limits` has one `Limit` for each configured limit, and that has one `Bucket` for each client. The
 proxy calls `Limit.admit`. `Limits.news` makes the reports, and `Limits.receive` counts them.
@@ -33,30 +34,30 @@ from meshlb.wire.messages import Payload
 from meshlb.wire.topics import PayloadCodec
 
 REPORT_EVERY_S: Final = 0.1
-"""How often processes tell each other what they have admitted."""
+"""How often processes report to each other what they have admitted."""
 
 LATE_S: Final = 0.3
-"""The time within which a process hears what others have admitted.
+"""The time within which a process is assumed to learn what the others have admitted.
 
-Others wait before they report it, and so does a worker in between. If it takes longer, a client
-that is close to its limit may be refused too early.
+The sender batches its reports, and a report to or from a worker process is delayed once more on the
+way. If it takes longer, a client that is close to its limit may be refused too early.
 """
 
 KEYS_MAX: Final = 240_000
-"""The most clients that are counted, of all limits together, at some 200 bytes each.
+"""The most clients that are tracked, over all limits together, at some 200 bytes each.
 
-Beyond it, clients are forgotten that have asked for nothing lately and are far below their limit;
-they start again. So the last 100,000 are known in any case.
+Beyond it, clients that have been idle lately and are far below their limit are forgotten, and start
+again with an empty bucket. The 100,000 most recent clients are tracked in any case.
 """
 
 KEYS_MIN: Final = 1_024
-"""How many clients each limit can count in any case."""
+"""How many clients each limit can track, however many limits share `KEYS_MAX`."""
 
 AGE_S_MAX: Final = 60.0
-"""How long a client may ask for nothing before it is forgotten, once its bucket is empty."""
+"""How long a client may be idle before it is forgotten, once its bucket is empty."""
 
 KNOWN_S_MIN: Final = 2.0
-"""A newly started process is told only of buckets that take at least this long to empty."""
+"""A newly started process is sent only the buckets that take at least this long to empty."""
 
 KEY_BYTES_MAX: Final = 16
 """The longest key of a client; payloads with longer ones are refused."""
@@ -66,15 +67,16 @@ COUNT_MAX: Final = 2**31 - 1
 
 ADMIT: Final = "admit"
 TAKE_BACK: Final = "take_back"
-"""The methods of a `Limit` that the fast path of the proxy calls."""
+"""The names of the methods of a `Limit` that the C fast path calls."""
 
 ADMITTED: Final = PayloadCodec(tuple[bytes, dict[bytes, int]])
-"""The report of a process: a limit, and how many requests of each client it has admitted."""
+"""The payload of a report: a limit's id, and how many requests of each client were admitted."""
 
 _LEVELS: Final = PayloadCodec(tuple[bytes, dict[bytes, float]])
 """Like `ADMITTED`, with fractional counts, which only the processes of one node exchange."""
 
 _KEYS_PER_PAYLOAD: Final = (PAYLOAD_BYTES_MAX - 64) // (KEY_BYTES_MAX + 11)
+"""How many clients fit into one payload, allowing for the overhead of the encoding."""
 _TOLERANCE: Final = 1e-6
 """The tolerance for floating-point rounding in a bucket's level."""
 
@@ -84,14 +86,14 @@ class Bucket:
     """The leaky bucket of one client.
 
     Attributes:
-        at: the time at which the other values were correct, in seconds.
+        at: the time up to which the other values have leaked, in seconds.
         level: the requests that have not leaked yet.
-        credit: what an empty bucket could have leaked lately; requests that are reported late use
-            it up before they raise the level.
-        heat: a second level, which falls at the rate divided by the number of processes. The
-            client's requests are reported while it is above `Limit._warm`.
-        untold: requests admitted here that the others have not heard of. This count leaks like
-            `level`, unless a report is due.
+        credit: what the bucket could have leaked lately while it was empty. Requests that are
+            reported late use up this credit before they raise the level.
+        heat: a second level, which leaks at only one process's share of the rate. The client's
+            requests are reported while it is above `Limit._warm`.
+        untold: the requests admitted here that have not been reported yet. This count leaks like
+            `level`, unless the bucket is queued for a report.
         is_news: whether the bucket is queued for the next report.
     """
 
@@ -113,19 +115,23 @@ class Bucket:
 
 @c_struct
 class Limit:
-    """A limit on the requests of each client.
+    """One configured rate limit, with a bucket for each client.
+
+    The annotated attributes are stored in a C struct, because the fast path reads them too; `share`
+    computes the numbers among them.
 
     Attributes:
         id: the identifier, which is the same at all processes that count together.
     """
 
     _buckets: dict[bytes, Bucket]
+    """The buckets of the clients that were seen since the last `_rotate`, by client key."""
     _rate_per_s: float
     _brim: float
     """The highest level at which another request still fits."""
     _credit_max: float
     _calm: float
-    """The fraction of the rate at which `Bucket.heat` falls."""
+    """The fraction of the rate at which `Bucket.heat` leaks: 1 / the number of processes."""
     _warm: float
     """The heat above which a client is reported; 0 if there is no other process."""
     _heat_max: float
@@ -160,14 +166,18 @@ class Limit:
         return before != (requests_per_s, burst)
 
     def share(self, *, part: float, processes: int, keys_max: int) -> None:
-        """Adapt the limit to the processes that share it; see `Limits.share`."""
+        """Derive the buckets' parameters from this process's situation; see `Limits.share`."""
         self._rate_per_s = self._requests_per_s * part
         capacity = max(1.0, self._burst * part)
         self._brim = capacity - 1 + _TOLERANCE
+
+        # A single process neither sends nor receives reports.
         self._calm = 1 / processes
         self._credit_max = self._rate_per_s * LATE_S if processes > 1 else 0.0
         self._warm = capacity / (2 * processes) if processes > 1 else 0.0
         self._heat_max = self._warm + capacity
+
+        # Rotate once the hottest bucket can have cooled down, or after `AGE_S_MAX`.
         self._rotate_s = min(self._heat_max * processes / self._rate_per_s, AGE_S_MAX)
         # Two generations of 7/16, and 1/8 that survives a rotation, add up to `keys_max`.
         self._recent_max = max(1, keys_max * 7 // 16)
@@ -184,7 +194,7 @@ class Limit:
         if bucket.level > self._brim:
             return False
         bucket.level += 1
-        if self._warm:
+        if self._warm:  # Other processes share this limit.
             bucket.untold += 1
             if self._add_heat(bucket, 1) and not bucket.is_news:
                 bucket.is_news = True
@@ -192,14 +202,14 @@ class Limit:
         return True
 
     def take_back(self, key: bytes) -> None:
-        """Stop counting the request that was admitted last, because it will come again."""
+        """Undo the client's last `admit`, because the same request will be checked again."""
         bucket = self._buckets.get(key) or self._older.get(key)
         if bucket is not None:
             bucket.level = max(0.0, bucket.level - 1)
             bucket.untold = max(0.0, bucket.untold - 1)
 
     def wait_s(self, key: bytes, now: float) -> float:
-        """Return in how many seconds a request of the client is admitted."""
+        """Return in how many seconds the client's next request would be admitted."""
         bucket = self._buckets.get(key) or self._find(key, now)
         self._leak(bucket, now)
         return max(0.0, bucket.level - self._brim) / self._rate_per_s
@@ -208,22 +218,22 @@ class Limit:
         """Count the requests of the client that another process has admitted."""
         bucket = self._buckets.get(key) or self._find(key, now)
         self._leak(bucket, now)
-        leaked = min(bucket.credit, count)
-        bucket.credit -= leaked
-        bucket.level += count - leaked
+        already_leaked = min(bucket.credit, count)
+        bucket.credit -= already_leaked
+        bucket.level += count - already_leaked
         self._add_heat(bucket, count)
 
     def raise_to(self, key: bytes, level: float, now: float) -> None:
-        """Count the requests of the client by which `level` exceeds those that are known here."""
+        """Raise the client's bucket to another process's `level`, if that is higher."""
         bucket = self._buckets.get(key) or self._find(key, now)
         self._leak(bucket, now)
         if level > bucket.level:
             self.add(key, level - bucket.level, now)
 
     def add_unreported(self, seconds: float) -> None:
-        """Add what leaks in `seconds` to each client that is close to its limit.
+        """Add `seconds` worth of requests to each bucket that is more than half full.
 
-        Others have admitted that much without this process hearing of it.
+        This is an estimate of what other processes have admitted, but could not report to this one.
         """
         count = seconds * self._rate_per_s
         for bucket in (*self._buckets.values(), *self._older.values()):
@@ -232,24 +242,27 @@ class Limit:
 
     @property
     def has_news(self) -> bool:
-        """Whether `drain_news` has anything to look at."""
+        """Whether any bucket is queued for the next report."""
         return bool(self._to_report)
 
     def drain_news(self) -> dict[bytes, int]:
-        """Return what to report to the others, by client, and consider it reported."""
-        news: dict[bytes, int] = {}
+        """Return each queued client's number of unreported requests, and mark them as reported."""
+        report: dict[bytes, int] = {}
         for key, bucket in self._to_report.items():
             count = min(int(bucket.untold), COUNT_MAX)
             bucket.untold -= count
             bucket.is_news = False
             if count:
-                news[key] = count
+                report[key] = count
         self._to_report.clear()
-        return news
+        return report
 
     def known(self, now: float, *, is_exact: bool) -> dict[bytes, float]:
-        """Return what to report to a process that has just started, by client."""
-        least = max(0.0 if is_exact else 1.0, self._rate_per_s * KNOWN_S_MIN)
+        """Return the bucket levels to send to a process that has just started, by client.
+
+        For `is_exact`, see `Limits.known`.
+        """
+        level_min = max(0.0 if is_exact else 1.0, self._rate_per_s * KNOWN_S_MIN)
         levels = {
             key: self._level(bucket, now) - (0.0 if is_exact else bucket.untold)
             for buckets in (self._older, self._buckets)
@@ -258,19 +271,20 @@ class Limit:
         return {
             key: min(level if is_exact else int(level), COUNT_MAX)
             for key, level in levels.items()
-            if level >= least
+            if level >= level_min
         }
 
     def __len__(self) -> int:
         return len(self._buckets) + len(self._older)
 
     def _leak(self, bucket: Bucket, now: float) -> None:
+        """Bring `bucket` up to date: deduct what has leaked since it was last updated."""
         leaked = (now - bucket.at) * self._rate_per_s
         if leaked <= 0:
             return
         bucket.at = now
         level = bucket.level - leaked
-        if level < 0:
+        if level < 0:  # The bucket has run empty, so the rest of the leak becomes credit.
             credit = bucket.credit - level
             bucket.credit = credit if credit < self._credit_max else self._credit_max
             level = 0.0
@@ -283,7 +297,7 @@ class Limit:
                 bucket.untold = untold if untold > 0 else 0.0
 
     def _add_heat(self, bucket: Bucket, count: float) -> bool:
-        """Count requests of the client; return whether to report its next ones to the others.
+        """Add `count` requests to the bucket's heat; return whether the client is to be reported.
 
         A refused client adds no heat, and cools down. That takes as long as it takes to empty a
         bucket that all processes have filled, so no process stops reporting too early.
@@ -293,9 +307,10 @@ class Limit:
         return heat > self._warm
 
     def _find(self, key: bytes, now: float) -> Bucket:
-        """Return the bucket of a client that is not among the recent ones."""
+        """Move a client's bucket from `_older` to `_buckets`, or create it there; return it."""
         if now >= self._rotate_at or len(self._buckets) >= self._recent_max:
             self._rotate(now)
+            # Have `age` called, so that buckets are dropped even if no further client comes.
             budget.watch(self)
         bucket = self._older.pop(key, None)
         if bucket is None:
@@ -304,7 +319,10 @@ class Limit:
         return bucket
 
     def age(self, now: float) -> float:
-        """Forget clients that have left, even if no new one comes; see `Ageing`."""
+        """Forget idle clients, even if no new client triggers a rotation; see `Ageing`.
+
+        Return when to call this again; infinity if no bucket is left.
+        """
         if now >= self._rotate_at:
             self._rotate(now)
         if len(self):
@@ -313,16 +331,19 @@ class Limit:
         return math.inf
 
     def _rotate(self, now: float) -> None:
-        """Make the recent buckets the older ones; of the previous older ones, keep those not empty.
+        """Start a new generation of buckets, and drop the empty ones of the previous generation.
 
-        If there are too many, keep only those that are close to their limit.
+        If too many are left, keep only those of the previous generation that are more than half
+        full.
         """
         older = self._older.items()
-        kept = {key: bucket for key, bucket in older if self._level(bucket, now) > 0}
-        if len(kept) + len(self._buckets) > self._recent_max + self._kept_max:
-            full = [key for key in kept if self._level(kept[key], now) > self._brim / 2]
-            kept = {key: kept[key] for key in full[-self._kept_max :]}
-        self._older = kept | self._buckets if kept else self._buckets
+        survivors = {key: bucket for key, bucket in older if self._level(bucket, now) > 0}
+        if len(survivors) + len(self._buckets) > self._recent_max + self._kept_max:
+            near_limit = [
+                key for key in survivors if self._level(survivors[key], now) > self._brim / 2
+            ]
+            survivors = {key: survivors[key] for key in near_limit[-self._kept_max :]}
+        self._older = survivors | self._buckets if survivors else self._buckets
         self._buckets = {}
         self._rotate_at = now + self._rotate_s
 
@@ -331,7 +352,10 @@ class Limit:
 
 
 class LimitSharing(NamedTuple):
-    """The processes that hear of each other: all, or those on one side of a partition."""
+    """The processes that exchange reports.
+
+    These are all processes of the cluster or, during a network partition, those on this side of it.
+    """
 
     processes: int = 1
     """How many processes there are, including this one."""
@@ -340,12 +364,12 @@ class LimitSharing(NamedTuple):
 
 
 class Limits:
-    """All limits of one process.
+    """All rate limits of one process.
 
     Attributes:
-        contested: the identifiers that several limits of the present configuration would share;
-            each of these limits gets a more specific one.
-        side: the processes that count together.
+        contested: the ids that several limits of the present configuration would have in common;
+            each of these limits gets a more specific id instead.
+        side: the processes with which this one shares the limits.
     """
 
     def __init__(self) -> None:
@@ -354,7 +378,10 @@ class Limits:
         self.side = LimitSharing()
 
     def of(self, id_: bytes, *, requests_per_s: float, burst: int) -> Limit:
-        """Return the limit `id_`, which keeps counting for as long as somebody holds it."""
+        """Return the limit `id_`, creating or reconfiguring it as needed.
+
+        The limit keeps its buckets for as long as a caller holds a reference to it.
+        """
         limit = self._limits.get(id_)
         if limit is None:
             limit = Limit(id_, requests_per_s=requests_per_s, burst=burst)
@@ -376,7 +403,7 @@ class Limits:
     def take(
         self, contested: Collection[bytes], planned: Iterable[tuple[Limit, float, int]]
     ) -> None:
-        """Put the limits of a `LimitPlan` in force, each with its rate and its burst."""
+        """Put the limits of a `LimitPlan` in force; `planned` has (limit, rate, burst)."""
         self.contested = contested
         for limit, requests_per_s, burst in planned:
             limit.configure(requests_per_s=requests_per_s, burst=burst)
@@ -384,24 +411,26 @@ class Limits:
         self._share()
 
     def plan(self, contested: Collection[bytes]) -> "LimitPlan":
-        """Return the limits of a configuration that is not in force yet; see `contested`."""
+        """Begin to collect the limits of a configuration that is not in force yet."""
         return LimitPlan(self, contested)
 
     def share(self, *, part: float, processes: int, owed_s: float = 0.0) -> None:
-        """Adapt all limits to the processes that hear of each other now.
+        """Adapt all limits to the set of processes that can exchange reports now.
 
         Args:
-            part: the part of each limit that is for these processes.
+            part: the fraction of each limit that these processes may use together.
             processes: how many there are.
             owed_s: an estimate of others' unreported requests, as the time they take to leak.
         """
         if (processes, part) != self.side:
-            for limit in list(self._limits.values()) if owed_s else ():
-                limit.add_unreported(owed_s)
+            if owed_s:
+                for limit in list(self._limits.values()):
+                    limit.add_unreported(owed_s)
             self.side = LimitSharing(processes, part)
             self._share()
 
     def _share(self) -> None:
+        """Recompute the parameters of all limits, and divide `KEYS_MAX` among them."""
         limits = list(self._limits.values())
         keys_max = max(KEYS_MIN, KEYS_MAX // max(1, len(limits)))
         for limit in limits:
@@ -415,13 +444,13 @@ class Limits:
         return [payload for limit in limits for payload in _packed(limit.id, limit.drain_news())]
 
     def known(self, now: float, *, is_exact: bool = True) -> list[Payload]:
-        """Return payloads for a process that has just started, with what clients have used up.
+        """Return payloads with the current bucket levels, for a process that has just started.
 
-        Otherwise it would admit clients that other processes will refuse for a long time.
+        Without them it would admit clients that the other processes will refuse for a long time.
 
         Args:
             is_exact: False rounds down to whole requests, as the protocol between nodes demands,
-                and leaves out those that `news` may yet report.
+                and leaves out the requests that `news` may yet report.
         """
         return [
             payload
@@ -430,10 +459,11 @@ class Limits:
         ]
 
     def receive(self, payload: bytes, now: float, *, is_total: bool = False) -> None:
-        """Count what another process reports in a payload.
+        """Count the requests that another process reports in `payload`.
 
         Args:
-            is_total: whether it comes from `known`, and so may include what is counted already.
+            is_total: whether the payload has whole bucket levels (from `known`) instead of
+                increments, and so may include requests that are counted already.
 
         Raises:
             ValueError: the payload is invalid; nothing has changed.
@@ -451,27 +481,29 @@ class Limits:
 
 
 def _packed(id_: bytes, counts: Mapping[bytes, float]) -> Iterator[Payload]:
+    """Yield `counts` for the limit `id_`, split into payloads that are small enough."""
     pairs = list(counts.items())
     for start in range(0, len(pairs), _KEYS_PER_PAYLOAD):
         yield _LEVELS.pack((id_, dict(pairs[start : start + _KEYS_PER_PAYLOAD])))
 
 
 class LimitPlan:
-    """The limits of a configuration that is not in force yet, used in place of `Limits`.
+    """Collects the limits of a configuration that is not in force yet, in place of `Limits`.
 
-    Limits that are in use keep their previous parameters until `apply`, which distributes all
-    limits only once, however many are new.
+    Limits that are in use keep their previous parameters until `apply`. That recomputes all limits
+    only once, however many are new.
     """
 
     def __init__(self, limits: Limits, contested: Collection[bytes]) -> None:
         self.contested = contested
         self._limits = limits
         self._planned: dict[bytes, tuple[Limit, float, int]] = {}
+        """The (limit, rate, burst) of each id."""
 
     def of(self, id_: bytes, *, requests_per_s: float, burst: int) -> Limit:
         """Return the limit `id_`; see `Limits.of`."""
-        known = self._planned.get(id_)
-        limit = known[0] if known is not None else self._limits.known_by(id_)
+        planned = self._planned.get(id_)
+        limit = planned[0] if planned is not None else self._limits.known_by(id_)
         if limit is None:
             limit = Limit(id_, requests_per_s=requests_per_s, burst=burst)
         self._planned[id_] = limit, requests_per_s, burst

@@ -1,12 +1,15 @@
 """Decides how many connections each node closes, until all nodes have about equally many.
 
 Suppose a node restarts: its WebSockets move to the other nodes, and stay there. Those nodes can
-close some, but cannot tell a client where to go. It comes back to a random node, and only one in N
-reaches a particular one. So a rebalance works in rounds:
+close some, but cannot tell a client where to go. Each client reconnects to a random node, so only
+one in N reaches the empty one. A rebalance therefore works in rounds:
 
-    close    the nodes above the mean close a part of their surplus, at the rate
-    wait     until those clients are back, or for `RETURN_S_MAX`
-    judge    the nodes are even, or the clients do not come back, or do not spread; else repeat
+    close    the nodes above the mean close a part of their surplus, at a limited rate
+    wait     until those clients have reconnected, or at most for `RETURN_S_MAX`
+    judge    succeed if the nodes are even; fail if the clients do not reconnect, or do not spread
+             over the nodes; otherwise begin the next round
+
+`cluster.rebalancing` collects the counts, and has the nodes close the connections.
 """
 
 import enum
@@ -17,7 +20,7 @@ from typing import Final, Literal, NamedTuple
 from meshlb.model import BootId, NodeName
 
 TOLERANCE: Final = 0.1
-"""Nodes are even if each is within this part of the mean, or within one connection of it."""
+"""Nodes are even if each is within this fraction of the mean, or within one connection of it."""
 
 RATE_MAX: Final = 2_000
 """The most connections to close in a second; more would cause a reconnect storm like a crash."""
@@ -28,39 +31,53 @@ STEP_S: Final = 0.5
 ROUND_MIN: Final = 20
 FIRST_ROUND_FRACTION: Final = 0.01
 ROUND_FRACTION_MAX: Final = 0.05
-"""Each round closes twice as many as the last, from 1 % up to 5 % of all connections, but it may
-always close `ROUND_MIN`. If clients do not reconnect, only one round's worth is lost."""
+"""The limits on how many connections one round closes.
+
+Each round closes twice as many as the last, from 1 % up to 5 % of all connections, but may always
+close `ROUND_MIN`. If clients do not reconnect, only one round's worth is lost.
+"""
 
 CLOSING_S_MAX: Final = 4.0
-"""How long a round waits for the end of the connections that it has ordered to be closed."""
+"""How long a round waits for the nodes to close the connections that they were asked to close."""
 
 RETURN_S_MAX: Final = 15.0
-"""How long a round waits for its clients. Common libraries first reconnect within five seconds."""
+"""How long a round waits for its clients to reconnect; common libraries first try within 5 s."""
 
 RETURNED_MOST: Final = 0.9
 RETURNED_MIN: Final = 2 / 3
-"""The next round begins early once `RETURNED_MOST` of the clients are back. With less than
-`RETURNED_MIN`, the rebalance fails."""
+"""The fractions of the disconnected clients that have to reconnect.
+
+The next round can begin early once `RETURNED_MOST` of them are back. With less than `RETURNED_MIN`,
+the rebalance fails.
+"""
 
 JUDGED_MIN: Final = 5
-"""Fewer clients than this may be missing by chance, so they are judged with the next round."""
+"""The fewest closes to judge by; fewer may be chance, so they count with the next round."""
 
 TRIES_PER_NODE: Final = 15
 GAIN_MIN: Final = 0.2
-"""After `TRIES_PER_NODE` reconnects for each node, the spread must have improved by `GAIN_MIN` of
-what random choices would give. Chance alone fails that once in 25,000 times."""
+"""The test of whether reconnecting clients spread over the nodes.
+
+After `TRIES_PER_NODE` reconnects for each node, the imbalance must have shrunk by `GAIN_MIN` of
+what random choices of a node would give. Chance alone fails this test once in 25,000 times.
+"""
 
 CLOSES_PER_WEBSOCKET_MAX: Final = 2
-"""The most closes per connection, plus `TRIES_PER_NODE`. Filling an empty node takes 0.9."""
+"""The most closes of a whole rebalance, for each connection that was open at its start.
+
+`TRIES_PER_NODE` more are allowed for each node. Filling an empty node takes 0.9 closes for each
+connection.
+"""
 
 ATTEMPTS_MAX: Final = 3
 """The most automatic rebalances after a node has become ready, if they all fail."""
 
 RETRY_FACTOR: Final = 4
-"""Each further attempt waits this many times as long as the one before."""
+"""Each further automatic attempt waits this many times as long as the one before."""
 
 
 Counts = Mapping[NodeName, int]
+"""A number of connections for each node."""
 
 
 class ConnectionKind(enum.StrEnum):
@@ -90,6 +107,7 @@ _WHY_THEY_STAY: Final = {
     ConnectionKind.FORWARD: "they never pause",
     ConnectionKind.REDIS: "they have subscriptions, or are in transactions",
 }
+"""For each kind, why a node may find no connection that it can close."""
 
 
 class Ending(NamedTuple):
@@ -107,7 +125,8 @@ def surplus_of(counts: Counts) -> dict[NodeName, int]:
     above = {name: count - math.ceil(mean) for name, count in counts.items()}
     if surplus := {name: extra for name, extra in above.items() if extra > 0}:
         return surplus
-    # What one node lacks is spread over many others, as less than one connection at each.
+    # No node is above the rounded mean, yet one lacks connections: its deficit is spread over many
+    # others, as less than one connection at each. Take one from each of the fullest.
     fullest = sorted(counts, key=counts.__getitem__, reverse=True)
     return dict.fromkeys(fullest[: math.floor(_distance(counts))], 1)
 
@@ -115,8 +134,9 @@ def surplus_of(counts: Counts) -> dict[NodeName, int]:
 def expected_closes(counts: Counts) -> int:
     """Return about how many connections have to be closed if clients choose nodes at random."""
     mean = sum(counts.values()) / len(counts)
-    lacking = mean - _tolerance(mean) - min(counts.values())
-    return max(sum(surplus_of(counts).values()), round(len(counts) * lacking))
+    deficit = mean - _tolerance(mean) - min(counts.values())
+    # Only one in N reconnects reaches the emptiest node.
+    return max(sum(surplus_of(counts).values()), round(len(counts) * deficit))
 
 
 def _tolerance(mean: float) -> float:
@@ -130,23 +150,23 @@ def _distance(counts: Counts) -> float:
 
 
 def _shares(wanted: Counts, total: int) -> dict[NodeName, int]:
-    """Return `wanted`, reduced in proportion so that its sum is at most `total`."""
+    """Scale the counts of `wanted` down in proportion, so that their sum is at most `total`."""
     shares: dict[NodeName, int] = {}
-    rest = sum(wanted.values())
-    total = min(total, rest)
+    remaining_wanted = sum(wanted.values())
+    total = min(total, remaining_wanted)
     for name in sorted(wanted, key=wanted.__getitem__, reverse=True):
         if total:
-            shares[name] = math.ceil(total * wanted[name] / rest)
+            shares[name] = math.ceil(total * wanted[name] / remaining_wanted)
             total = total - shares[name]
-            rest = rest - wanted[name]
+            remaining_wanted = remaining_wanted - wanted[name]
     return shares
 
 
 class Rebalance:
-    """One rebalance among a fixed set of nodes.
+    """The state machine of one rebalance among a fixed set of nodes.
 
     Attributes:
-        ending: how it has ended; None while it runs.
+        ending: the outcome; None while the rebalance runs.
     """
 
     def __init__(
@@ -163,7 +183,8 @@ class Rebalance:
         Args:
             counts: the open connections of each node.
             rate: the most connections that all nodes together close in a second.
-            outsiders: the number of further nodes to which clients may go without being counted.
+            outsiders: the number of further nodes to which clients may reconnect, but which are not
+                in `counts`.
         """
         total = sum(counts.values())
         tries = TRIES_PER_NODE * (len(counts) + outsiders)
@@ -172,21 +193,25 @@ class Rebalance:
         self._noun = NOUNS[kind]
         self._rate = rate
         self._allowance = 0.0
+        """The fraction of a close that the rate allowed, but that the last step could not use."""
         self._stepped_at = now - STEP_S
         self._doors = len(counts) + outsiders
+        """The number of nodes to which a client may reconnect."""
         self._budget = CLOSES_PER_WEBSOCKET_MAX * total + tries
         self._size = max(ROUND_MIN, round(FIRST_ROUND_FRACTION * total))
         self._size_max = max(ROUND_MIN, round(ROUND_FRACTION_MAX * total))
         self._tries = max(tries, self._size_max)
         self._left_to_close: dict[NodeName, int] = {}
         self._ordered_at = now
+        """When `step` last had connections left to close."""
         self._closed_before = 0
         self._closed_after = 0
+        """The total number of closes that the current round is to reach."""
         self._latest_total = total
         self._return_mark = 0, total
-        """How many were closed, and how many open, when the return of clients was judged last."""
+        """(total closes, open connections) when reconnects were last judged."""
         self._spread_mark = 0, _distance(counts)
-        """How many were closed, and the distance from even, when the spread was judged last."""
+        """(total closes, `_distance`) when the spread was last judged."""
         self._begin_round(counts, closed=0)
 
     def step(self, counts: Counts, *, closed: int, now: float) -> dict[NodeName, int]:
@@ -202,73 +227,88 @@ class Rebalance:
                 self._size = min(2 * self._size, self._size_max)
                 self._begin_round(counts, closed=closed)
         self._latest_total = sum(counts.values())
-        passed_s = min(STEP_S, now - self._stepped_at)
+        elapsed_s = min(STEP_S, now - self._stepped_at)
         self._stepped_at = now
         if not self._left_to_close:
             return {}
-        whole, self._allowance = divmod(self._allowance + self._rate * passed_s, 1)
-        to_close = _shares(self._left_to_close, int(whole))
-        left = {name: count - to_close.get(name, 0) for name, count in self._left_to_close.items()}
-        self._left_to_close = {name: count for name, count in left.items() if count}
+
+        # Close as much of this round's remainder as the rate allows.
+        allowed_closes, self._allowance = divmod(self._allowance + self._rate * elapsed_s, 1)
+        to_close = _shares(self._left_to_close, int(allowed_closes))
+        remaining = {
+            name: count - to_close.get(name, 0) for name, count in self._left_to_close.items()
+        }
+        self._left_to_close = {name: count for name, count in remaining.items() if count}
         self._ordered_at = now
         return to_close
 
     def _begin_round(self, counts: Counts, *, closed: int) -> None:
         self._left_to_close = _shares(surplus_of(counts), self._size)
-        self._closed_before, self._closed_after = closed, closed + sum(self._left_to_close.values())
+        self._closed_before = closed
+        self._closed_after = closed + sum(self._left_to_close.values())
         if not self._left_to_close:
             self.ending = Ending("even")
 
     def _is_round_over(self, counts: Counts, closed: int, now: float) -> bool:
         waited_s = now - self._ordered_at
         if closed < self._closed_after and waited_s < CLOSING_S_MAX:
-            return False
-        asked, returned, expected = self._returns(counts, closed)
-        are_arriving = returned < asked and sum(counts.values()) > self._latest_total
+            return False  # The nodes are still closing connections.
+        disconnected, reconnected, expected = self._returns(counts, closed)
+        are_arriving = reconnected < disconnected and sum(counts.values()) > self._latest_total
         return waited_s >= RETURN_S_MAX or (
-            returned >= RETURNED_MOST * expected and not are_arriving
+            reconnected >= RETURNED_MOST * expected and not are_arriving
         )
 
     def _returns(self, counts: Counts, closed: int) -> tuple[int, int, float]:
-        """Return how many clients were asked to come back, how many have, and how many should."""
-        closed_then, total_then = self._return_mark
-        asked = closed - closed_then
-        seen = len(counts) / self._doors
-        by_chance = 2 * math.sqrt(asked * seen * (1 - seen))  # More than usual go to outsiders.
-        return asked, max(0, sum(counts.values()) - total_then + asked), asked * seen - by_chance
+        """Return how many clients were disconnected, have reconnected, and are expected to.
+
+        All three count from when reconnects were last judged. The expected number is lower than the
+        first if clients can also go to nodes that are not counted.
+        """
+        closed_at_mark, open_at_mark = self._return_mark
+        disconnected = closed - closed_at_mark
+        counted_share = len(counts) / self._doors
+        # Allow for two standard deviations more than usual to go to the uncounted nodes.
+        by_chance = 2 * math.sqrt(disconnected * counted_share * (1 - counted_share))
+        reconnected = max(0, sum(counts.values()) - open_at_mark + disconnected)
+        return disconnected, reconnected, disconnected * counted_share - by_chance
 
     def _judge_return(self, counts: Counts, closed: int) -> Ending | None:
-        asked, returned, expected = self._returns(counts, closed)
-        if asked < JUDGED_MIN:
+        """Return a failure if too few clients have reconnected; None to continue."""
+        disconnected, reconnected, expected = self._returns(counts, closed)
+        if disconnected < JUDGED_MIN:
             return None
         self._return_mark = closed, sum(counts.values())
-        if returned >= RETURNED_MIN * expected:
+        if reconnected >= RETURNED_MIN * expected:
             return None
-        is_asked = self._kind is ConnectionKind.WEBSOCKETS
-        when = "after a Close with code 1012" if is_asked else "when their connection is closed"
+        is_websocket = self._kind is ConnectionKind.WEBSOCKETS
+        when = "after a Close with code 1012" if is_websocket else "when their connection is closed"
         return Ending(
             "failed",
-            f"clients do not come back: {asked:,} {self._noun} were closed, and only {returned:,}"
-            f" were opened within {RETURN_S_MAX:g} s. Check that clients reconnect {when}",
+            f"clients do not come back: {disconnected:,} {self._noun} were closed, and only"
+            f" {reconnected:,} were opened within {RETURN_S_MAX:g} s. Check that clients reconnect"
+            f" {when}",
         )
 
     def _judge_spread(self, counts: Counts, closed: int) -> Ending | None:
+        """Return a failure if the rounds do not even out the nodes; None to continue."""
         if not surplus_of(counts):
             return None
         emptiest = min(counts, key=counts.__getitem__)
         fullest = max(counts, key=counts.__getitem__)
         if closed == self._closed_before:
-            one = self._noun.removesuffix("s")
+            singular = self._noun.removesuffix("s")
             why = _WHY_THEY_STAY[self._kind]
-            return Ending("failed", f"{fullest} found no {one} to close: {why}")
-        closed_then, distance_then = self._spread_mark
-        asked = closed - closed_then
-        distance = _distance(counts)
-        is_gaining = True
-        if asked >= self._tries:
-            self._spread_mark = closed, distance
-            is_gaining = distance_then - distance >= GAIN_MIN * asked / self._doors
-        if is_gaining and closed < self._budget:
+            return Ending("failed", f"{fullest} found no {singular} to close: {why}")
+
+        closed_at_mark, imbalance_at_mark = self._spread_mark
+        disconnected = closed - closed_at_mark
+        imbalance = _distance(counts)
+        is_improving = True
+        if disconnected >= self._tries:
+            self._spread_mark = closed, imbalance
+            is_improving = imbalance_at_mark - imbalance >= GAIN_MIN * disconnected / self._doors
+        if is_improving and closed < self._budget:
             return None
         return Ending(
             "failed",
@@ -280,18 +320,23 @@ class Rebalance:
 
 
 class RebalanceSchedule:
-    """When an automatic rebalance is due: only after a node has become ready, and a few times."""
+    """Decides when an automatic rebalance is due.
+
+    One is due only after a node has become ready. If it fails, it is retried with a growing delay,
+    up to `ATTEMPTS_MAX` attempts in all.
+    """
 
     def __init__(self) -> None:
         self._ready: dict[NodeName, BootId] = {}
         self._attempts = ATTEMPTS_MAX
+        """The failed attempts so far; `ATTEMPTS_MAX` also means that no rebalance is needed."""
         self._since = 0.0
 
     def note_nodes(
         self, ready: Mapping[NodeName, BootId], *, silent: Collection[NodeName], now: float
     ) -> None:
-        """Note which nodes are ready; the `silent` ones keep their previous state."""
-        if ready.items() - self._ready.items():
+        """Note which nodes are ready; `silent` nodes have not responded, and keep their state."""
+        if ready.items() - self._ready.items():  # A node has become ready, or has restarted.
             self._attempts = 0
             self._since = now
         self._ready = {name: boot for name, boot in self._ready.items() if name in silent}
@@ -303,7 +348,7 @@ class RebalanceSchedule:
         self._since = now
 
     def is_due(self, now: float, *, delay_s: float) -> bool:
-        """Return whether to begin a rebalance; the first one comes `delay_s` after the change."""
+        """Return whether to begin a rebalance; the first is due `delay_s` after a node is ready."""
         return self._attempts < ATTEMPTS_MAX and (
             now >= self._since + delay_s * RETRY_FACTOR**self._attempts
         )

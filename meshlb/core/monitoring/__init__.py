@@ -1,1 +1,1 @@
-"""Judges from counts whether clients are served, and what to log or post about it."""
+"""Detects outages from request counters, and decides what to log or send to webhooks."""

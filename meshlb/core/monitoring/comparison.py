@@ -1,9 +1,11 @@
-"""Decides whether clients fare worse than others, or than before: for status, rollouts and drills.
+"""Compares the error rates and response times of two groups of backends, or of two periods.
+
+A rollout uses this to judge a new release against the old one; status and drills use parts of it.
 
 Suppose a canary fails 1 of 20 requests, and the old release 10 of 1,000: that may be chance. A
-release passes if its figures are within the limits, and fails early only if chance cannot explain
-them. In between, it needs more traffic. Times are means of sums, because a histogram's buckets
-cannot tell 1 ms from 4 ms.
+release passes if its figures are within the limits, and fails early only if the difference is
+statistically significant. In between, it needs more traffic. Response times are compared as means,
+because a histogram's buckets cannot tell 1 ms from 4 ms.
 
 Decision: docs/adr/0073-a-rollout-is-a-command.md.
 """
@@ -19,17 +21,17 @@ Z_SCORE: Final = 3.0
 """The standard deviations that rule out chance, even though the test is repeated many times."""
 
 FAILURES_MIN: Final = 3
-"""The fewest failures that end a step early."""
+"""The fewest failures that can be significant, and so end a step of a rollout early."""
 
 BATCH_MIN: Final = 5
-"""The fewest responses whose mean time is one measurement."""
+"""The fewest responses in a batch, whose mean time counts as one measurement."""
 
 HANDICAP_MIN: Final = 1.5
 HANDICAP_RESPONSES_MIN: Final = 50
-"""Below this ratio, or with fewer responses, a difference between machines is taken for chance."""
+"""A machine counts as slower than others only from this ratio, and with this many responses."""
 
 NOISE_S: Final = 0.001
-"""A difference in response times that says nothing about a release, whatever their ratio."""
+"""A difference in response times that is too small to matter, whatever their ratio."""
 
 DENIED_MARGIN: Final = 0.5
 """By how much the share of 401 and 403 may grow: moved users may have to log in again."""
@@ -44,7 +46,10 @@ DROPPED_MARGIN: Final = 0.2
 FAILED_MARGIN: Final = 0.05
 REFUSED_MARGIN: Final = 0.2
 SLOWDOWN_MAX: Final = 5.0
-"""By how much a pool may differ from its own past, in which it had other clients and loads."""
+"""The margins for comparing a pool with its own past, in which it had other clients and loads.
+
+The shares of failed and of refused clients may grow by the first two, and times by the factor.
+"""
 
 PAST_NOISE_S: Final = 0.1
 """Replaces `NOISE_S` when a pool is compared with its own past."""
@@ -59,7 +64,7 @@ UNSERVED: Final = (
     Reason.REQUEST_REJECTED,
     Reason.STATUS_501,
 )
-"""Doubtful outcomes that count as failures; the old release shows how many of them are normal."""
+"""Ambiguous outcomes that count as failures here; the old release shows how many are normal."""
 
 
 class Tally(NamedTuple):
@@ -69,6 +74,7 @@ class Tally(NamedTuple):
     failed: int = 0
     doubtful: int = 0
     """Served clients that may have failed all the same, such as those with a 404."""
+    # The number of responses whose time was measured.
     timed: int = 0
     time_us: int = 0
     """The sum of the times to the first byte of the `timed` responses."""
@@ -87,12 +93,12 @@ class Tally(NamedTuple):
 
     @property
     def traffic(self) -> int:
-        """The figure that has to reach `--min-requests`."""
+        """The amount of traffic, which has to reach the rollout's `--min-requests`."""
         return self.served + self.active_s
 
     @property
     def bad_share(self) -> float:
-        """The part of the clients that have failed, or may have."""
+        """The fraction of the clients that have failed, or may have."""
         bad = self.failed + self.doubtful + self.denied + self.redirected
         return bad / max(1, self.clients)
 
@@ -110,7 +116,7 @@ class Tally(NamedTuple):
 class Thresholds(NamedTuple):
     """The options `--min-requests`, `--max-errors`, `--max-slowdown` and `--max-refusals`.
 
-    Percentage points are given as shares of 1.
+    Percentage points are given as fractions of 1.
     """
 
     requests_min: int
@@ -131,10 +137,14 @@ class Thresholds(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    """What the counts say so far.
+    """The judgement of a new release, from the counts so far.
 
-    `broken` is certain. `worse` is certain too, but may end once the application has warmed up.
-    `unclear` is beyond a limit, perhaps by chance, and `scarce` has too little traffic.
+    Attributes:
+        result: `good` is within all limits, and `scarce` has too little traffic to say. `unclear`
+            is beyond a limit, but perhaps by chance. `worse` is significantly beyond a limit, but
+            may improve once the application has warmed up. `broken` has significantly too many
+            failures.
+        found: the figures behind the result, as a sentence for the operator.
     """
 
     result: Literal["good", "scarce", "unclear", "worse", "broken"]
@@ -147,7 +157,7 @@ class Comparison(NamedTuple):
 
 
 def tally_of(outcome: str, clients: int) -> Tally:
-    """Return the counts of clients that have had the outcome with this label."""
+    """Return a `Tally` of `clients` that all had the `outcome`, which is a `Reason.label`."""
     reason = Reason.find(outcome)
     if reason is None or reason.blame is Blame.CLIENT:
         return Tally()
@@ -157,7 +167,8 @@ def tally_of(outcome: str, clients: int) -> Tally:
         return Tally(waiting=clients)
     if reason in (Reason.STATUS_401, Reason.STATUS_403):
         return Tally(served=clients, denied=clients)
-    return Tally(served=clients, doubtful=clients * (reason.blame is Blame.DOUBTFUL))
+    is_doubtful = reason.blame is Blame.DOUBTFUL
+    return Tally(served=clients, doubtful=clients if is_doubtful else 0)
 
 
 def is_worse_status(status: int, best: int) -> bool:
@@ -176,7 +187,10 @@ def is_slow(took_s: float, usual_s: float) -> bool:
 def exceeds(
     new: tuple[float, float], old: tuple[float, float], margin: float, factor: int = 1
 ) -> bool:
-    """Return whether one share is significantly above another by `margin`; each is (hits, all)."""
+    """Return whether the share `new` is significantly above `factor` times `old`, plus `margin`.
+
+    Each share is given as (hits, total).
+    """
     ceiling = factor * _wilson_bound(*old, Z_SCORE / 2) + margin
     return new[0] >= FAILURES_MIN and _wilson_bound(*new, -Z_SCORE) > ceiling
 
@@ -187,15 +201,19 @@ def summed(tallies: Iterable[Tally]) -> Tally:
 
 
 def typical_s(periods: Sequence[Tally]) -> float:
-    """Return the mean time without the slowest tenth of the batches, such as a first request's."""
+    """Return the mean response time, without the slowest tenth of the batches.
+
+    That leaves out outliers such as the first request after a start.
+    """
     batches = sorted(_batches(periods), key=lambda batch: batch.mean_s)
     return summed(batches[: max(1, len(batches) * 9 // 10)]).mean_s
 
 
 def handicap_of(own: Tally, others: Tally) -> float:
-    """Return how many times slower than the others a machine is with the same release, or 1.
+    """Return how many times slower one machine is than the others with the same release, or 1.
 
-    A ratio, because a busy moment of the nodes prolongs all times, and must excuse nothing later.
+    This is a ratio and not a difference: a busy moment of the nodes prolongs all times, and must
+    not excuse a slow release later.
     """
     if min(own.timed, others.timed) < HANDICAP_RESPONSES_MIN or not others.time_us:
         return 1.0
@@ -210,38 +228,51 @@ def compare(
     *,
     handicap: float = 1.0,
 ) -> Comparison:
-    """Compare the new release's counts per period with the old one's; see also `handicap_of`."""
+    """Judge the new release against the old one, given the counts of each, period by period.
+
+    `handicap` is the factor by which the new release's machine is slower anyway (`handicap_of`).
+    """
     new = summed(new_periods)
     old = summed(old_periods)
-    errors = f"{new.failed:,} of {new.clients:,} failed (old: {old.failed:,} of {old.clients:,})"
+    errors_text = (
+        f"{new.failed:,} of {new.clients:,} failed (old: {old.failed:,} of {old.clients:,})"
+    )
     if exceeds((new.failed, new.clients), (old.failed, old.clients), limits.errors_max):
-        return Comparison("broken", errors)
+        return Comparison("broken", errors_text)
+
     new_s = typical_s(new_periods)
     old_s = typical_s(old_periods) * handicap
     limit_s = max(old_s * limits.slowdown_max, old_s + limits.noise_s) if old_s else math.inf
-    times = f"responses took {duration(new_s)} (old: {duration(old_s or None)})"
+    times_text = f"responses took {duration(new_s)} (old: {duration(old_s or None)})"
     excesses = list(_excesses(new, old, limits))
     if new_s > limit_s:
+        # The slowdown is significant if, beyond chance, most batches are too slow.
         are_slow = [batch.mean_s > limit_s for batch in _batches(new_periods)]
         is_significant = _wilson_bound(sum(are_slow), len(are_slow), -Z_SCORE) > 0.5
-        excesses.insert(0, Comparison("worse" if is_significant else "unclear", times))
+        excesses.insert(0, Comparison("worse" if is_significant else "unclear", times_text))
+
     # A broken old release is no baseline: its errors are quick, and hide the usual refusals.
     is_repair = old.bad_share > new.bad_share + DETOUR_MARGIN and not new.waiting
     if excesses and not is_repair:
         return max(excesses, key=lambda excess: excess.result == "worse")
+
     if new.failed > new.clients * (_share(old.failed, old.clients) + limits.errors_max):
-        return Comparison("unclear", errors)
+        return Comparison("unclear", errors_text)
     if new.traffic < limits.requests_min:
-        found = f"only {new.traffic:,} of the {limits.requests_min:,} clients needed were served"
-        return Comparison("scarce", f"{found}, and {errors}" if new.failed else found)
-    return Comparison("good", f"{errors}, {times}" if new_s else errors)
+        shortage_text = (
+            f"only {new.traffic:,} of the {limits.requests_min:,} clients needed were served"
+        )
+        return Comparison(
+            "scarce", f"{shortage_text}, and {errors_text}" if new.failed else shortage_text
+        )
+    return Comparison("good", f"{errors_text}, {times_text}" if new_s else errors_text)
 
 
 def _excesses(new: Tally, old: Tally, limits: Thresholds) -> Iterator[Comparison]:
-    """Yield the outcomes that can be normal, but are too common next to the old release's."""
+    """Yield a result for each outcome that can be normal, but has grown beyond its margin."""
     count = new.clients + new.waiting
     old_count = old.clients + old.waiting
-    detours_max = max(DETOUR_MARGIN, limits.doubtful_max)
+    redirect_margin = max(DETOUR_MARGIN, limits.doubtful_max)
     for symptom, hits, old_hits, factor, margin in (
         # A long poll is counted again when it ends, which halves the old release's share at most.
         ("had no answer for seconds", new.waiting, old.waiting, 2, limits.errors_max),
@@ -253,26 +284,28 @@ def _excesses(new: Tally, old: Tally, limits: Thresholds) -> Iterator[Comparison
             1,
             max(DENIED_MARGIN, limits.doubtful_max),
         ),
-        ("got a redirect", new.redirected, old.redirected, 1, detours_max),
-        ("were closed at once by the backend", new.brief, old.brief, 1, detours_max),
+        ("got a redirect", new.redirected, old.redirected, 1, redirect_margin),
+        ("were closed at once by the backend", new.brief, old.brief, 1, redirect_margin),
     ):
         if _share(hits, count) > factor * _share(old_hits, old_count) + margin:
             is_significant = exceeds((hits, count), (old_hits, old_count), margin, factor)
-            found = f"{hits:,} of {count:,} {symptom} (old: {old_hits:,} of {old_count:,})"
-            yield Comparison("worse" if is_significant else "unclear", found)
+            description = f"{hits:,} of {count:,} {symptom} (old: {old_hits:,} of {old_count:,})"
+            yield Comparison("worse" if is_significant else "unclear", description)
+
     drops = (new.dropped, new.websockets)
     old_drops = (old.dropped, old.websockets)
     margin = max(DROPPED_MARGIN, limits.doubtful_max)
-    are_many = new.dropped >= FAILURES_MIN or 2 * new.dropped > max(2, new.websockets)
-    if are_many and min(1, _share(*drops)) > _share(*old_drops) + margin:
-        found = (
+    has_many_drops = new.dropped >= FAILURES_MIN or 2 * new.dropped > max(2, new.websockets)
+    if has_many_drops and min(1, _share(*drops)) > _share(*old_drops) + margin:
+        description = (
             f"the backend ended {new.dropped:,} of {new.websockets:,} WebSockets"
             f" (old: {old.dropped:,} of {old.websockets:,})"
         )
-        yield Comparison("worse" if exceeds(drops, old_drops, margin) else "unclear", found)
+        yield Comparison("worse" if exceeds(drops, old_drops, margin) else "unclear", description)
 
 
 def _batches(periods: Sequence[Tally]) -> list[Tally]:
+    """Merge consecutive periods until each has `BATCH_MIN` timed responses; drop the remainder."""
     batches = []
     batch = Tally()
     for period in periods:
@@ -288,7 +321,7 @@ def _share(hits: float, count: float) -> float:
 
 
 def _wilson_bound(hits: float, count: float, deviations: float) -> float:
-    """Return an end of Wilson's interval for a share; the lower one for negative `deviations`."""
+    """Return a bound of the Wilson score interval; the lower one for negative `deviations`."""
     if not count:
         return 0.0
     spread = deviations * math.sqrt(max(0, hits * (count - hits)) / count + deviations**2 / 4)

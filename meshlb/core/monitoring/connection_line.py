@@ -18,11 +18,11 @@ class EndedBy(enum.StrEnum):
     TIMEOUT = enum.auto()
     """The node, because nothing was sent for too long."""
     NODE = enum.auto()
-    """The node, for any other reason: a refusal, a drain, a limit or its own end."""
+    """The node, for any other reason: a refusal, a drain, a limit or its own shutdown."""
 
 
 class OpeningRequest(NamedTuple):
-    """The request that began a tunnel, and has a line of its own."""
+    """The HTTP request that opened a tunnel, and that has an access-log line of its own."""
 
     request_id: str
     method: str
@@ -30,7 +30,7 @@ class OpeningRequest(NamedTuple):
 
 
 class ConnectionLine(NamedTuple):
-    """The facts about a connection at its end."""
+    """The fields of the access-log line that is written when a connection ends."""
 
     protocol: str
     """`TCP`, `UDP` or `Redis`; after a request, `WebSocket`, `CONNECT` or `Upgrade`."""
@@ -39,15 +39,15 @@ class ConnectionLine(NamedTuple):
     ended_by: EndedBy = EndedBy.NODE
     duration_s: float = 0.0
     sent_bytes: int = 0
-    """The bytes for the client."""
+    """The bytes sent to the client."""
     received_bytes: int = 0
-    """The bytes from the client."""
+    """The bytes received from the client."""
     pool: str | None = None
     backend: str | None = None
     key: bytes | None = None
     """The hash of the session key."""
     host: str = ""
-    """The server that the client has named, in TLS or in its request."""
+    """The server name that the client has asked for, by SNI or in its request."""
     user: str = ""
     wait_s: float = 0.0
     """The part of `duration_s` in which the client waited for a backend."""
@@ -61,4 +61,4 @@ class ConnectionLine(NamedTuple):
     """Extra log fields of the protocol as (name, count), such as a number of datagrams."""
     request: OpeningRequest | None = None
     is_partial: bool = False
-    """Whether the connection is older than its log, so its first bytes and time are missing."""
+    """Whether logging began after the connection, so that its first bytes and time are missing."""

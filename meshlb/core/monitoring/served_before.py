@@ -1,24 +1,26 @@
 """Tells real failures from scanners' noise, by remembering how each page was served before.
 
-A 404 for `/cart`, which worked a minute ago, gets the remark `LOST`. A 404 for `/wp-admin`, which
-never existed, gets `STRANGER`. Likewise, a redirect or a delay matters only if the page had none.
-`outages` judges the result. The connections of a TCP port or a WebSocket route count as one page.
+The result is a `Remark`, a tag on a client's outcome, which `outages` then judges. A 404 for
+`/cart`, which worked a minute ago, gets the remark `LOST`. A 404 for `/wp-admin`, which never
+existed, gets `STRANGER`. Likewise, a redirect or a delay matters only if the page used to have
+none.
 
 A page is a method, a host, a path and the names of its parameters. A 404 shows that it is lost only
-if it was served with the same parameter values. Each process samples up to 16 clients a second at
-each listener, and the file `served` in `data_dir` carries the result through a restart.
+if it was served with the same parameter values. The connections of a TCP port or a WebSocket route
+count as one page. Each process samples up to 16 clients a second at each listener, and the file
+`served` in `data_dir` carries the result through a restart.
 
 * A client is ignored if it is refused at a page that was never served, or fails there and calls
-  itself a bot; or if it alone fails a handshake or login, from an address that is new.
-* A single address that fails at unknown pages, or at one page if the address is new, counts as one
-  moment's trouble, however long it goes on.
-* A client counts as refused if it gets an unusual redirect, waits five times as long as usual and
-  more than 0.75 s, or is disconnected within 0.5 s where connections used to last.
+  itself a bot. It is also ignored if its address is new, and it alone fails a handshake or login.
+* If a single address fails at unknown pages, or a new address fails at one page, that counts only
+  once, however long it goes on.
+* A served client counts as refused if its response has an unusual symptom: it is a redirect
+  (`REDIRECTED`), takes five times as long as usual and more than 0.75 s (`SLOW`), or is
+  disconnected within 0.5 s where connections used to last (`BRIEF`).
 
-`ServedBefore.remarked` is called once for each interval (a *step*). It judges each sample, and then
-extrapolates the remarks to all clients of the step. A *service* is a pool, or else a route or
-listener. A *family* is the pages that differ only in an id, such as `/item/1` and `/item/2`. A
-*symptom* is a sign of trouble in a served response: `REDIRECTED`, `SLOW` or `BRIEF`.
+`ServedBefore.remarked` is called once for each monitoring interval (step). It judges each sample,
+and then extrapolates the remarks to all clients of the step. A service is a pool or, for clients
+that reach no pool, a route or listener.
 """
 
 from collections import Counter, OrderedDict, defaultdict
@@ -34,34 +36,43 @@ from meshlb.outcomes import PROVOKABLE, Blame, ClientSample, Reason, Remark, lab
 from meshlb.records import dataclass
 
 REMEMBERED_MAX: Final = 4_096
-"""The size of each table; the entry that has been unused for longest makes room."""
+"""The size of each table; the least recently used entry is evicted."""
 
 DROPPED_AT_ONCE: Final = 256
 """How many pages are evicted at once, because choosing them means sorting all."""
 
 FAMILY_MIN: Final = 8
-"""Once this many pages were served that differ only in an id, all such pages are taken to exist."""
+"""The fewest served pages of a family after which all its pages are taken to exist.
+
+A family is the pages that differ only in an id, such as `/item/1` and `/item/2`.
+"""
 
 NEW_PAGES_MIN: Final = 10
-"""After this many served pages in a row that were all new, asking for a new page is usual."""
+"""Once this many served pages in a row were new, requests for new pages count as usual."""
 
 ROUTINE_SHARE: Final = 0.15
-"""Redirects or delays are normal for a page if their onsets reach this share of good responses."""
+"""A symptom is normal for a page if it has set in this often, relative to its good responses."""
 
 GOOD_MAX: Final = 200
 """Above this many good responses, a page's counts are halved, so that its distant past fades."""
 
 SETTLED_S: Final = 3_600.0
 SETTLED_IN_OUTAGE_S: Final = 7 * 86_400.0
-"""After this long, a page that has not recovered is taken to have been changed on purpose."""
+"""After this long, a page that has not recovered is taken to have been changed on purpose.
+
+The longer time applies while the page's service has an outage.
+"""
 
 CROWD_MIN: Final = 8
 CERTIFICATE_CROWD_MIN: Final = 3
 CROWD_S: Final = 900.0
-"""If this many addresses fail alike within this time, they are taken for real users."""
+"""If `CROWD_MIN` addresses fail alike within `CROWD_S`, they are taken for real users.
+
+For errors about certificates, `CERTIFICATE_CROWD_MIN` addresses are enough.
+"""
 
 LOOP_MIN: Final = 5
-"""A client that gets only redirects in a step, and this many from one URL, is in a loop."""
+"""A client is in a redirect loop if a step has only redirects for it, this many from one URL."""
 
 CARRY_S: Final = 5.0
 """How long a service's latest samples are reused for steps that have no samples."""
@@ -75,42 +86,52 @@ ABOUT_CERTIFICATES: Final = labels(
 )
 
 _ANY: Final = 0
-"""The checksum of an entry which says that a listener has served any page, or any address. The
-`good` of that page counts the new pages that were served in a row."""
+"""The checksum of a pseudo-entry, which records that a listener has served any page or address.
+
+In `ServedBefore._pages`, the `good` of this entry counts the new pages that were served in a row.
+"""
 
 RowKey = tuple[str, str, str, str, str]
-"""A listener, a route, a pool, a backend and an outcome."""
+"""The key of a count: (listener, route, pool, backend, outcome)."""
 
 Remarks = tuple[Remark, ...]
 
 
 @dataclass(slots=True)
 class _Page:
-    """How one page has been served."""
+    """The history of one page, or of a family of pages that differ only in an id."""
 
     good: int = 0
-    """The number of responses without a symptom; `usual_s` is their smoothed duration."""
+    """The number of responses without a symptom (a redirect, a delay or a brief connection)."""
     usual_s: float = 0.0
+    """The moving average of the durations of those responses."""
     symptoms: dict[str, int] = field(default_factory=dict)
     """How often each symptom, such as `Remark.SLOW`, has set in."""
     pool: str = ""
     worse_since: float | None = None
-    """When the first symptom or refusal since the last good response came."""
+    """When the first symptom or refusal since the last good response came; None if none did."""
 
     def add_good(self, took_s: float = 0.0, times: int = 1) -> None:
         self.good = self.good + times
         self.worse_since = None
+        # This is a plain mean over the first responses, and then an exponential one.
         self.usual_s += (took_s - self.usual_s) * max(1 / self.good, 1 - DECAY)
         while self.good > GOOD_MAX:
             self.good //= 2
             self.symptoms = {symptom: count // 2 for symptom, count in self.symptoms.items()}
 
     def add_symptom(self, symptom: Remark, now: float, *, learns: bool, times: int = 1) -> bool:
-        """Add a response with a symptom, and return whether that is unusual for this page."""
+        """Add a response with a symptom, and return whether that is unusual for this page.
+
+        If `learns` is False, as during an outage, the symptom does not become part of the page's
+        history.
+        """
+        # A run of symptoms counts once, unless the page has never had a good response.
         if learns and (self.worse_since is None or not self.good):
             self.symptoms[symptom] = min(GOOD_MAX, self.symptoms.get(symptom, 0) + times)
         if self.worse_since is None:
             self.worse_since = now
+        # The first onset is not counted, so that it cannot make itself usual.
         return self.symptoms.get(symptom, 1) - 1 < ROUTINE_SHARE * self.good
 
 
@@ -125,15 +146,15 @@ class _Streak:
 
 
 def _looping(samples: Iterable[ClientSample]) -> set[tuple[str, int]]:
-    """Return the pools and addresses whose redirects lead to nothing but the same redirects."""
+    """Return the (pool, address) pairs of the clients that are in a redirect loop."""
     redirects = Counter[tuple[str, int, int, int]]()
-    arrived = set()
-    for each in samples:
-        if each.redirects:
-            redirects[each.pool, each.address, each.page, each.query] += 1
+    not_redirected = set()
+    for sample in samples:
+        if sample.redirects:
+            redirects[sample.pool, sample.address, sample.page, sample.query] += 1
         else:
-            arrived.add((each.pool, each.address))
-    return {key[:2] for key, count in redirects.items() if count >= LOOP_MIN} - arrived
+            not_redirected.add((sample.pool, sample.address))
+    return {key[:2] for key, count in redirects.items() if count >= LOOP_MIN} - not_redirected
 
 
 def _lru_entry(table: OrderedDict[Any, Any], key: object, default: Any) -> Any:
@@ -146,20 +167,23 @@ def _lru_entry(table: OrderedDict[Any, Any], key: object, default: Any) -> Any:
 
 
 class ServedBefore:
-    """What the listeners of one node have served, and to whom."""
+    """The pages and client addresses that the listeners of one node have served."""
 
     def __init__(self) -> None:
-        # Both are by listener and checksum.
         self._pages = OrderedDict[tuple[str, int], _Page]()
+        """The history of each page and family, by listener and checksum."""
         self._addresses = OrderedDict[tuple[str, int], None]()
+        """The client addresses that were served, by listener and checksum."""
         self._queries = OrderedDict[tuple[int, int], None]()
         """The (page, query) checksums that were served."""
         self._affected = OrderedDict[tuple[str, str, int], dict[int, float]]()
         """By (listener, outcome, page): when each client address last had that outcome."""
         self._symptoms = OrderedDict[TrafficScope, set[Remark]]()
+        """The symptoms that are unusual at each service, since its last good response."""
         self._users = OrderedDict[TrafficScope, set[int]]()
-        """Up to two addresses that each service has served."""
+        """Up to two addresses that each service has served, which shows whether it has several."""
         self._streaks = OrderedDict[tuple[TrafficScope, str], _Streak]()
+        """The current run of trouble from a single address, by service and kind of trouble."""
         self._latest: dict[tuple[TrafficScope, str], tuple[float, list[Remarks]]] = {}
         """By (service, outcome): the time and the remarks of the latest samples; see `CARRY_S`."""
         self._in_outage: Collection[TrafficScope] = ()
@@ -174,24 +198,27 @@ class ServedBefore:
         in_outage: Collection[TrafficScope] = (),
         false_claims: Collection[str] = (),
     ) -> Counter[RowKey]:
-        """Return the `counts` of one step, with remarks added to their outcomes.
+        """Return the `counts` of one step, with remarks added to their outcomes (`served:slow`).
 
         Args:
-            counts: a row with the outcome `Remark.BRIEF` counts some of the served clients again.
+            counts: the clients by row. A row with the outcome `Remark.BRIEF` counts some of the
+                served clients a second time.
             samples: some of these clients, each with its listener; they stand for the others.
             in_outage: the services whose present state must not become their usual one.
-            false_claims: the outcomes in which clients claim what the node knows to be false.
+            false_claims: the outcomes in which clients claim what the node knows to be false, such
+                as that its valid certificate has expired.
         """
         self._now = now
         self._in_outage = in_outage
+
         by_row = defaultdict(list)
         by_service = defaultdict(list)
         looping = _looping(sample for _, sample in samples)
         for listener, sample in samples:
             label_set = TrafficScope("", listener, sample.route, sample.pool, sample.backend)
             if sample.outcome == SERVED:
-                loops = (sample.pool, sample.address) in looping
-                remarks = self._judge_served(label_set, sample, loops=loops)
+                is_looping = (sample.pool, sample.address) in looping
+                remarks = self._judge_served(label_set, sample, loops=is_looping)
             elif sample.outcome in REFUSALS:
                 remarks = self._judge_refused(
                     label_set, sample, lies=sample.outcome in false_claims
@@ -203,13 +230,17 @@ class ServedBefore:
                 elif sample.wants_image and sample.outcome in MISSING:
                     remarks += (Remark.IMAGE,)
             elif sample.outcome in PROVOKABLE:
-                remarks = (Remark.STRANGER,) * self._is_outlier(label_set, sample, sample.outcome)
+                is_outlier = self._is_outlier(label_set, sample, sample.outcome)
+                remarks = (Remark.STRANGER,) if is_outlier else ()
             else:
                 continue
             by_row[label_set, sample.outcome].append(remarks)
             by_service[label_set.service, sample.outcome].append(remarks)
-        self._latest = {key: it for key, it in self._latest.items() if now - it[0] < CARRY_S}
-        self._latest |= {key: (now, each) for key, each in by_service.items()}
+
+        self._latest = {
+            key: latest for key, latest in self._latest.items() if now - latest[0] < CARRY_S
+        }
+        self._latest |= {key: (now, judged) for key, judged in by_service.items()}
         return self._extrapolate(counts, by_row, false_claims)
 
     def _extrapolate(
@@ -219,26 +250,37 @@ class ServedBefore:
         false_claims: Collection[str],
     ) -> Counter[RowKey]:
         """Divide the clients of each row evenly among the remarks of its samples."""
-        found = Counter[RowKey]()
+        tagged = Counter[RowKey]()
         now = self._now
         for key, count in counts.items():
-            label_set, outcome, rest = TrafficScope("", *key[:4]), key[4], count
+            label_set = TrafficScope("", *key[:4])
+            outcome = key[4]
+            remaining = count
             if outcome == Remark.BRIEF:
-                continue
-            _, of_service = self._latest.get((label_set.service, outcome), (now, []))
-            sampled = by_row.get((label_set, outcome), of_service)
+                continue  # These clients are handled with their row of served clients.
+
+            # A row without samples of its own uses the latest ones of its service.
+            _, service_remarks = self._latest.get((label_set.service, outcome), (now, []))
+            sample_remarks = by_row.get((label_set, outcome), service_remarks)
             if outcome == SERVED:
                 _lru_entry(self._addresses, (label_set.listener, _ANY), None)
                 brief = min(count, counts.get((*key[:4], Remark.BRIEF), 0))
-                if (brief or not sampled) and self._are_cut_short(label_set, count - brief, brief):
-                    found[*key[:4], f"{SERVED}:{Remark.BRIEF}"], rest = brief, count - brief
-            sampled = sampled or [(Remark.STRANGER,) * (outcome in false_claims)]
-            for index, remarks in enumerate(sampled):
-                found[*key[:4], ":".join((outcome, *remarks))] += (rest + index) // len(sampled)
-        return +found
+                if (brief or not sample_remarks) and self._are_cut_short(
+                    label_set, count - brief, brief
+                ):
+                    tagged[*key[:4], f"{SERVED}:{Remark.BRIEF}"] = brief
+                    remaining = count - brief
+
+            if not sample_remarks:
+                sample_remarks = [(Remark.STRANGER,) if outcome in false_claims else ()]
+            for index, remarks in enumerate(sample_remarks):
+                # Adding `index` spreads the remainder of the division.
+                clients = (remaining + index) // len(sample_remarks)
+                tagged[*key[:4], ":".join((outcome, *remarks))] += clients
+        return +tagged  # The plus drops the counts of 0.
 
     def _known_page(self, label_set: TrafficScope, checksum: int) -> _Page | None:
-        """Return a page, unless it was never served, or has been worse for long."""
+        """Return a page's history; None if it is unknown, or has been worse for `SETTLED_S`."""
         page = self._pages.get((label_set.listener, checksum))
         settled_s = SETTLED_IN_OUTAGE_S if label_set.service in self._in_outage else SETTLED_S
         if page and page.worse_since is not None and self._now - page.worse_since > settled_s:
@@ -248,6 +290,7 @@ class ServedBefore:
         return page and self._touch(label_set, checksum)
 
     def _touch(self, label_set: TrafficScope, checksum: int) -> _Page:
+        """Return a page's history, which is created if necessary, and mark it as recently used."""
         page = self._pages.setdefault((label_set.listener, checksum), _Page(pool=label_set.pool))
         self._pages.move_to_end((label_set.listener, checksum))
         if len(self._pages) > REMEMBERED_MAX:
@@ -255,9 +298,10 @@ class ServedBefore:
         return page
 
     def _drop_pages(self) -> None:
-        """Drop the oldest pages of the pools that have most, so that quiet pools keep theirs."""
+        """Evict the oldest pages of the largest pools, so that quiet pools keep theirs."""
         sizes = Counter[str]()
         ranks = {}
+        # A page's rank is its position within its pool, from the most recently used.
         for key, page in reversed(self._pages.items()):
             sizes[page.pool] += 1
             ranks[key] = sizes[page.pool]
@@ -265,11 +309,13 @@ class ServedBefore:
             del self._pages[key]
 
     def _family(self, label_set: TrafficScope, sample: ClientSample) -> _Page | None:
+        """Return the history of the sample's family, if enough of its pages were served."""
         family = self._known_page(label_set, sample.family)
         return family if family and family.good >= FAMILY_MIN else None
 
     def _are_cut_short(self, label_set: TrafficScope, long_lived: int, brief: int) -> bool:
-        """Record how many connections lasted or were brief; return whether brief is unusual."""
+        """Count long-lived and brief connections; return whether the brief ones are unusual."""
+        # All connections of a pool and route count as one page.
         checksum = crc32(f"{label_set.pool}/{label_set.route}".encode())
         page = self._known_page(label_set, checksum) or self._touch(label_set, checksum)
         if long_lived:
@@ -279,53 +325,63 @@ class ServedBefore:
         return brief > 0 and page.add_symptom(Remark.BRIEF, self._now, learns=learns, times=times)
 
     def _is_outlier(self, label_set: TrafficScope, sample: ClientSample, problem: str) -> bool:
-        """Return whether one odd client repeats a trouble that no other has; it counts once.
+        """Return whether to ignore a sample, because a single odd client repeats its `problem`.
 
-        An address may be many clients. So it is not a stranger if no other one was served, if it
-        was served before and now fails at a usual page, or if it fails at several pages that were
-        served. A crawler has many addresses, and does not count at all at pages that were never
+        The first step of such a run counts, and the later ones are ignored. But an address may
+        stand for many clients. So it is not ignored if no other address was served, if it was
+        served before and now fails at a usual page, or if it fails at several pages that were
         served.
+
+        A crawler has many addresses, and does not count at all at pages that were never served.
         """
-        if not sample.page:
+        if not sample.page:  # The client has sent no request.
             return False
         page = self._known_page(label_set, sample.page) or self._family(label_set, sample)
-        known = sample.page if page and page.good else 0
+        served_page = sample.page if page and page.good else 0
         listener_wide = self._pages.get((label_set.listener, _ANY))
-        is_usual = known or (listener_wide and listener_wide.good >= NEW_PAGES_MIN)
-        if sample.is_crawler and not is_usual and label_set.service in self._users:
+        is_usual_page = served_page or (listener_wide and listener_wide.good >= NEW_PAGES_MIN)
+        if sample.is_crawler and not is_usual_page and label_set.service in self._users:
             return True
+
         key = (label_set.service, problem)
-        fresh = _Streak(sample.address, self._now, known)
-        streak: _Streak = _lru_entry(self._streaks, key, fresh)
-        streak.page = streak.page or known
-        if streak.address != sample.address or known not in (0, streak.page):
-            streak = self._streaks[key] = fresh
+        new_streak = _Streak(sample.address, self._now, served_page)
+        streak: _Streak = _lru_entry(self._streaks, key, new_streak)
+        streak.page = streak.page or served_page
+        # Another address, or a second page that used to work, begins a new run.
+        if streak.address != sample.address or served_page not in (0, streak.page):
+            streak = self._streaks[key] = new_streak
         return (
             streak.since < self._now
-            and any(each != sample.address for each in self._users.get(label_set.service, ()))
-            and not (is_usual and (label_set.listener, sample.address) in self._addresses)
+            and any(address != sample.address for address in self._users.get(label_set.service, ()))
+            and not (is_usual_page and (label_set.listener, sample.address) in self._addresses)
         )
 
     def _judge_served(
         self, label_set: TrafficScope, sample: ClientSample, *, loops: bool
     ) -> Remarks:
-        """Learn from a served client; return remarks if its redirect or delay is unusual."""
-        own = self._known_page(label_set, sample.page)
+        """Learn from a served client; return remarks if its redirect or delay is unusual.
+
+        `loops` says that the client is in a redirect loop.
+        """
+        exact_page = self._known_page(label_set, sample.page)
         took_s = sample.took_ms / 1000
-        page = own or self._family(label_set, sample)
-        symptoms = _lru_entry(self._symptoms, label_set.service, set())
+        page = exact_page or self._family(label_set, sample)
+        unusual_symptoms = _lru_entry(self._symptoms, label_set.service, set())
         symptom = Remark.REDIRECTED if sample.redirects else None
         # A new page has no past, so it is judged like the latest page that has one.
-        has_past = page.good if page else Remark.SLOW in symptoms
-        if has_past and not symptom and is_slow(took_s, page.usual_s if page else 0.0):
+        can_judge_speed = page.good if page else Remark.SLOW in unusual_symptoms
+        if can_judge_speed and not symptom and is_slow(took_s, page.usual_s if page else 0.0):
             symptom = Remark.SLOW
+
+        # Count the new pages that were served in a row; see `_ANY`.
         self._touch(label_set, _ANY).add_good()
         if page and page.good:
             self._touch(label_set, _ANY).good = 0
+
         if symptom is None:
-            symptoms.clear()
+            unusual_symptoms.clear()
             self._touch(label_set, sample.page).add_good(took_s)
-            if own is None:
+            if exact_page is None:  # A family counts each of its pages once.
                 self._touch(label_set, sample.family).add_good(took_s)
             _lru_entry(self._addresses, (label_set.listener, sample.address), None)
             if len(users := _lru_entry(self._users, label_set.service, set())) <= 1:
@@ -333,17 +389,22 @@ class ServedBefore:
             if sample.query:
                 _lru_entry(self._queries, (sample.page, sample.query), None)
             return ()
-        is_new = not page or (not page.good and page.symptoms.get(symptom, 0) < LOOP_MIN)
-        if loops and is_new and label_set.pool and label_set.service in self._users:
-            symptoms.add(symptom)
-        if page or symptom not in symptoms:
+
+        # Decide whether the symptom is unusual. A new page has no history to go by, but a redirect
+        # loop there is unusual if its pool has served clients before.
+        is_new_page = not page or (not page.good and page.symptoms.get(symptom, 0) < LOOP_MIN)
+        if loops and is_new_page and label_set.pool and label_set.service in self._users:
+            unusual_symptoms.add(symptom)
+        if page or symptom not in unusual_symptoms:
             page = page or self._touch(label_set, sample.page)
             if page.add_symptom(
                 symptom, self._now, learns=label_set.service not in self._in_outage
             ):
-                symptoms.add(symptom)
-        if symptom not in symptoms:
+                unusual_symptoms.add(symptom)
+        if symptom not in unusual_symptoms:
             return ()
+
+        # The symptom is unusual, so add how strong the evidence against the service is.
         if self._is_outlier(label_set, sample, symptom):
             return (Remark.STRANGER,)
         if symptom is Remark.SLOW:
@@ -358,12 +419,13 @@ class ServedBefore:
     def _judge_refused(
         self, label_set: TrafficScope, sample: ClientSample, *, lies: bool
     ) -> Remarks:
-        """Return the remarks on a refused client; `lies` means that it made a false claim."""
+        """Return the remarks on a refused client; `lies` marks an outcome of `false_claims`."""
         outcome = sample.outcome
         has_pages = (label_set.listener, _ANY) in self._pages
         page = self._known_page(label_set, sample.page) if sample.page else None
         if sample.page and has_pages and not (page or self._family(label_set, sample)):
-            # A backend has to answer even if it does not have the page.
+            # The page was never served, which suggests a scanner. But a backend has to respond
+            # even to an unknown page, and at some listeners all pages are new.
             is_unanswered = outcome == Reason.GAVE_UP.label
             are_all_new = (
                 self._touch(label_set, _ANY).good >= NEW_PAGES_MIN and outcome not in MISSING
@@ -373,26 +435,30 @@ class ServedBefore:
             page = None  # Like an id in the path, a value may name something that never existed.
         if page and page.worse_since is None:
             page.worse_since = self._now
-        affected = self._count_affected(label_set, sample)
+
+        affected_count = self._count_affected(label_set, sample)
         has_served = (label_set.listener, _ANY) in self._addresses
-        if outcome in ABOUT_CERTIFICATES and affected >= CERTIFICATE_CROWD_MIN:
+        if outcome in ABOUT_CERTIFICATES and affected_count >= CERTIFICATE_CROWD_MIN:
             return (Remark.CROWD,)
-        if affected >= CROWD_MIN and (page or not has_served):
+        if affected_count >= CROWD_MIN and (page or not has_served):
             return (Remark.CROWD,)
-        is_regular = (label_set.listener, sample.address) in self._addresses
+
+        is_known_address = (label_set.listener, sample.address) in self._addresses
         is_login_or_tls = not sample.page or outcome == Reason.LOGIN_REFUSED.label
-        # Only requests show which addresses are served.
-        is_lone_newcomer = has_pages and has_served and affected == 1 and not is_regular
-        if lies or (is_login_or_tls and is_lone_newcomer):
+        # Served addresses are learned only from HTTP requests, hence the test of `has_pages`.
+        is_lone_new_address = (
+            has_pages and has_served and affected_count == 1 and not is_known_address
+        )
+        if lies or (is_login_or_tls and is_lone_new_address):
             return (Remark.STRANGER,)
-        is_lost = page and (outcome in MISSING or (is_regular and outcome not in LOGINS))
+        is_lost = page and (outcome in MISSING or (is_known_address and outcome not in LOGINS))
         return (Remark.LOST,) if is_lost else ()
 
     def _count_affected(self, label_set: TrafficScope, sample: ClientSample) -> int:
-        """Add a client; return how many addresses have lately had its outcome at the same page."""
+        """Record the sample; return how many addresses have lately had its outcome at its page."""
         affected = _lru_entry(self._affected, (label_set.listener, sample.outcome, sample.page), {})
         affected[sample.address] = self._now
-        if len(affected) > CROWD_MIN:
+        if len(affected) > CROWD_MIN:  # More are never needed, so forget the oldest.
             del affected[min(affected, key=affected.get)]
         return sum(self._now - at < CROWD_S for at in affected.values())
 
@@ -404,6 +470,6 @@ class ServedBefore:
         ]
 
     def restore(self, packed: Sequence[Any]) -> None:
-        """Continue with what `pack` has returned."""
+        """Load the pages that `pack` has returned."""
         for listener, checksum, good, usual_s, symptoms, pool in islice(packed, REMEMBERED_MAX):
             self._pages[listener, checksum] = _Page(int(good), float(usual_s), dict(symptoms), pool)
