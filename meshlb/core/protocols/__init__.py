@@ -1,5 +1,5 @@
-"""The protocols of other programs, read and written without a socket: HTTP and all that it carries.
+"""Parsers and serialisers for the protocols of clients and backends. They do no I/O.
 
-They also include PROXY headers and the start of TLS. The protocol between meshlb's nodes is in
-`wire`.
+They cover HTTP and what it carries, PROXY headers, and the start of a TLS handshake. The protocol
+between meshlb's own nodes is in `wire`.
 """

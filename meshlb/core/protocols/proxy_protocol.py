@@ -1,7 +1,8 @@
-"""The PROXY protocol, versions 1 and 2: a header that names the client of a connection.
+"""Reads and writes PROXY protocol headers, which name the real client of a connection.
 
-Owns how the header is read and written. Must not know sockets, nor which peers are trusted: any
-program that can connect to a listener for such headers can write anything into one.
+Version 1 is a line of text, and version 2 is binary. This module knows neither sockets nor which
+peers are trusted: any program that can connect to a listener for such headers can write anything
+into one.
 
 Spec: "The PROXY protocol, versions 1 & 2" (HAProxy, doc/proxy-protocol.txt, 2020/03/05).
 """
@@ -21,16 +22,21 @@ LINE_BYTES_MAX = 107
 
 SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 _FIXED = struct.Struct("!12sBBH")
+"""The fixed start of a version 2 header: the signature, version and command, address family and
+transport, and the length of the rest.
+"""
 _PREFIX = b"PROXY "
 
-_LOCAL, _PROXY = 0x20, 0x21
+_LOCAL, _PROXY = 0x20, 0x21  # The commands, with the version 2 in the upper four bits.
 _UNSPECIFIED, _STREAM, _DATAGRAM = range(3)
 _NO_FAMILY, _INET, _INET6, _UNIX = range(4)
 _PORTS = struct.Struct("!HH")
 _IP_BYTES = {_INET: 4, _INET6: 16}
 _UNIX_BYTES = 216
+"""The size of the two paths in a header for a Unix socket."""
 
 _TLV = struct.Struct("!BH")
+"""The start of an extension (type-length-value): its type and its length."""
 _CRC32C_TLV = 0x03
 _SSL_TLV = 0x20
 _SSL = struct.Struct("!BI")
@@ -60,12 +66,12 @@ class ProxyHeaderError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class AddressPair:
-    """The two ends of the connection that a client opened.
+    """The source and the destination of the connection that a client opened.
 
     Attributes:
         source: the address of the client.
         destination: the address to which the client connected.
-        secure: whether a proxy in front has stated that it terminated TLS on this connection.
+        secure: whether a proxy in front has reported that it terminated TLS on this connection.
     """
 
     source: Address
@@ -87,42 +93,43 @@ class ProxyHeader:
     address_pair: AddressPair | None
 
 
-def read_header(begun: bytes) -> ProxyHeader | None:
-    """Return the header at the start of a connection, or None while `begun` is only a part of it.
+def read_header(received: bytes) -> ProxyHeader | None:
+    """Parse the header in the first bytes of a connection; return None if more are needed.
 
     Raises:
         ProxyHeaderError: there is no header, or a malformed one.
     """
-    if begun.startswith(SIGNATURE):
-        return _read_binary(begun)
-    if begun.startswith(_PREFIX):
-        return _read_line(begun)
-    if SIGNATURE.startswith(begun) or _PREFIX.startswith(begun):
+    if received.startswith(SIGNATURE):
+        return _read_binary(received)
+    if received.startswith(_PREFIX):
+        return _read_line(received)
+    if SIGNATURE.startswith(received) or _PREFIX.startswith(received):
         return None
     raise ProxyHeaderError("the connection does not begin with a PROXY header")
 
 
-def missing_bytes(begun: bytes | bytearray) -> int:
-    """Return how many bytes are missing from the header that starts with `begun`.
+def missing_bytes(received: bytes | bytearray) -> int:
+    """Return how many more bytes the header needs that starts with `received`, or 0 if unknown.
 
-    0 means that only its end can tell. A header of version 2 states its length, up to 64 KiB,
-    because it may carry a client's whole certificate.
+    Only version 2 declares its length. That can be up to 64 KiB, because the header may carry a
+    client's whole certificate.
     """
-    if len(begun) < _FIXED.size or not begun.startswith(SIGNATURE):
+    if len(received) < _FIXED.size or not received.startswith(SIGNATURE):
         return 0
-    length: int = _FIXED.unpack_from(begun)[3]
-    return max(0, _FIXED.size + length - len(begun))
+    length: int = _FIXED.unpack_from(received)[3]
+    return max(0, _FIXED.size + length - len(received))
 
 
 def write_header(version: ProxyVersion, address_pair: AddressPair) -> bytes:
     """Return the header that names `address_pair` to a backend."""
     source, destination = (
         # A link-local address may have a zone, which has no meaning on other machines.
-        ipaddress.ip_address(end.host.partition("%")[0])
-        for end in (address_pair.source, address_pair.destination)
+        ipaddress.ip_address(address.host.partition("%")[0])
+        for address in (address_pair.source, address_pair.destination)
     )
     ports = address_pair.source.port, address_pair.destination.port
     if source.version != destination.version:
+        # A header has one address family for both addresses.
         source = _as_ipv6(source)
         destination = _as_ipv6(destination)
     if version is ProxyVersion.V1:
@@ -138,12 +145,13 @@ def write_header(version: ProxyVersion, address_pair: AddressPair) -> bytes:
 
 
 def write_own_header(version: ProxyVersion, address_pair: AddressPair | None = None) -> bytes:
-    """Return the header of a connection that serves no client, such as a health probe.
+    """Return the header for a connection that serves no client, such as a health probe.
+
+    Version 2 has the command `LOCAL` for this. Version 1 has only `UNKNOWN`, which some servers
+    refuse, so it names the addresses of the connection itself if possible.
 
     Args:
-        version: the version of the header; only version 2 can express this.
-        address_pair: the ends of that connection itself, which version 1 names because some servers
-            refuse `UNKNOWN`. None if they are not known.
+        address_pair: the addresses of that connection; None if they are not known.
     """
     if version is ProxyVersion.V1:
         return b"PROXY UNKNOWN\r\n" if address_pair is None else write_header(version, address_pair)
@@ -170,13 +178,14 @@ def _crc32c_table() -> tuple[int, ...]:
 _CRC32C = _crc32c_table()
 
 
-def _read_line(begun: bytes) -> ProxyHeader | None:
-    end = begun.find(b"\n", 0, LINE_BYTES_MAX)
+def _read_line(received: bytes) -> ProxyHeader | None:
+    end = received.find(b"\n", 0, LINE_BYTES_MAX)
     if end < 0:
-        if len(begun) >= LINE_BYTES_MAX:
+        if len(received) >= LINE_BYTES_MAX:
             raise ProxyHeaderError("the PROXY line is too long")
         return None
-    line = begun[: end + 1]
+    line = received[: end + 1]
+    # The rest of a line with `UNKNOWN` is ignored.
     if line.startswith(b"PROXY UNKNOWN") and line[13:14] in b" \r" and line.endswith(b"\r\n"):
         return ProxyHeader(len(line), None)
     match = _line(line)
@@ -184,9 +193,9 @@ def _read_line(begun: bytes) -> ProxyHeader | None:
         raise ProxyHeaderError("the PROXY line is malformed")
     family, *hosts = match.groups()[:3]
     ports = [int(port) for port in match.groups()[3:]]
-    kind = ipaddress.IPv4Address if family == b"4" else ipaddress.IPv6Address
+    address_class = ipaddress.IPv4Address if family == b"4" else ipaddress.IPv6Address
     try:
-        source, destination = (kind(host.decode()) for host in hosts)
+        source, destination = (address_class(host.decode()) for host in hosts)
     except ValueError:
         raise ProxyHeaderError("an address of the PROXY line is malformed") from None
     if max(ports) > _PORT_MAX:
@@ -194,16 +203,17 @@ def _read_line(begun: bytes) -> ProxyHeader | None:
     return ProxyHeader(len(line), _address_pair(source, destination, ports[0], ports[1]))
 
 
-def _read_binary(begun: bytes) -> ProxyHeader | None:
-    if len(begun) < _FIXED.size:
+def _read_binary(received: bytes) -> ProxyHeader | None:
+    if len(received) < _FIXED.size:
         return None
-    _, command, protocol, length = _FIXED.unpack_from(begun)
+    _, command, protocol, length = _FIXED.unpack_from(received)
     if command not in (_LOCAL, _PROXY):
         raise ProxyHeaderError("the PROXY header has an unknown version or command")
     size = _FIXED.size + length
-    if len(begun) < size:
+    if len(received) < size:
         return None
-    header = begun[:size]
+
+    header = received[:size]
     family = protocol >> 4
     transport = protocol & 0x0F
     if command == _LOCAL:
@@ -213,34 +223,36 @@ def _read_binary(begun: bytes) -> ProxyHeader | None:
     if family == _NO_FAMILY or transport == _UNSPECIFIED:
         # What follows has no defined form, so not even a checksum can be found in it.
         return ProxyHeader(size, None)
-    width = 2 * _IP_BYTES[family] + _PORTS.size if family != _UNIX else _UNIX_BYTES
-    if length < width:
+
+    addresses_bytes = _UNIX_BYTES if family == _UNIX else 2 * _IP_BYTES[family] + _PORTS.size
+    if length < addresses_bytes:
         raise ProxyHeaderError("the PROXY header is too short for its addresses")
-    secure = _read_tlvs(header, _FIXED.size + width)
+    secure = _read_tlvs(header, _FIXED.size + addresses_bytes)
     return ProxyHeader(size, _binary_address_pair(family, header[_FIXED.size :], secure=secure))
 
 
 def _binary_address_pair(family: int, block: bytes, *, secure: bool) -> AddressPair | None:
     if family == _UNIX:
         return None
-    width = _IP_BYTES[family]
-    source_port, destination_port = _PORTS.unpack_from(block, 2 * width)
-    source = ipaddress.ip_address(block[:width])
-    destination = ipaddress.ip_address(block[width : 2 * width])
+    ip_bytes = _IP_BYTES[family]
+    source_port, destination_port = _PORTS.unpack_from(block, 2 * ip_bytes)
+    source = ipaddress.ip_address(block[:ip_bytes])
+    destination = ipaddress.ip_address(block[ip_bytes : 2 * ip_bytes])
     return _address_pair(source, destination, source_port, destination_port, secure=secure)
 
 
 def _read_tlvs(header: bytes, position: int) -> bool:
     """Return whether an extension states that the client used TLS; refuse a wrong checksum."""
-    secure = checked = False
-    for kind, start, end in _tlvs(header, position):
-        if kind == _SSL_TLV:
+    secure = has_checksum = False
+    for tlv_type, start, end in _tlvs(header, position):
+        if tlv_type == _SSL_TLV:
             secure = _says_tls(header[start:end]) or secure
-        elif kind == _CRC32C_TLV:
+        elif tlv_type == _CRC32C_TLV:
             # Only one is allowed, because each costs a pass over every byte.
-            if checked or end - start != 4:
+            if has_checksum or end - start != 4:
                 raise ProxyHeaderError("the checksum of the PROXY header is malformed")
-            checked = True
+            has_checksum = True
+            # The checksum is computed with its own field set to zero.
             blanked = header[:start] + bytes(4) + header[end:]
             if int.from_bytes(header[start:end]) != crc32c(blanked):
                 raise ProxyHeaderError("the checksum of the PROXY header is wrong")
@@ -256,16 +268,16 @@ def _says_tls(value: bytes) -> bool:
 
 
 def _tlvs(block: bytes, position: int) -> Iterator[tuple[int, int, int]]:
-    """Yield the kind, start and end of each TLV from `position` on; they must fill the block."""
+    """Yield the type, start and end of each TLV from `position` on; they must fill the block."""
     while position < len(block):
         if position + _TLV.size > len(block):
             raise ProxyHeaderError("an extension of the PROXY header is cut off")
-        kind, length = _TLV.unpack_from(block, position)
+        tlv_type, length = _TLV.unpack_from(block, position)
         start = position + _TLV.size
         position = start + length
         if position > len(block):
             raise ProxyHeaderError("an extension of the PROXY header is cut off")
-        yield kind, start, position
+        yield tlv_type, start, position
 
 
 def _binary(command: int, protocol: int, addresses: bytes) -> bytes:

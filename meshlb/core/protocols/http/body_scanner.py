@@ -1,4 +1,4 @@
-"""The start of a body, which is searched for a session key before its message is passed on.
+"""Searches the start of a body for a session key, before the message is forwarded.
 
 A SOAP request, for example, may have its session id in a chunked, gzipped body. `BodyScanner`
 decodes up to 64 KiB of it for a `BodyReader`, which finds the key. The body is forwarded unchanged.
@@ -15,15 +15,18 @@ SCANNED_BYTES_MAX: Final = 64 << 10
 """How many bytes at the start of a body are searched, both before and after decompression."""
 
 EXPANSION_MAX: Final = 32
-"""How many bytes are decompressed for each one that has arrived, beyond `SMALL_BODY_BYTES`.
+"""How many bytes may be decompressed for each byte that has arrived, beyond `SMALL_BODY_BYTES`.
 
-The search comes before logins and rate limits, and 200 bytes can expand to 16,000 elements."""
+This stops decompression bombs: the search runs before authentication and rate limits, and 200
+compressed bytes can expand to 16,000 XML elements.
+"""
 
 SMALL_BODY_BYTES: Final = 2 << 10
 """How many bytes are decompressed in any case, because they cost little."""
 
 _COMPRESSED: Final = (b"gzip", b"x-gzip", b"deflate")
 _GZIP_OR_ZLIB: Final = 32 + zlib.MAX_WBITS
+"""The `wbits` with which zlib detects a gzip or zlib header automatically."""
 
 
 class BodyReader(Protocol):
@@ -31,12 +34,12 @@ class BodyReader(Protocol):
 
     @property
     def found(self) -> dict[str, bytes]:
-        """The keys, by name."""
+        """The session keys that have been found so far, by name."""
 
     def feed(self, piece: bytes, *, ended: bool = False) -> bool:
-        """Read the next piece, and return whether `found` is complete.
+        """Read the next piece of the body, and return whether the search is finished.
 
-        `ended` means that nothing follows.
+        `ended` means that no further piece follows.
         """
 
 
@@ -55,14 +58,18 @@ class _Decompressor:
     def __init__(self) -> None:
         self._stream: zlib._Decompress | None = None
         self._left_bytes = SCANNED_BYTES_MAX
+        """The remainder of the total limit on decompressed bytes."""
         self._allowed_bytes = SMALL_BODY_BYTES
+        """How many more bytes may be decompressed for the input so far; see `EXPANSION_MAX`."""
 
     def unpack(self, piece: bytes) -> tuple[bytes, bool]:
-        """Return the content of `piece`, and whether it is the last."""
+        """Return the decompressed content of `piece`, and whether no more content follows."""
         if not (piece and self._left_bytes):
             return b"", not self._left_bytes
         if self._stream is None:
+            # 0x1F is gzip's first byte; zlib's has the compression method in its low four bits.
             has_header = piece[0] == 0x1F or piece[0] & 0x0F == zlib.DEFLATED
+            # A negative `wbits` selects raw deflate.
             self._stream = zlib.decompressobj(_GZIP_OR_ZLIB if has_header else -zlib.MAX_WBITS)
         self._allowed_bytes += EXPANSION_MAX * len(piece)
         size_bytes = min(self._allowed_bytes, self._left_bytes)
@@ -94,21 +101,21 @@ class BodyScanner:
 
     @property
     def found(self) -> dict[str, bytes]:
-        """The keys, by name."""
+        """The session keys that have been found so far, by name."""
         return self._reader.found
 
     def feed(self, piece: bytes) -> bool:
-        """Read the next bytes of the connection; those after the body are ignored.
+        """Read the next bytes from the connection, and return whether the search is finished.
 
-        Returns:
-            Whether `found` is complete.
+        Bytes after the end of the body are ignored.
         """
         piece = piece[: self._left_bytes]
         self._left_bytes -= len(piece)
         ended = not self._left_bytes
         if self._chunks is not None:
             try:
-                ended = self._chunks.feed(piece)[1] or ended
+                _, is_body_complete = self._chunks.feed(piece)
+                ended = is_body_complete or ended
             except BodyError:
                 ended = True  # the code that forwards the body reports the error
             piece = self._chunks.payload()
@@ -118,5 +125,5 @@ class BodyScanner:
         return self._reader.feed(piece, ended=ended)
 
     def end(self) -> None:
-        """Finish the body: nothing follows, whatever the framing says."""
+        """Finish the search, because no more bytes will arrive, whatever the framing says."""
         self._reader.feed(b"", ended=True)

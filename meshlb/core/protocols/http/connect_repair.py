@@ -1,8 +1,8 @@
-"""Corrects the head of a CONNECT that a client has written by hand.
+"""Repairs the head of a CONNECT request from a client with hand-written HTTP code.
 
 Scripts send bare LFs, extra spaces or `CONNECT host:443/`. Other requests are refused for such
-faults, because a backend might read them in another way. A CONNECT has no body, and its head is
-never passed on. Only faults that both Squid and tinyproxy tolerate are corrected. The result is
+faults, because a backend might parse them differently. But a CONNECT has no body, and its head is
+never forwarded. Only faults that both Squid and tinyproxy tolerate are repaired. The result is
 parsed as strictly as any head.
 """
 
@@ -18,20 +18,34 @@ _host = re.compile(rb"^host:[^\r\n]*+\r\n", re.IGNORECASE | re.MULTILINE)
 def with_crlf(before: bytes, chunk: bytes) -> bytes:
     """Return `chunk` with CRLF for each bare LF in the head, if the request is a CONNECT.
 
-    `before` has the results for the earlier chunks of this head. See RFC 9112 2.2.
+    `before` is what this function has returned for the earlier chunks of the same head. See RFC
+    9112 2.2.
     """
     has_bare_lf = chunk.count(b"\n") > chunk.count(b"\r\n")
-    if not has_bare_lf or (begin := _begin(whole := before + chunk)) is None:
+    if not has_bare_lf:
         return chunk
-    found = _end(whole, max(begin.end(), len(before) - 2))
-    end = len(chunk) if found is None else found.end() - len(before)
-    split = b"\r" if before.endswith(b"\r") else b""
-    head = (split + chunk[:end]).replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
-    return head[len(split) :] + chunk[end:]
+    received = before + chunk
+    method_match = _begin(received)
+    if method_match is None:  # This is not a CONNECT.
+        return chunk
+
+    # Bytes after the head belong to the tunnel, and stay unchanged. The end of the head may begin
+    # in the last two bytes of `before`.
+    end_match = _end(received, max(method_match.end(), len(before) - 2))
+    head_end = len(chunk) if end_match is None else end_match.end() - len(before)
+
+    # If a CRLF is split between two chunks, its LF must not get a second CR.
+    pending_cr = b"\r" if before.endswith(b"\r") else b""
+    head = (pending_cr + chunk[:head_end]).replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
+    return head[len(pending_cr) :] + chunk[head_end:]
 
 
 def mended_connect(head: bytes) -> bytes:
-    """Return a CONNECT without extra blanks, a slash after the port, folds, and its unused Host."""
+    """Return `head` in strict syntax if it is a CONNECT, and otherwise unchanged.
+
+    This removes extra spaces, a slash after the port, obsolete line folding, and the Host field,
+    which is not used.
+    """
     line = _line(head, len(head) - len(head.lstrip(b"\r\n")))
     if line is None:
         return head

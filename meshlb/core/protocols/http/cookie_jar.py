@@ -12,10 +12,11 @@ ROOT = b"/"
 
 
 class CookieJar:
-    """Cookies by `SetCookie.identity`, the latest value of each."""
+    """Stores the latest value of each cookie, as a browser would."""
 
     def __init__(self, **cookies: str) -> None:
         self._kept = {(name.encode(), b"", ROOT, False): value for name, value in cookies.items()}
+        """The values by `SetCookie.identity`: name, domain, path and whether it is partitioned."""
 
     def keep(self, fields: Iterable[str], now: float) -> None:
         """Apply the Set-Cookie fields of a response; `now` is in Unix seconds."""

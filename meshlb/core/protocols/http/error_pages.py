@@ -1,4 +1,4 @@
-"""Configured pages that replace the node's own short responses.
+"""Custom error pages, which replace the short responses that the proxy generates itself.
 
 For a 503, for example, the route's pages for `503` and `5xx` are tried, and then the listener's.
 `Accept` chooses among HTML, JSON and text. `config.values.error_pages` reads the files.
@@ -54,9 +54,9 @@ class ErrorPages(tuple[tuple[str, tuple[ErrorPage, ...]], ...]):
     __slots__ = ()
 
     def at(self, *keys: str) -> tuple[ErrorPage, ...]:
-        """Return the pages of the first of `keys` that has any."""
-        known = dict(self)
-        return next((known[key] for key in keys if key in known), ())
+        """Return the pages for the first of `keys` that is configured, or an empty tuple."""
+        pages_by_key = dict(self)
+        return next((pages_by_key[key] for key in keys if key in pages_by_key), ())
 
 
 def find_page(
@@ -69,8 +69,10 @@ def find_page(
         in_maintenance: whether operators have taken every backend out of service.
     """
     levels = tuple(levels)
-    usual = (str(status), f"{status // 100}xx")
-    for keys in ((MAINTENANCE,), usual) if in_maintenance else (usual,):
+    status_keys = (str(status), f"{status // 100}xx")
+    # Even the listener's maintenance page takes precedence over the route's page for the status.
+    key_groups = ((MAINTENANCE,), status_keys) if in_maintenance else (status_keys,)
+    for keys in key_groups:
         for pages in levels:
             if found := pages.at(*keys):
                 return _accepted(found, accept)
@@ -84,9 +86,14 @@ def _accepted(pages: Sequence[ErrorPage], accept: bytes | None) -> ErrorPage:
     weights = weights_of(accept)
 
     def weight(page: ErrorPage) -> tuple[float, int]:
-        """Return (q-value, specificity); the latter matters because scripts also send `*/*`."""
+        """Return the page's q-value, and how specific the media range is that matches it.
+
+        The specificity breaks ties, because scripts send `*/*` in addition to the type that they
+        want.
+        """
         family = page.kind.partition(b"/")[0] + b"/*"
-        ranges = (page.kind, family, b"*/*")
-        return next(((weights[key], -n) for n, key in enumerate(ranges) if key in weights), (0, 0))
+        ranges = (page.kind, family, b"*/*")  # from the most specific to the least
+        matches = ((weights[key], -index) for index, key in enumerate(ranges) if key in weights)
+        return next(matches, (0, 0))
 
     return max(pages, key=weight)  # the first one if several are equal

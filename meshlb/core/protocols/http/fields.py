@@ -1,15 +1,16 @@
-"""Heads and their fields: where a head ends, and which of its lines matter to a proxy.
+"""Finds the end of an HTTP/1 head, and parses its header fields.
 
-Owns the grammar of field lines (RFC 9112 section 5, without obs-fold, bare CR or LF, or control
-characters), the split of a block into lines to forward and lines to interpret, and the search for
-the end of a head. The meaning of a field is up to `request` and `response`; the `Fault` that they
-pass in says which side is at fault.
+The grammar of field lines is that of RFC 9112 section 5, without obs-fold, bare CR or LF, or
+control characters. `FieldReader` splits the lines into those that the proxy interprets and those
+that it forwards. What a field means is up to `request` and `response`; the `Fault` that they pass
+in decides whether an error is the client's or the backend's.
 
-A *block* is everything after the start line, from the LF of that line up to and including the empty
-line: an LF, `Host: a`, and two CRLF. Because of the LF in front, each line follows an LF.
+A header block (`block`) is everything after the start line, from the LF of that line up to and
+including the empty line. For example, it is an LF, `Host: a`, and two CRLF. Because of the LF in
+front, a field can be found by searching for an LF and its name.
 
 Blocks differ, but their lines repeat: of the dozen lines that a browser sends, only the cookie is
-unique to it, and perhaps the referring page. So parsed lines are remembered, and a new block costs
+unique to it, and perhaps the referring page. So parsed lines are cached, and a new block costs
 little more than a look-up for each line.
 
 The end of a head is found without scanning any byte twice. A head over the limit, a head with a
@@ -27,13 +28,14 @@ from meshlb.records import dataclass
 
 TOKEN_CHAR = rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]"
 SIGN = rb"[!#$%&'*+\-.^_`|~]"
-"""The characters that a name may contain besides letters and digits."""
+"""Matches a character that a field name may contain, other than a letter or a digit."""
 
 VALUE_CHAR = rb"[\t\x20-\x7e\x80-\xff]"
 
 PROXY_FIELDS: Final = rb"proxy-(?:authenticate|authentication-info|authorization|connection)"
-"""A pattern that matches the fields between a client and its proxy. Other fields that start with
-`proxy-` are forwarded."""
+"""Matches the hop-by-hop fields that a client and its proxy exchange. Other fields that start with
+`proxy-` are forwarded.
+"""
 
 FIELDS_MAX = 100
 """The maximum number of field lines in a head, unless the caller sets another limit."""
@@ -43,21 +45,23 @@ RESPONSE_FIELDS_MAX = 1_000
 send a `Link` for each file of a page, or a `Server-Timing` for each query."""
 
 _LINE = rb"(?:%b" + TOKEN_CHAR.replace(b"%", b"%%") + rb"++):[ \t]*+(" + VALUE_CHAR + rb"*+)"
-"""A valid line without its CRLF. The placeholder in front is for the names to look for."""
+"""Matches a valid field line without its CRLF, and captures the value. `FieldReader` fills the `%b`
+with further alternatives for the name.
+"""
 
 is_field_line = re.compile(_LINE % b"").fullmatch
 is_field_value = re.compile(VALUE_CHAR + rb"*+").fullmatch
 
 PLAIN_MAX: Final = 8_192
+"""The maximum number of lines that a `FieldReader` caches as valid and not to be interpreted."""
 PLAIN_BYTES_MAX: Final = 256
-"""The most header lines that a reader caches as valid and of no interest, and the longest one."""
+"""The maximum length of such a cached line."""
 
 Found = dict[bytes, list[bytes]]
-"""The values by lower-case name, in the order of their lines, without surrounding whitespace."""
+"""Field values by lower-case name, in the order of their lines, without surrounding whitespace."""
 
 Fault = Callable[[int, str], MeshlbError]
-"""A function that makes the error for a violation, from the status and the reason for the
-client."""
+"""A function that creates the exception for a protocol violation, from a status and a reason."""
 
 
 def client_fault(status: int, reason: str) -> MeshlbError:
@@ -72,14 +76,18 @@ def backend_fault(status: int, reason: str) -> MeshlbError:
 
 @dataclass(slots=True)
 class FieldLine:
-    """A header line with one of a `FieldReader`'s names. Freezing it would double its cost."""
+    """A parsed header line whose name a `FieldReader` looks for.
+
+    The class is not frozen, because that would double the cost of creating it.
+    """
 
     text: bytes
+    """The whole line, without its CRLF."""
     name: bytes
     """The name in lower case."""
     value: bytes
     is_passed: bool
-    """Whether the line is forwarded in its place."""
+    """Whether the line also stays among the lines that are forwarded."""
 
 
 def without_outer_tabs(line: bytes) -> bytes:
@@ -89,10 +97,10 @@ def without_outer_tabs(line: bytes) -> bytes:
     llhttp takes `chunked` followed by a tab for another coding. So no tab is forwarded there.
     """
     name, colon, value = line.partition(b":")
-    bare = value.strip(b" \t")
-    if b"\t" not in value or value.count(b"\t") == bare.count(b"\t"):
-        return line
-    return b"%b%b %b" % (name, colon, bare)
+    stripped = value.strip(b" \t")
+    if b"\t" not in value or value.count(b"\t") == stripped.count(b"\t"):
+        return line  # Any tabs are inside the value.
+    return b"%b%b %b" % (name, colon, stripped)
 
 
 class FieldReader:
@@ -110,15 +118,16 @@ class FieldReader:
         """Create a reader.
 
         Args:
-            names: the fields to look for, as lower-case regular expressions.
-            passed: the names among them whose lines are also forwarded in place. The lines of all
-                others are removed.
-            fields_max: the largest number of lines.
+            names: the fields to interpret, as lower-case regular expressions.
+            passed: those of `names` that are forwarded unchanged as well. The lines of the
+                other `names` are removed.
+            fields_max: the maximum number of lines.
             too_many: the status for a head with more lines.
-            fault: makes the error for a violation.
+            fault: creates the exception for a protocol violation.
         """
-        noted = b"(?i:(" + b"|".join(names) + b"))(?=:)|"
-        self._line = re.compile(_LINE % noted).fullmatch
+        # Group 1 captures the name if it is one of `names`; any other token matches too.
+        name_alternatives = b"(?i:(" + b"|".join(names) + b"))(?=:)|"
+        self._line = re.compile(_LINE % name_alternatives).fullmatch
         self._passed = frozenset(passed)
         self._fields_max = fields_max
         self._too_many = too_many
@@ -126,32 +135,36 @@ class FieldReader:
         self._plain: BriefCache[bytes, None] = BriefCache()
         """A cache of valid lines that have none of the reader's `names`."""
         self._noted: Memo[FieldLine] = Memo()
+        """A cache of parsed lines that have one of the reader's `names`."""
 
     def split(self, block: bytes) -> tuple[list[FieldLine], bytes]:
-        """Return the lines of a `block` that were looked for, and the lines to forward.
+        """Return the parsed lines that have one of the reader's names, and the lines to forward.
 
         Raises:
-            MeshlbError: 400 if a line is malformed; `too_many` if there are too many.
+            MeshlbError: 400 if a line is malformed, or the reader's status for too many lines.
         """
         lines = block[1:].split(b"\r\n")
+        # The two CRLF at the end leave two empty items.
         if len(lines) < 2 or lines.pop() or lines.pop():
             raise self._fault(400, "a head does not end with an empty line")
         if b"\t" in block:
             lines = [without_outer_tabs(line) for line in lines]
         if len(lines) > self._fields_max:
             raise self._fault(self._too_many, f"more than {self._fields_max} fields")
-        noted = []
-        plain = self._plain.keys()  # This is faster than `in` for a subclass of dict.
-        for text in [text for text in lines if text not in plain]:
+
+        interpreted = []
+        uninterpreted = self._plain.keys()  # This is faster than `in` for a subclass of dict.
+        for text in [text for text in lines if text not in uninterpreted]:
             line = self._noted.get(text) or self._read(text)
             if line is not None:
-                noted.append(line)
+                interpreted.append(line)
                 if not line.is_passed:
                     lines.remove(text)
         lines.append(b"")  # for the CRLF of the last one
-        return noted, b"\r\n".join(lines)
+        return interpreted, b"\r\n".join(lines)
 
     def _read(self, text: bytes) -> FieldLine | None:
+        """Validate and cache a line; return None if it has none of the reader's names."""
         match = self._line(text)
         if match is None:
             raise self._fault(400, "a field line is malformed")
@@ -178,7 +191,7 @@ def by_name(lines: Iterable[FieldLine]) -> Found:
 
 
 OTHER_SIGNS: Final = b"!#$%&'*+.^_`|~"
-"""The characters that a name may contain besides letters, digits and hyphens."""
+"""The characters that a field name may contain besides letters, digits and hyphens."""
 
 _hyphens = bytes.maketrans(OTHER_SIGNS, b"-" * len(OTHER_SIGNS))
 
@@ -194,9 +207,10 @@ def hyphenated(name: bytes) -> bytes:
 
 
 def without_fields(lines: bytes, names: Iterable[bytes], *, disguised: bool = False) -> bytes:
-    """Return valid field lines without those that have one of the lower-case `names`. Slow path.
+    """Return the valid field `lines` without those that have one of the lower-case `names`.
 
-    If `disguised`, also remove names that become one of them when `hyphenated`.
+    If `disguised` is true, also remove fields whose name becomes one of `names` when `hyphenated`,
+    such as `X_User` for `x-user`. This function is slow, so ordinary requests avoid it.
     """
     dropped = frozenset(names)
     return filter_fields(
@@ -206,7 +220,7 @@ def without_fields(lines: bytes, names: Iterable[bytes], *, disguised: bool = Fa
 
 
 def filter_fields(lines: bytes, is_dropped: Callable[[bytes], bool]) -> bytes:
-    """Return valid field lines without those for whose name `is_dropped` is true. Slow path."""
+    """Return the valid field `lines` without those whose name `is_dropped`. This is slow."""
     kept = [
         line + b"\r\n"
         for line in lines.split(b"\r\n")[:-1]
@@ -221,13 +235,13 @@ def field_value(block: bytes, name: bytes) -> bytes | None:
     Several values are joined by a comma and a space.
     """
     lowered = block.lower()
-    begin = b"\n" + name + b":"
+    prefix = b"\n" + name + b":"
     values = []
-    at = lowered.find(begin)
-    while at >= 0:
-        end = block.index(b"\r", at)
-        values.append(block[at + len(begin) : end].strip(b" \t"))
-        at = lowered.find(begin, end)
+    position = lowered.find(prefix)
+    while position >= 0:
+        end = block.index(b"\r", position)
+        values.append(block[position + len(prefix) : end].strip(b" \t"))
+        position = lowered.find(prefix, end)
     return b", ".join(values) if values else None
 
 
@@ -242,23 +256,23 @@ def list_items(values: Iterable[bytes]) -> list[bytes]:
 
 
 WEIGHTS_MAX: Final = 32
-"""The most items of a list with weights that are considered; browsers send fewer than ten."""
+"""The maximum number of items that `weights_of` reads; browsers send fewer than ten."""
 
 _is_weight = re.compile(rb"[01](?:\.\d*)?|\.\d+").fullmatch
 
 
 def weights_of(value: bytes) -> dict[bytes, float]:
-    """Return the lower-case items of a list such as `Accept`, with their weights (RFC 9110 12.4.2).
+    """Return the lower-case items of a list such as `Accept`, with their q-values.
 
-    An item whose weight is malformed is not accepted: it has the weight 0.
+    An item whose q-value is malformed gets 0, which means not acceptable. See RFC 9110 12.4.2.
     """
     weights = {}
     for item in value.lower().split(b",", WEIGHTS_MAX)[:WEIGHTS_MAX]:
         name, *parameters = item.split(b";")
         weight = b"1"
-        for key, _, stated in (parameter.partition(b"=") for parameter in parameters):
+        for key, _, parameter_value in (parameter.partition(b"=") for parameter in parameters):
             if key.strip() == b"q":
-                weight = stated.strip()
+                weight = parameter_value.strip()
         weights[name.strip()] = float(weight) if _is_weight(weight) else 0.0
     return weights
 
@@ -293,22 +307,26 @@ def find_head_end(
     Empty lines in front (RFC 9112 2.2) are part of the head.
 
     Args:
-        scanned: how much of `buffer` an earlier call has seen.
+        scanned: how many bytes of `buffer` an earlier call has already searched.
 
     Raises:
         DownstreamError: 431 over the limit; 400 for a bare LF, too many empty lines, or a first
             byte that cannot start a head.
     """
-    found = buffer.find(_END, scanned - 3 if scanned > 3 else 0)
-    if found >= 0 and buffer[0] == _CR:
+    # The four bytes of the end may begin in the part that was already searched.
+    end_offset = buffer.find(_END, scanned - 3 if scanned > 3 else 0)
+    if end_offset >= 0 and buffer[0] == _CR:
+        # The buffer starts with empty lines, which are not the end of the head.
         if buffer.startswith(_TOO_MANY_EMPTY_LINES):
             raise DownstreamError(400, "empty lines instead of a head")
-        empty_lines = len(buffer) - len(buffer.lstrip(b"\r\n"))
-        found = buffer.find(_END, max(empty_lines, scanned - 3))
-    if found >= 0:
-        if found + 4 > limit:
+        empty_line_bytes = len(buffer) - len(buffer.lstrip(b"\r\n"))
+        end_offset = buffer.find(_END, max(empty_line_bytes, scanned - 3))
+    if end_offset >= 0:
+        if end_offset + 4 > limit:
             raise DownstreamError(431, f"the head is longer than {limit} bytes")
-        return found + 4
+        return end_offset + 4
+
+    # The head is incomplete. Refuse it now if further bytes cannot make it valid.
     if len(buffer) >= limit:
         raise DownstreamError(431, f"the head is longer than {limit} bytes")
     if buffer and not _BLANK < buffer[0] < _DELETE and buffer[0] != _CR:
@@ -327,15 +345,18 @@ def find_response_end(buffer: bytes, *, scanned: int = 0) -> int:
         UpstreamError: 502 over the limit, or if the first bytes cannot start a response.
     """
     limit = RESPONSE_HEAD_BYTES_MAX
+
+    # The empty line at the end is a CRLF or a bare LF, whichever comes first. The LF before it may
+    # be in the part that was already searched.
     start = scanned - 2 if scanned > 2 else 0
     end = buffer.find(b"\n\r\n", start)
     if end >= 0:
         end += 3
-        bare = buffer.find(b"\n\n", start, end)
+        bare_lf_offset = buffer.find(b"\n\n", start, end)
     else:
-        bare = buffer.find(b"\n\n", start)
-    if bare >= 0:
-        end = bare + 2
+        bare_lf_offset = buffer.find(b"\n\n", start)
+    if bare_lf_offset >= 0:
+        end = bare_lf_offset + 2
     if end > limit or (end < 0 and len(buffer) >= limit):
         reason = f"invalid response: the head is longer than {limit} bytes"
         raise LongResponseHeadError(502, reason)

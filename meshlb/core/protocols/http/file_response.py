@@ -1,7 +1,7 @@
-"""Responses that serve a file: all of it, a range, or the notice that it has not changed.
+"""Decides how to answer a request for a static file: with all of it, a range, or a 304.
 
-Owns conditional requests and ranges (RFC 9110 13 and 14), the media types, and which path may name
-a file at all. The caller passes in the size and the time of the file.
+This covers conditional requests and ranges (RFC 9110 13 and 14), media types, and which paths may
+name a file at all. The caller passes in the file's size and modification time.
 """
 
 import re
@@ -62,10 +62,12 @@ _OTHERS: Final = {
     "zip": "application/zip",
 }
 MEDIA_TYPES: Final = {
-    **{ending: f"text/{kind}; charset=utf-8" for ending, kind in _TEXTS.items()},
+    **{extension: f"text/{subtype}; charset=utf-8" for extension, subtype in _TEXTS.items()},
     **_OTHERS,
 }
-"""The media types by file extension. They are the same on all nodes, whatever the systems know."""
+"""The media types by file extension. The table is built in, so that it is the same on all nodes,
+whatever their operating systems have installed.
+"""
 
 UNKNOWN_TYPE: Final = "application/octet-stream"
 
@@ -76,25 +78,26 @@ _read_range = re.compile(rb"(?i:bytes)[ \t]*+=[ \t]*+([0-9]*+)-([0-9]*+)[ \t]*+"
 
 
 def segments_of(path: bytes) -> list[bytes] | None:
-    """Return the folder and file names in `path`, or None if no file can have that name.
+    """Return the folder and file names in `path`, or None if it names no file that may be served.
 
     Args:
-        path: a path without dot segments. An escaped slash is part of a name, and no file has such
-            a name.
+        path: a URL path without dot segments. An escaped slash in it is part of a name, which no
+            file can have.
     """
     segments = [unquote_to_bytes(segment) for segment in path.split(b"/") if segment]
     for segment in segments:
         if b"/" in segment or b"\0" in segment:
             return None
         if segment.startswith(b".") and segment != WELL_KNOWN:
+            # Hidden files, such as `.git` and `.env`, are not public.
             return None
     return segments
 
 
 def media_type(name: bytes) -> bytes:
     """Return the media type of a file, by the extension of its name."""
-    ending = name.rpartition(b".")[2].lower().decode("ascii", "replace")
-    return MEDIA_TYPES.get(ending, UNKNOWN_TYPE).encode()
+    extension = name.rpartition(b".")[2].lower().decode("ascii", "replace")
+    return MEDIA_TYPES.get(extension, UNKNOWN_TYPE).encode()
 
 
 class FileMetadata(NamedTuple):
@@ -118,35 +121,44 @@ class FileMetadata(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class FileResponse:
-    """The response to send: these field lines, and then a part of the file."""
+    """The response to send: a status, header lines, and a byte range of the file.
+
+    Attributes:
+        lines: the header lines, each with its CRLF.
+        start: the offset in the file at which the body begins.
+    """
 
     status: int
     lines: bytes
     start: int = 0
     size_bytes: int = 0
-    """The size of that part, which is also stated in the response to HEAD."""
+    """The length of the range. The response to HEAD declares it too."""
 
 
-def respond(block: bytes, name: bytes, facts: FileMetadata) -> FileResponse:
-    """Return the response to GET or HEAD.
+def respond(block: bytes, name: bytes, metadata: FileMetadata) -> FileResponse:
+    """Return the response to a GET or HEAD request for a file.
 
     Args:
         block: the field lines of the request, after a line feed.
+        name: the name of the file, whose extension determines the media type.
     """
-    size = facts.size_bytes
-    tag = facts.tag
-    changed = formatdate(facts.changed_s, usegmt=True).encode()
-    validators = b"ETag: %b\r\nLast-Modified: %b\r\n" % (tag, changed)
-    if not _may_go_on(block, facts):
+    size = metadata.size_bytes
+    etag = metadata.tag
+    last_modified = formatdate(metadata.changed_s, usegmt=True).encode()
+    validators = b"ETag: %b\r\nLast-Modified: %b\r\n" % (etag, last_modified)
+
+    if not _may_go_on(block, metadata):
         return FileResponse(412, b"")
-    if _is_known(block, facts):
+    if _is_known(block, metadata):
         return FileResponse(304, validators)
+
     lines = b"Content-Type: %b\r\n%bAccept-Ranges: bytes\r\n" % (media_type(name), validators)
-    wanted = field_value(block, b"range")
-    if wanted is not None and field_value(block, b"if-range") in (None, tag, changed):
-        part = _part(wanted, size)
-        if part is not None:
-            start, end = part
+    range_value = field_value(block, b"range")
+    # If If-Range names another version of the file, the client gets the whole file.
+    if range_value is not None and field_value(block, b"if-range") in (None, etag, last_modified):
+        byte_range = _part(range_value, size)
+        if byte_range is not None:
+            start, end = byte_range
             if start >= end:
                 return FileResponse(416, b"Content-Range: bytes */%d\r\n" % size)
             lines += b"Content-Range: bytes %d-%d/%d\r\n" % (start, end - 1, size)
@@ -154,27 +166,27 @@ def respond(block: bytes, name: bytes, facts: FileMetadata) -> FileResponse:
     return FileResponse(200, lines, 0, size)
 
 
-def _may_go_on(block: bytes, facts: FileMetadata) -> bool:
+def _may_go_on(block: bytes, metadata: FileMetadata) -> bool:
     """Return whether the preconditions allow the request (RFC 9110 13.1.1 and 13.1.4)."""
     tags = field_value(block, b"if-match")
     if tags is not None:
-        return tags == b"*" or facts.tag in split_list(tags)
+        return tags == b"*" or metadata.tag in split_list(tags)
     until = _date(field_value(block, b"if-unmodified-since"))
-    return until is None or facts.changed_s <= until
+    return until is None or metadata.changed_s <= until
 
 
-def _is_known(block: bytes, facts: FileMetadata) -> bool:
+def _is_known(block: bytes, metadata: FileMetadata) -> bool:
     """Return whether the client already has the current file (RFC 9110 13.1.2 and 13.1.3)."""
     tags = field_value(block, b"if-none-match")
     if tags is not None:
         # A proxy that compresses turns the tag into a weak one.
-        return tags == b"*" or facts.tag in [tag.removeprefix(b"W/") for tag in split_list(tags)]
+        return tags == b"*" or metadata.tag in [tag.removeprefix(b"W/") for tag in split_list(tags)]
     since = _date(field_value(block, b"if-modified-since"))
-    return since is not None and facts.changed_s <= since
+    return since is not None and metadata.changed_s <= since
 
 
 def _date(value: bytes | None) -> float | None:
-    """Return the date in Unix seconds; None if it is missing or invalid, which means the same."""
+    """Return an HTTP date in Unix seconds, or None if it is missing or invalid."""
     if value is None:
         return None
     try:
@@ -183,21 +195,22 @@ def _date(value: bytes | None) -> float | None:
         return None
 
 
-def _part(wanted: bytes, size: int) -> tuple[int, int] | None:
-    """Return the start and the end of a range.
+def _part(range_value: bytes, size: int) -> tuple[int, int] | None:
+    """Return the start and the exclusive end of the bytes that a Range value asks for.
 
-    The end is not after the start if the range has nothing of the file. Return None to send the
-    whole file. This includes requests for several ranges, which are very rare (RFC 9110 14.2).
+    If the range is not satisfiable, `start >= end`. None means that the whole file is to be sent:
+    the value is invalid, or it has several ranges, which is very rare (RFC 9110 14.2).
     """
-    match = _read_range(wanted) if len(wanted) <= RANGE_BYTES_MAX else None
+    match = _read_range(range_value) if len(range_value) <= RANGE_BYTES_MAX else None
     if match is None:
         return None
     first, last = match.groups()
     if not first:
         if not last:
             return None
-        return max(size - int(last), 0), size
+        return max(size - int(last), 0), size  # `bytes=-500` means the last 500 bytes.
     start = int(first)
     if last and int(last) < start:
         return None
-    return start, min(int(last) + 1, size) if last else size
+    end = min(int(last) + 1, size) if last else size
+    return start, end

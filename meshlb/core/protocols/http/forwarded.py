@@ -2,20 +2,20 @@
 
 Suppose 10.0.0.5 sends `X-Forwarded-For: 192.0.2.1`. If it is in `trusted_proxies`, the client is
 192.0.2.1, and the backend gets `192.0.2.1, 10.0.0.5`. Otherwise the header is dropped, and the
-client is 10.0.0.5. `request` has already taken these headers out of the head.
+client is 10.0.0.5. The request parser has already taken these headers out of the lines to forward.
 
 A proxy writes either `X-Forwarded-For` or `Forwarded` (RFC 7239), seldom both, and passes the other
-field on as its client sent it. So if both fields are present and name different clients, the field
-that this proxy has sent alone at other times is used; until that is known, neither is.
+header on as its client sent it. So if both are present and name different clients, one may be
+forged. We then use the header that this proxy has sent alone in other requests; until that is
+known, we use neither.
 
-Forwarded is read from its end, because the nearest proxy has written the last element. The syntax
-is that of RFC 7239 section 4, a little more lenient: some proxies leave out the quotes that an IPv6
-address or a port needs. Anybody may have written the text in front of an element, but no such text
-can hide the element, for example by an open quote.
+`Forwarded` is a comma-separated list of elements such as `for=192.0.2.1;proto=https`. It is read
+from its end, because the nearest proxy has written the last element. The syntax is that of RFC 7239
+section 4, a little more lenient: some proxies leave out the quotes that an IPv6 address or a port
+needs. An attacker may have written the text in front of an element, but no such text can hide the
+element, for example by an open quote.
 
-`Forwarding.facts` is the entry point. In the code, `stated` is the forwarding headers by name, the
-*list* is `X-Forwarded-For`, the *elements* are `Forwarded`, and an *account* is the `StatedClient`
-that one of these two describes.
+`Forwarding.facts` is the entry point.
 """
 
 import re
@@ -34,12 +34,10 @@ from meshlb.records import dataclass
 Ip = IPv4Address | IPv6Address
 
 CLIENTS_MAX: Final = 8_192
-"""The most clients whose facts are cached; beyond that, the cache is emptied."""
+"""The maximum number of addresses in each cache; a full cache is emptied."""
 
 _LISTS: Final = b"x-forwarded-for"
-
 _ELEMENTS: Final = b"forwarded"
-"""The fields to which every proxy on the way appends an element."""
 
 TELL_OF_TLS: Final = (
     b"x-forwarded-proto",
@@ -49,8 +47,9 @@ TELL_OF_TLS: Final = (
     b"front-end-https",
     b"x-url-scheme",
 )
-"""The fields by which proxies state that they terminated TLS. If there are several values, the
-first one is about the client."""
+"""The headers by which proxies report that they terminated TLS. If one has several values, the
+first is about the client.
+"""
 
 _HOST_LINE: Final = b"X-Forwarded-Host: "
 
@@ -61,8 +60,9 @@ _names_address = re.compile(
     rb"(?:.+-)?(?:(?:(?:client|host|peer|real|remote|socket|source|user)?(?:ip(?:v[46])?"
     rb"|addr(?:ess)?))|forwarded|(?:forwarded|proxied)-for)"
 ).fullmatch
-"""Matches the fields by which proxies and clouds state the client's address: X-Real-IP,
-True-Client-IP, CF-Connecting-IPv6, X-Azure-ClientIP, X-Envoy-External-Address and the like."""
+"""Matches the names of headers in which proxies and clouds report the client's address: X-Real-IP,
+True-Client-IP, CF-Connecting-IPv6, X-Azure-ClientIP, X-Envoy-External-Address and the like.
+"""
 
 _PORT = rb":(?:[0-9]{1,5}|_[A-Za-z0-9._-]+)"
 
@@ -73,14 +73,14 @@ identifier (RFC 7239 section 6)."""
 
 @dataclass(slots=True)
 class StatedClient:
-    """The client of a request as proxies describe it.
+    """The client of a request according to either `X-Forwarded-For` or `Forwarded`.
 
     Attributes:
-        hops: the addresses from the client's own to the one in front of the nearest proxy.
-        is_final: whether the search has ended at an untrusted hop, or at an item that is not an
-            address. False if the header names only trusted proxies.
-        proto: the protocol that the client speaks; None if no proxy states it.
-        host: the host that the client asked for; None if no proxy states it.
+        hops: the addresses in the header that can be believed, starting with the client's.
+        is_final: whether the search, from right to left, has ended at an untrusted hop, or at an
+            item that is not an address. False if the header names only trusted proxies.
+        proto: the protocol that the client speaks; None if no proxy reports it.
+        host: the host that the client asked for; None if no proxy reports it.
     """
 
     hops: list[bytes] = field(default_factory=list)
@@ -96,46 +96,51 @@ class ClientFacts(NamedTuple):
     """
 
     address: bytes
-    """The address of the client itself; see `Forwarding.origin`. It is a `TlsClient` if the
-    connection was asked for a client certificate."""
+    """The address of the original client; see `Forwarding.origin`. It is a `TlsClient` (a subclass
+    of bytes) if the connection was asked for a client certificate.
+    """
     secure: bool
-    """Whether the client itself uses TLS."""
+    """Whether the original client uses TLS."""
     lines: bytes
-    """The lines that describe it to a backend, each with its CRLF."""
+    """The forwarding headers to send to the backend, each line with its CRLF."""
     is_relayed: bool
     """Whether a trusted proxy has passed the request on."""
 
 
 class Forwarding:
-    """Finds out the facts about the client of a request, for one listener."""
+    """Determines the original client of each request on one listener."""
 
     def __init__(self, trusted: Iterable[str] = ()) -> None:
-        """`trusted` are the networks of the proxies whose forwarding headers are believed."""
+        """Believe the forwarding headers of proxies in the networks `trusted`."""
         self._trusted = Networks.of(trusted)
         self._direct: BriefCache[tuple[bytes, bytes, bool], ClientFacts] = BriefCache()
+        """A cache for clients that are not trusted proxies, by (address, host, uses TLS)."""
         self._trusts: BriefCache[bytes, bool] = BriefCache()
         self._writes: dict[bytes, bytes] = {}
-        """Proxy address -> the header that it has sent alone, `x-forwarded-for` or `forwarded`;
-        empty if it has sent each of them alone."""
+        """For each proxy's address, the header that it has sent without the other:
+        `x-forwarded-for` or `forwarded`. It is empty if the proxy has sent each of them alone.
+        """
 
     def facts(self, peer: bytes, request: RequestHead, *, secure: bool = False) -> ClientFacts:
-        """Return the facts about the client of `request`.
+        """Return the original client of `request`, and the forwarding headers for the backend.
 
         Args:
             peer: the address at the other end of the connection, as text.
             secure: whether the connection uses TLS.
         """
         if self._trusted and self.is_trusted(peer):
-            stated, account = self._read_stated(peer, request)
-            secure = _is_secure(stated, account, request, secure)
+            headers, reported_client = self._read_stated(peer, request)
+            secure = _is_secure(headers, reported_client, request, secure)
             if not request.forwarded:
                 return ClientFacts(peer, secure, _own(peer, request.host, secure), True)
-            lines = _appended(peer, request, stated, account, secure)
+            lines = _appended(peer, request, headers, reported_client, secure)
             origin = self.origin(peer, request)
-            return ClientFacts(
-                peer.at(origin) if type(peer) is TlsClient else origin, secure, lines, True
-            )
-        if type(peer) is TlsClient:  # Others at the same address have other certificates.
+            address = peer.at(origin) if type(peer) is TlsClient else origin
+            return ClientFacts(address, secure, lines, True)
+
+        # The peer is not a trusted proxy, so it is the client, and its headers are ignored.
+        if type(peer) is TlsClient:
+            # Do not cache this: other clients at the same address have other certificates.
             return ClientFacts(peer, secure, _own(peer, request.host, secure), False)
         key = peer, request.host, secure
         facts = self._direct.get(key)
@@ -148,19 +153,21 @@ class Forwarding:
         """Return whether `client` is a trusted proxy; False for a text that is not an address."""
         if not self._trusted:
             return False
-        trusts = self._trusts.get(client)
-        if trusts is None:
-            trusts = self._trusts.keep(client, self._look_up_trust(client), CLIENTS_MAX)
-        return trusts
+        is_trusted = self._trusts.get(client)
+        if is_trusted is None:
+            is_trusted = self._trusts.keep(client, self._look_up_trust(client), CLIENTS_MAX)
+        return is_trusted
 
     def origin(self, client: bytes, request: RequestHead) -> bytes:
-        """Return the address of the client itself: the last hop that is not a trusted proxy.
+        """Return the address of the original client: the last hop that is not a trusted proxy.
 
-        If an item is not an address, the proxy that wrote it is the last known hop.
+        `client` is the address at the other end of the connection. If an item of the header is not
+        an address, the result is the proxy that wrote that item.
         """
         if not request.forwarded or not self.is_trusted(client):
             return client
-        hops = self._read_client(client, dict(request.forwarded))[1].hops
+        _, reported = self._read_client(client, dict(request.forwarded))
+        hops = reported.hops
         return hops[0] if hops else client
 
     def _look_up_trust(self, client: bytes) -> bool:
@@ -170,100 +177,120 @@ class Forwarding:
     def _read_stated(
         self, client: bytes, request: RequestHead
     ) -> tuple[dict[bytes, bytes], StatedClient | None]:
-        """Like `_read_client`, but parse nothing (None) unless there is a Forwarded header."""
-        stated = dict(request.forwarded)
-        return self._read_client(client, stated) if _ELEMENTS in stated else (stated, None)
+        """Return the forwarding headers by name, and the client that they report.
+
+        The client is parsed only if there is a `Forwarded` header, and is None otherwise.
+        """
+        headers = dict(request.forwarded)
+        return self._read_client(client, headers) if _ELEMENTS in headers else (headers, None)
 
     def _read_client(
-        self, client: bytes, stated: dict[bytes, bytes]
+        self, client: bytes, headers: dict[bytes, bytes]
     ) -> tuple[dict[bytes, bytes], StatedClient]:
-        """Return the headers that the trusted proxy `client` wrote, and the client they name."""
-        listed = stated.get(_LISTS)
-        elements = stated.get(_ELEMENTS)
-        if elements is None:
-            if listed is not None:
+        """Return those of the forwarding headers that can be believed, and the client they report.
+
+        `client` is the address of the trusted proxy that has sent them.
+        """
+        xff_value = headers.get(_LISTS)
+        forwarded_value = headers.get(_ELEMENTS)
+        if forwarded_value is None:
+            if xff_value is not None:
                 self._note(client, _LISTS)
-            return stated, self._read_list(listed or b"")
-        if listed is None:
+            return headers, self._read_list(xff_value or b"")
+        if xff_value is None:
             self._note(client, _ELEMENTS)
-            return stated, self._read_elements(elements)
-        by_list = self._read_list(listed)
-        by_elements = self._read_elements(elements)
-        if by_elements.is_final and not by_list.is_final:
-            return stated, by_elements
-        if not by_elements.is_final or by_list.hops[:1] == by_elements.hops[:1]:
-            # Do not use the host: if the proxy writes only the list, the host comes from the
-            # client.
-            by_list.proto = by_elements.proto
-            return stated, by_list
-        writes = self._writes.get(client)
-        others = {name: stated[name] for name in stated if name not in (_LISTS, _ELEMENTS)}
-        if writes == _LISTS:
-            return {_LISTS: listed, **others}, by_list
-        if writes == _ELEMENTS:
-            return {_ELEMENTS: elements, **others}, by_elements
+            return headers, self._read_elements(forwarded_value)
+
+        # Both headers are present, and the proxy may have passed one of them on unchecked.
+        from_xff = self._read_list(xff_value)
+        from_forwarded = self._read_elements(forwarded_value)
+        if from_forwarded.is_final and not from_xff.is_final:
+            # `X-Forwarded-For` names only trusted proxies, so it contradicts nothing.
+            return headers, from_forwarded
+        if not from_forwarded.is_final or from_xff.hops[:1] == from_forwarded.hops[:1]:
+            # `Forwarded` names no other client. Take its protocol but not its host: if the proxy
+            # writes only `X-Forwarded-For`, that host comes from the client.
+            from_xff.proto = from_forwarded.proto
+            return headers, from_xff
+
+        # They name different clients. Keep only the header that this proxy is known to write.
+        known_header = self._writes.get(client)
+        others = {name: headers[name] for name in headers if name not in (_LISTS, _ELEMENTS)}
+        if known_header == _LISTS:
+            return {_LISTS: xff_value, **others}, from_xff
+        if known_header == _ELEMENTS:
+            return {_ELEMENTS: forwarded_value, **others}, from_forwarded
         return others, StatedClient()
 
     def _note(self, client: bytes, name: bytes) -> None:
         """Record that the proxy `client` has sent the header `name` without the other one."""
-        writes = self._writes.get(client)
-        if writes is None:
+        known_header = self._writes.get(client)
+        if known_header is None:
             cache(self._writes, client, name, CLIENTS_MAX)
-        elif writes != name:
+        elif known_header != name:
             self._writes[client] = b""
 
-    def _read_list(self, listed: bytes) -> StatedClient:
-        account = StatedClient()
-        for item in reversed(listed.split(b",")):
+    def _read_list(self, xff_value: bytes) -> StatedClient:
+        """Read `X-Forwarded-For` from right to left, up to the first untrusted hop."""
+        reported_client = StatedClient()
+        for item in reversed(xff_value.split(b",")):
             item = item.strip(b" \t")
-            if item and self._ends_at(item, account):
+            if item and self._ends_at(item, reported_client):
                 break
-        return account
+        return reported_client
 
-    def _read_elements(self, elements: bytes) -> StatedClient:
-        account = StatedClient()
-        for element in elements_from_the_last(elements):
+    def _read_elements(self, forwarded_value: bytes) -> StatedClient:
+        """Read `Forwarded` from right to left, up to the first untrusted hop."""
+        reported_client = StatedClient()
+        for element in elements_from_the_last(forwarded_value):
             node = element.get(b"for")
-            account.proto = element.get(b"proto", account.proto)
+            reported_client.proto = element.get(b"proto", reported_client.proto)
             if node is None:
                 break
-            account.host = element.get(b"host", account.host)
-            if self._ends_at(node, account):
+            reported_client.host = element.get(b"host", reported_client.host)
+            if self._ends_at(node, reported_client):
                 break
-        return account
+        return reported_client
 
-    def _ends_at(self, node: bytes, account: StatedClient) -> bool:
-        """Add `node`, the next hop away from here; return whether no hop beyond it can be known."""
+    def _ends_at(self, node: bytes, reported_client: StatedClient) -> bool:
+        """Add the hop `node` in front of those already read; return whether the search ends here.
+
+        It ends unless the hop is a trusted proxy, because only such a proxy can be believed about
+        the hop before it.
+        """
         address = _address_of(node)
         if address is not None:
             hop = str(address).encode()
-            account.hops.insert(0, hop)
+            reported_client.hops.insert(0, hop)
             if self.is_trusted(hop):
                 return False
-        account.is_final = True
+        reported_client.is_final = True
         return True
 
 
 def _appended(
     client: bytes,
     request: RequestHead,
-    stated: dict[bytes, bytes],
-    account: StatedClient | None,
+    headers: dict[bytes, bytes],
+    reported_client: StatedClient | None,
     secure: bool,
 ) -> bytes:
-    """Return the lines that the trusted proxy `client` has sent, with that proxy appended."""
+    """Return the forwarding headers from the trusted proxy `client`, with its address appended."""
     lines = []
-    listed = stated.get(_LISTS)
-    elements = stated.get(_ELEMENTS)
-    if listed is None:
-        listed = b", ".join(account.hops) if account is not None else b""
-    lines.append((_LISTS, listed + b", " + client if listed else client))
-    if elements is not None:
-        lines.append((_ELEMENTS, elements + b", for=" + _forwarded_node(client)))
-    others = {name: stated[name] for name in stated if name not in (_LISTS, _ELEMENTS)}
+    xff_value = headers.get(_LISTS)
+    forwarded_value = headers.get(_ELEMENTS)
+    if xff_value is None:
+        # Translate the hops of `Forwarded`, if any, into `X-Forwarded-For`.
+        xff_value = b", ".join(reported_client.hops) if reported_client is not None else b""
+    lines.append((_LISTS, xff_value + b", " + client if xff_value else client))
+    if forwarded_value is not None:
+        lines.append((_ELEMENTS, forwarded_value + b", for=" + _forwarded_node(client)))
+
+    # Keep the proxy's other forwarding headers, and add the protocol and the host if it sent none.
+    others = {name: headers[name] for name in headers if name not in (_LISTS, _ELEMENTS)}
     if b"x-forwarded-proto" not in others:
         others[b"x-forwarded-proto"] = _proto(secure)
-    host = account.host if account is not None else None
+    host = reported_client.host if reported_client is not None else None
     if host is None or is_host(host) is None:
         host = request.host
     if host:
@@ -273,55 +300,56 @@ def _appended(
 
 
 def names_client_address(name: bytes) -> bool:
-    """Return whether some service takes the field `name` for the address of a client."""
+    """Return whether some services read a client's address from the header called `name`."""
     return _names_address(hyphenated(name)) is not None
 
 
 def with_client_address(lines: bytes, client: bytes) -> bytes:
     """Return the field `lines` of a request with `client` as the only client address in them.
 
-    Services that rely on the address differ in the field that they read, and many take the first
-    item of a list, which anybody may have written.
+    Services that rely on the address differ in the header that they read, and many take the first
+    item of a list, which the client may have forged.
     """
-    added = [b"X-Real-IP: %b\r\n" % client]
+    new_lines = [b"X-Real-IP: %b\r\n" % client]
     for line in lines.split(b"\r\n")[:-1]:
         name = line.partition(b":")[0]
-        folded = hyphenated(name)
-        if folded == _ELEMENTS:
+        normalised_name = hyphenated(name)
+        if normalised_name == _ELEMENTS:
             host, proto = (
-                field_value(b"\n" + lines, b"x-forwarded-" + each) or b""
-                for each in (b"host", b"proto")
+                field_value(b"\n" + lines, b"x-forwarded-" + suffix) or b""
+                for suffix in (b"host", b"proto")
             )
-            # A trusted proxy may have passed these on from a client; they must add no parameter.
+            # A trusted proxy may have passed these on from a client, who must not be able to inject
+            # a parameter into `Forwarded`.
             host = as_parameter(host)
             proto = proto.partition(b",")[0].strip()
             if not proto.isalpha():
                 proto = b"http"
             element = b'for=%b;host="%b";proto=%b' % (_forwarded_node(client), host, proto)
-            added.append(b"Forwarded: %b\r\n" % element)
+            new_lines.append(b"Forwarded: %b\r\n" % element)
         elif not names_client_address(name):
-            added.append(line + b"\r\n")
-        elif folded != b"x-real-ip":
-            added.append(b"%b: %b\r\n" % (name, client))
-    return b"".join(added)
+            new_lines.append(line + b"\r\n")
+        elif normalised_name != b"x-real-ip":  # X-Real-IP is already in the result.
+            new_lines.append(b"%b: %b\r\n" % (name, client))
+    return b"".join(new_lines)
 
 
 def count_proxies(client: ClientFacts) -> int:
     """Return how many items follow the client in `X-Forwarded-For`; 0 if it is not among them."""
-    wanted = parse_address(client.address)
-    listed = field_value(b"\n" + client.lines, _LISTS) or b""
-    items = filter(None, [item.strip(b" \t") for item in reversed(listed.split(b","))])
+    client_address = parse_address(client.address)
+    xff_value = field_value(b"\n" + client.lines, _LISTS) or b""
+    items = filter(None, [item.strip(b" \t") for item in reversed(xff_value.split(b","))])
     for count, item in enumerate(items):
         address = _address_of(item)
         if address is None:
             break
-        if address == wanted:
+        if address == client_address:
             return count
     return 0
 
 
 def as_parameter(host: bytes) -> bytes:
-    """Return `host`, or nothing if it could add a parameter to an element of `Forwarded`."""
+    """Return `host`, or empty bytes if it could inject a parameter into a `Forwarded` element."""
     return b"" if is_host(host) is None or b"=" in host else host
 
 
@@ -332,17 +360,25 @@ def _own(client: bytes, host: bytes, secure: bool) -> bytes:
 
 
 def _is_secure(
-    stated: dict[bytes, bytes], account: StatedClient | None, request: RequestHead, secure: bool
+    headers: dict[bytes, bytes],
+    reported_client: StatedClient | None,
+    request: RequestHead,
+    secure: bool,
 ) -> bool:
     """Return whether a trusted proxy's client uses TLS, or `secure` if the proxy does not say."""
-    if account is not None and account.proto is not None and b"x-forwarded-for" not in stated:
-        return account.proto.lower() in (b"https", b"wss")
+    # Without `X-Forwarded-For`, the client comes from `Forwarded`, so its protocol does too.
+    if (
+        reported_client is not None
+        and reported_client.proto is not None
+        and b"x-forwarded-for" not in headers
+    ):
+        return reported_client.proto.lower() in (b"https", b"wss")
     for name in TELL_OF_TLS:
-        value = stated.get(name) if name.startswith(b"x-forwarded-") else request.field(name)
+        value = headers.get(name) if name.startswith(b"x-forwarded-") else request.field(name)
         if value:
             return value.partition(b",")[0].strip(b" \t").lower() in _SECURE
-    if account is not None and account.proto is not None:
-        return account.proto.lower() in (b"https", b"wss")
+    if reported_client is not None and reported_client.proto is not None:
+        return reported_client.proto.lower() in (b"https", b"wss")
     return secure
 
 
@@ -377,11 +413,11 @@ def parse_address(text: bytes) -> Ip | None:
 def _address_of(node: bytes) -> Ip | None:
     """Return the address in an item of a forwarding header, which may also have a port."""
     match = _with_port(node)
-    return parse_address(node if match is None else match[1] or match[2])
+    return parse_address(node if match is None else (match[1] or match[2]))
 
 
 def unmapped(address: Ip) -> Ip:
-    """Return the IPv4 address that is mapped into `address`, or else `address` itself."""
+    """Return the IPv4 address in an IPv4-mapped `address` (`::ffff:a.b.c.d`), or else `address`."""
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
         return address.ipv4_mapped
     return address
@@ -414,6 +450,7 @@ def elements_from_the_last(value: bytes) -> Iterator[dict[bytes, bytes]]:
     """
     end = len(value)
     while end >= 0:
+        # A comma may be inside a quoted string, so extend the element leftwards until it is valid.
         begin = end
         for _ in range(COMMAS_MAX + 1):
             begin = value.rfind(b",", 0, begin)
@@ -423,8 +460,8 @@ def elements_from_the_last(value: bytes) -> Iterator[dict[bytes, bytes]]:
         if not _is_element(element):
             return
         pairs = {
-            name.lower(): _escaped.sub(rb"\1", quoted) or bare
-            for name, quoted, bare in _pairs(element)
+            name.lower(): _escaped.sub(rb"\1", quoted) or unquoted
+            for name, quoted, unquoted in _pairs(element)
         }
         if pairs:
             yield pairs

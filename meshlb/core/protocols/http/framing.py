@@ -1,26 +1,25 @@
-"""Bodies: how a message states where its body ends, and the chunks of a body that is forwarded.
+"""Message framing in HTTP/1: where a body ends, and the chunked transfer coding.
 
-Owns the meaning of Content-Length and Transfer-Encoding in a request, and the grammar of chunks and
-trailers. In a response, where more is tolerated, the meaning of these two fields is up to
-`response`.
+This module interprets Content-Length and Transfer-Encoding in requests, and parses chunks and
+trailers. For responses, where more is tolerated, `response` interprets these two fields.
 
-*Framing* (RFC 9112 section 6). Request smuggling is possible if two parties disagree on the end of
-a body. So a request is refused if the end is stated twice, in a list, or by both fields, even where
-the RFC would let a recipient pick one reading.
+Request smuggling is possible if two parties disagree on the end of a body (RFC 9112 section 6). So
+a request is refused if the end is declared twice, in a list, or by both fields, even where the RFC
+would let a recipient pick one reading.
 
-*Chunks* (RFC 9112 section 7.1). Every byte is checked, and a request is forwarded unchanged. In
-responses, some old servers pad their chunk sizes with whitespace, put whitespace into extensions,
-or send trailers that are not allowed, all of which browsers and other proxies tolerate. Such a line
-is corrected or dropped, because not all clients tolerate it. A bare LF does not end a line, not
-even in a response: readers disagree on where the next chunk would start.
+In a chunked body (RFC 9112 section 7.1) every byte is checked, and a request is forwarded
+unchanged. In responses, some old servers pad their chunk sizes with whitespace, put whitespace into
+extensions, or send trailers that are not allowed, all of which browsers and other proxies tolerate.
+Such a line is corrected or dropped, because not all clients tolerate it. A bare LF does not end a
+line, not even in a response: parsers disagree on where the next chunk would start.
 
-A reader holds at most one partial line. Its caller forwards the bytes that `feed` has consumed, and
-those of a response through `forwarded`. If `feed` raises, the caller must not forward any of that
-piece, and the connection cannot be used any more.
+A `ChunkedReader` buffers at most one partial line. Its caller forwards the bytes that `feed` has
+consumed; for a response, it passes them through `forwarded` first. If `feed` raises, the caller
+must not forward any of that piece, and the connection cannot be used any more.
 
-A sender of many tiny chunks must not delay others: a run of them is one match of one regular
-expression, which costs a hundredth of parsing each chunk. If each chunk has to be parsed after all,
-the reader `is_expensive`, and its caller feeds it less at a time.
+A sender of many tiny chunks must not delay other clients. So consecutive tiny chunks are consumed
+by one match of a regular expression, which costs a hundredth of parsing each chunk. If each chunk
+has to be parsed after all, the reader sets `is_expensive`, and its caller feeds it less at a time.
 """
 
 import enum
@@ -68,7 +67,7 @@ much."""
 
 @dataclass(frozen=True, slots=True)
 class Body:
-    """The body that follows a head; `length` is -1 if it is not known in advance."""
+    """The framing of the body that follows a head; `length` is -1 if it is not known in advance."""
 
     kind: BodyKind
     length: int = 0
@@ -79,13 +78,13 @@ CHUNKED_BODY = Body(CHUNKED, -1)
 CLOSE_BODY = Body(CLOSE, -1)
 
 
-def stated_length(found: Found) -> int | None:
+def stated_length(fields: Found) -> int | None:
     """Return the value of Content-Length, or None if the field is missing.
 
     Raises:
         DownstreamError: 400 if the value is malformed, or there are several.
     """
-    values = found.get(b"content-length")
+    values = fields.get(b"content-length")
     if values is None:
         return None
     if len(values) > 1:
@@ -96,26 +95,28 @@ def stated_length(found: Found) -> int | None:
     return int(value)
 
 
-def is_chunked(found: Found) -> bool:
+def is_chunked(fields: Found) -> bool:
     """Return whether Transfer-Encoding is `chunked`, the only value that is accepted.
 
     Raises:
         DownstreamError: 400, or 501 if the only problem is an unknown coding before `chunked` (RFC
             9112 sections 6.1 and 6.3).
     """
-    values = found.get(b"transfer-encoding")
+    values = fields.get(b"transfer-encoding")
     if values is None:
         return False
-    if len(values) > 1 or b"content-length" in found:
+    if len(values) > 1 or b"content-length" in fields:
         raise DownstreamError(400, "Transfer-Encoding is repeated, or combined with Content-Length")
     if values[0].lower() == b"chunked":
         return True
-    *inner, final = (coding.strip(b" ").lower() for coding in values[0].split(b","))
-    if final != b"chunked":
+
+    # Any other value is refused; the rest of this function only chooses the error.
+    *earlier_codings, last_coding = (coding.strip(b" ").lower() for coding in values[0].split(b","))
+    if last_coding != b"chunked":
         raise DownstreamError(
             400, "the last transfer coding is not chunked: the body has no known end"
         )
-    if not all(inner) or b"chunked" in inner:
+    if not all(earlier_codings) or b"chunked" in earlier_codings:
         raise DownstreamError(
             400, "Transfer-Encoding must be a list of codings in which only the last is chunked"
         )
@@ -132,11 +133,11 @@ RESPONSE_CHUNK_LINE_BYTES_MAX = 4 << 10
 """The longest chunk-size line of a response."""
 
 TRAILER_BYTES_MAX = 8 << 10
-"""The total size of a request's trailer fields."""
+"""The maximum total size of a request's trailer fields."""
 
 RESPONSE_TRAILER_BYTES_MAX = 256 << 10
-"""The total size of a response's trailer fields, the same as for its head: if a gRPC call fails
-after a message, the details of the error are in the trailers."""
+"""The maximum total size of a response's trailer fields. It is as large as for a head, because a
+gRPC call that fails after a message has the details of the error in its trailers."""
 
 _QUOTED = rb'"(?>(?:[\t \x21\x23-\x5b\x5d-\x7e\x80-\xff]|\\[\t\x20-\x7e\x80-\xff])*)"'
 
@@ -145,7 +146,7 @@ _EXTENSIONS = (
 )
 
 _ODD_EXTENSIONS = rb"[\t ]*+(?>(?:;[^\r\n\0]*+)?)"
-"""The *odd* patterns match the malformed size lines that are tolerated in responses."""
+"""Matches what may follow the size of a chunk in a response: any padding and any extensions."""
 
 _size_line = re.compile(rb"([0-9A-Fa-f]{1,15})" + _EXTENSIONS + rb"\r\n").match
 
@@ -154,14 +155,21 @@ _odd_size_line = re.compile(
 ).match
 
 _TINY_BYTES_MAX = 7
+"""The largest content of a chunk that counts as tiny."""
 
 _TINY_LINE_BYTES_MAX = 200
-"""The largest content and the longest size line of a tiny chunk. Both are below the limits above,
-so that a run contains no chunk that would be refused if it were parsed on its own."""
+"""The longest size line of a tiny chunk. It is below `CHUNK_LINE_BYTES_MAX`, so that the regular
+expressions accept no chunk that would be refused if it were parsed on its own.
+"""
 
 
 def _tiny_chunk(extensions: bytes, content: bytes) -> bytes:
-    """Return the regex for a whole tiny chunk; `content` has a `%d` for its size."""
+    """Return a regular expression for one complete tiny chunk.
+
+    A regular expression cannot count, so it has one alternative for each size. `extensions` is the
+    pattern for the rest of the size line; `content` is that for the data, with a `%d` for the size.
+    """
+    # The look-ahead limits the length of the size line.
     line = b"(?=[^\\n]{0,%d}+\\n)%b\\r\\n" % (_TINY_LINE_BYTES_MAX, extensions)
     sizes = range(1, _TINY_BYTES_MAX + 1)
     return rb"0{0,14}+(?:%b)\r\n" % b"|".join(b"%d" % n + line + content % n for n in sizes)
@@ -174,16 +182,19 @@ _odd_tiny_chunks = re.compile(
 ).match
 
 _contents = re.compile(_tiny_chunk(rb"[^\r]*+", b"(.{%d})"), re.DOTALL).findall
-"""Returns a tuple for each chunk of a matched run: its content, and an empty item for each other
-size."""
+"""Returns a tuple for each of several tiny chunks that are already validated. One item of the tuple
+is the chunk's content; the items for the other sizes are empty.
+"""
 
 CHUNKS_PARSED_MAX = 256
-"""The maximum number of chunks in a piece that are parsed one by one. If there are more, the next
-piece has to be smaller."""
+"""The maximum number of chunks in one piece that are parsed one by one. If there are more,
+`ChunkedReader.is_expensive` asks the caller to feed smaller pieces.
+"""
 
 _MERGED_BYTES_MIN = 1 << 10
-"""The size from which a run of tiny chunks that cannot be forwarded unchanged is merged into one
-chunk."""
+"""The total size from which consecutive tiny chunks that need correcting are merged into one chunk,
+instead of being corrected one by one.
+"""
 
 FORBIDDEN_TRAILERS = frozenset(
     (
@@ -220,13 +231,14 @@ def may_be_response_trailer(name: bytes) -> bool:
 def may_be_request_trailer(name: bytes) -> bool:
     """Return whether a request may have a trailer with the lower-case `name`.
 
-    Its receiver may take the trailer for another field; see `hyphenated`.
+    Look-alikes such as `content_length` are refused too, because a backend may mistake them for the
+    forbidden field; see `hyphenated`.
     """
     return may_be_response_trailer(hyphenated(name))
 
 
 class BodyError(ValueError):
-    """The body is malformed. The caller decides whose fault that is, and on the status."""
+    """The body is malformed. The caller decides whose fault that is, and which status to send."""
 
 
 class _State(enum.IntEnum):
@@ -244,13 +256,14 @@ class _State(enum.IntEnum):
 
 
 class ChunkedReader:
-    """Reads one chunked body.
+    """Validates one chunked body, piece by piece, and finds its end.
 
     Args:
-        decode: whether to keep the content of the chunks, for `payload`.
-        is_response: whether the body comes from a backend, and is forwarded through `forwarded`.
-        allows: returns whether the receiver may get a trailer with this lower-case name; by
-            default, whether any receiver may.
+        decode: whether to collect the content of the chunks, for `payload`.
+        is_response: whether the body comes from a backend. Minor faults are then tolerated, and
+            `forwarded` returns the corrected bytes.
+        allows: returns whether a trailer with this lower-case name may be forwarded. The default
+            is `may_be_response_trailer` or `may_be_request_trailer`.
 
     Attributes:
         is_expensive: whether more than `CHUNKS_PARSED_MAX` chunks of the last piece were parsed.
@@ -286,11 +299,15 @@ class ChunkedReader:
         )
         self._kept: list[bytes] = []
         self._kept_to = 0
-        """For a corrected response: `_kept` replaces the current piece up to this offset."""
+        """The offset in the current piece up to which `_kept` replaces it; 0 if nothing in the
+        piece has been corrected.
+        """
         self._state = _State.SIZE
         self._left_bytes = 0
+        """The number of content bytes that remain in the current chunk."""
         self._line = b""
         self._parsed = 0
+        """The number of chunks in the current piece that were parsed one by one."""
         self.is_expensive = False
         self._payload: list[bytes] | None = [] if decode else None
         self.trailers = b""
@@ -306,8 +323,8 @@ class ChunkedReader:
         """Continue in the middle of a body that another reader has started.
 
         Args:
-            left_bytes: the rest of the current chunk, including its whole CRLF; 0 if a new chunk
-                follows.
+            left_bytes: the number of bytes that remain of the current chunk, including both bytes
+                of its CRLF; 0 if a new chunk follows.
         """
         if left_bytes:
             self._left_bytes = left_bytes - len(b"\r\n")
@@ -334,6 +351,7 @@ class ChunkedReader:
                 break
             else:
                 if state is _State.SIZE and not self._line:
+                    # This is a short cut for chunks that have arrived completely.
                     position = self._pass_whole_chunks(piece, position)
                     if position == size:
                         break
@@ -355,20 +373,21 @@ class ChunkedReader:
         """
         if not self._kept_to:
             return piece
-        kept = b"".join(self._kept) + piece[self._kept_to :]
+        corrected = b"".join(self._kept) + piece[self._kept_to :]
         self._kept.clear()
         self._kept_to = 0
-        return kept
+        return corrected
 
     def _replace(self, piece: bytes, start: int, end: int, by: bytes) -> None:
-        """Forward `by` instead of this part of `piece`."""
-        if self._payload is None:
+        """Make `forwarded` return `by` in place of `piece[start:end]`."""
+        if self._payload is None:  # A caller that decodes uses `payload` instead.
             self._kept += (piece[self._kept_to : start], by)
             self._kept_to = end
 
     def _pass_whole_chunks(self, piece: bytes, position: int) -> int:
-        """Consume the chunks that are completely in `piece`."""
+        """Consume the chunks that are completely in `piece`; return the position after them."""
         start = -1
+        # Alternate between tiny chunks and others, until neither makes progress.
         while start != position:
             start = position
             position = self._pass_tiny_chunks(piece, position)
@@ -379,43 +398,54 @@ class ChunkedReader:
         return position
 
     def _pass_whole_chunk(self, piece: bytes, position: int) -> int:
-        """Return the end of the chunk at `position`, or `position` if the chunk is incomplete."""
-        line = _size_line(piece, position)
-        if line is not None and line.end() - position > CHUNK_LINE_BYTES_MAX:
-            line = None
-        is_odd = line is None and self._is_response
-        if is_odd:
-            line = _odd_size_line(piece, position)
-        if line is None or line.end() - position > RESPONSE_CHUNK_LINE_BYTES_MAX:
+        """Consume the chunk at `position`, and return its end.
+
+        Return `position` if the chunk is incomplete, malformed or the last one (of size 0). `feed`
+        then reads it line by line.
+        """
+        size_line = _size_line(piece, position)
+        if size_line is not None and size_line.end() - position > CHUNK_LINE_BYTES_MAX:
+            size_line = None
+        needs_repair = size_line is None and self._is_response
+        if needs_repair:
+            size_line = _odd_size_line(piece, position)
+        if size_line is None or size_line.end() - position > RESPONSE_CHUNK_LINE_BYTES_MAX:
             return position
+
         self._parsed += 1
-        content = line.end()
-        end = content + int(line[1] or b"0", 16)
-        if end == content or piece[end : end + 2] != b"\r\n":
+        content_start = size_line.end()
+        # The lenient pattern leaves out leading zeros, so its group is empty for the size 0.
+        end = content_start + int(size_line[1] or b"0", 16)
+        if end == content_start or piece[end : end + 2] != b"\r\n":
             return position
         if self._payload is not None:
-            self._payload.append(piece[content:end])
-        elif is_odd:
-            self._replace(piece, position, content, line[1] + b"\r\n")
+            self._payload.append(piece[content_start:end])
+        elif needs_repair:
+            self._replace(piece, position, content_start, size_line[1] + b"\r\n")
         return end + 2
 
     def _pass_tiny_chunks(self, piece: bytes, position: int) -> int:
+        """Consume consecutive tiny chunks with one match; return the position after them."""
         match = _tiny_chunks(piece, position)
         assert match is not None
         end = match.end()
         if self._is_response:
-            odd = _odd_tiny_chunks(piece, end)
-            assert odd is not None
-            if odd.end() - end >= _MERGED_BYTES_MIN:
-                payload = self._payload_of(piece[end : odd.end()])
-                self._replace(piece, end, odd.end(), b"%x\r\n%b\r\n" % (len(payload), payload))
-                end = odd.end()
+            # Tiny chunks with malformed size lines may follow. If they are many, merge them.
+            lenient_match = _odd_tiny_chunks(piece, end)
+            assert lenient_match is not None
+            if lenient_match.end() - end >= _MERGED_BYTES_MIN:
+                payload = self._payload_of(piece[end : lenient_match.end()])
+                self._replace(
+                    piece, end, lenient_match.end(), b"%x\r\n%b\r\n" % (len(payload), payload)
+                )
+                end = lenient_match.end()
         if self._payload is not None and end > position:
             self._payload.append(self._payload_of(piece[position:end]))
         return end
 
-    def _payload_of(self, run: bytes) -> bytes:
-        contents = _contents(run)
+    def _payload_of(self, tiny_chunks: bytes) -> bytes:
+        """Return the joined content of consecutive tiny chunks."""
+        contents = _contents(tiny_chunks)
         self._parsed += len(contents)
         return b"".join(chain.from_iterable(contents))
 
@@ -431,23 +461,25 @@ class ChunkedReader:
         return end
 
     def _pass_line(self, piece: bytes, position: int, state: _State) -> int:
-        """Read one line, or the part of it that has arrived."""
+        """Read one line, or the part of it that has arrived; return the position after it."""
         end = piece.find(b"\n", position) + 1
         part = piece[position:end] if end else piece[position:]
         line = self._line + part if self._line else part
         if len(line) > self._line_bytes_max(state):
             raise BodyError("a chunk-size line or the trailer section is too long")
-        if not end:
+        if not end:  # There is no LF yet.
             self._line = line
             if self._is_response:
+                # Hold the partial line back, because it may turn out to need correcting.
                 self._replace(piece, position, len(piece), b"")
             return len(piece)
         if not line.endswith(b"\r\n"):
             raise BodyError("a line of a chunked body ends in a bare LF")
         self._line = b""
-        good = self._parse_line(line, state)
-        if self._is_response and good != part:
-            self._replace(piece, position, end, good)
+        corrected_line = self._parse_line(line, state)
+        # They also differ if the start of the line was held back from an earlier piece.
+        if self._is_response and corrected_line != part:
+            self._replace(piece, position, end, corrected_line)
         return end
 
     def _line_bytes_max(self, state: _State) -> int:
@@ -455,11 +487,11 @@ class ChunkedReader:
             bytes_max = RESPONSE_TRAILER_BYTES_MAX if self._is_response else TRAILER_BYTES_MAX
             return bytes_max - self._trailer_bytes
         if state is _State.CONTENT_END:
-            return 2
+            return 2  # Only a CRLF may follow the content.
         return RESPONSE_CHUNK_LINE_BYTES_MAX if self._is_response else CHUNK_LINE_BYTES_MAX
 
     def _parse_line(self, line: bytes, state: _State) -> bytes:
-        """Read a whole line with its CRLF, and return the line to forward instead."""
+        """Parse a complete line with its CRLF, and return the line to forward in its place."""
         if state is _State.SIZE:
             return self._parse_size(line)
         if state is _State.CONTENT_END:
@@ -467,7 +499,7 @@ class ChunkedReader:
             self._state = _State.SIZE
         elif len(line) > 2:
             return self._parse_trailer(line)
-        else:
+        else:  # An empty line ends the trailers.
             self._state = _State.DONE
         return line
 
@@ -484,6 +516,7 @@ class ChunkedReader:
         return line
 
     def _parse_trailer(self, line: bytes) -> bytes:
+        """Validate a trailer line, and return the line to forward: empty if it is dropped."""
         self._trailers += 1
         self._trailer_bytes += len(line)
         if self._trailers > (RESPONSE_FIELDS_MAX if self._is_response else FIELDS_MAX):

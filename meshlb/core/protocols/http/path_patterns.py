@@ -7,17 +7,20 @@ from collections.abc import Sequence
 
 
 def is_pattern(path: str) -> bool:
-    """Return whether the path of a route has a `*` anywhere but at its end."""
+    """Return whether the path of a route has a `*` anywhere but at its end.
+
+    A path whose only `*` is at the end is an ordinary prefix.
+    """
     return "*" in path[:-1]
 
 
 def pieces_of(pattern: bytes) -> list[bytes]:
-    """Return the lower-case text between the stars of a pattern."""
+    """Return the literal pieces of a pattern, in lower case: the text around its stars."""
     return pattern.lower().split(b"*")
 
 
 def matches(pieces: Sequence[bytes], path: bytes) -> bool:
-    """Return whether `path` matches a pattern; see `starred`."""
+    """Return whether `path` matches the pattern whose literal `pieces` come from `pieces_of`."""
     return starred(pieces, path) is not None
 
 
@@ -28,21 +31,22 @@ def starred(pieces: Sequence[bytes], path: bytes) -> list[bytes] | None:
     the path, whatever a client sends, and each star but the last one matches as little as possible.
 
     Args:
-        pieces: see `pieces_of`; at least two.
+        pieces: the literal pieces of the pattern, from `pieces_of`; at least two.
         path: the whole path.
     """
-    small = path.lower()
-    first, *others, last = pieces
-    if not small.startswith(first):
+    lower_path = path.lower()
+    first, *middle, last = pieces
+    if not lower_path.startswith(first):
         return None
-    end = len(first)
-    found = []
-    for piece in others:
-        at = small.find(piece, end)
-        if at < 0:
+    matched_end = len(first)
+    captures = []
+    for piece in middle:
+        piece_start = lower_path.find(piece, matched_end)
+        if piece_start < 0:
             return None
-        found.append(path[end:at])
-        end = at + len(piece)
-    if len(path) - len(last) < end or not small.endswith(last):
+        captures.append(path[matched_end:piece_start])
+        matched_end = piece_start + len(piece)
+    # The last piece must not overlap the part that is already matched.
+    if len(path) - len(last) < matched_end or not lower_path.endswith(last):
         return None
-    return [*found, path[end : len(path) - len(last)]]
+    return [*captures, path[matched_end : len(path) - len(last)]]

@@ -1,18 +1,21 @@
-"""The forms in which paths are compared, for there are many ways to write one: `/a//b`, `/%61/b`.
+"""Normalises URL paths before they are compared with routes and access rules.
 
 A rule for `/admin` must not be bypassed by `/x/../%61dmin`, so paths (without the query) are
-normalised. Servers differ in which paths they consider equal, so there is one form that follows RFC
-3986 to the letter, and one that reads a path as the most lenient servers do.
+normalised. Servers differ in which paths they consider equal, so there are several forms.
+`plain_path` follows RFC 3986 to the letter, `compared_path` also merges slashes, and `served_path`
+reads a path as the most lenient servers do.
 """
 
 import re
 
 _needs_care = re.compile(rb"%|/\.").search
 is_ambiguous = re.compile(rb"//|;|\\|%2[Ff]|%5[Cc]").search
-"""Returns whether `served_path` may differ from `compared_path`."""
+"""Finds what servers read in different ways: `//`, `;`, a backslash, or an escaped separator."""
 
 has_dot_segment = re.compile(rb"(?i)(?:[/\\]|%2F|%5C)(?:\.|%2E){2}(?:[/\\;]|%2F|%5C|\Z)").search
-"""Finds `..` in any spelling. A single dot leaves no folder, and APT asks for `/./Packages`."""
+"""Finds a `..` segment in any spelling. A single dot is ignored: it cannot escape from a folder,
+and APT asks for `/./Packages`.
+"""
 
 _slashes = re.compile(rb"//+")
 _separators = re.compile(rb"/|\\|%2F|%5C")
@@ -28,29 +31,31 @@ def plain_path(path: bytes) -> bytes:
     """
     if _needs_care(path) is None:
         return path
-    given = _escaped.sub(_unescaped, path).split(b"/")
+
+    raw_segments = _escaped.sub(_unescaped, path).split(b"/")
     segments: list[bytes] = []
-    for segment in given:
+    for segment in raw_segments:
         if segment != b"..":
             if segment != b".":
                 segments.append(segment)
-        elif len(segments) > 1:
+        elif len(segments) > 1:  # The empty first item stands for the root, and stays.
             segments.pop()
-    if given[-1] in (b".", b".."):
-        segments.append(b"")
+    if raw_segments[-1] in (b".", b".."):
+        segments.append(b"")  # `/a/b/..` is `/a/`, with a final slash.
     return b"/".join(segments) if len(segments) > 1 else b"/"
 
 
 def plain_beginning(path: bytes) -> bytes:
-    """Return the plain form of a `path` that ends with `*`, without the star.
+    """Normalise a prefix `path` that ends with `*`, and return it without the star.
 
-    `/.*` is for `/.git`, so its `/.` must not be removed as a dot segment.
+    A letter stands in for the star meanwhile: `/.*` is meant to match `/.git`, so its `/.` must not
+    be removed as a dot segment.
     """
     return plain_path(path[:-1] + b"x")[:-1]
 
 
 def plain_pattern(path: bytes) -> bytes:
-    """Return the plain form of a pattern, in which no dot segments are removed.
+    """Normalise the percent-escapes of a pattern, but keep its dot segments.
 
     Between the stars of a pattern, no segment is known to be complete.
     """
@@ -63,7 +68,7 @@ def compared_path(path: bytes) -> bytes:
 
 
 def served_path(path: bytes) -> bytes:
-    """Return `path` as the most lenient backend reads it, in the form of `plain_path`.
+    """Return `path` normalised as the most lenient backend would do it.
 
     Such a backend treats backslashes and escaped slashes as separators, several in a row as one,
     and drops the parameters of segments: `/x%2F..//admin;v=1` is `/admin`.
@@ -72,37 +77,42 @@ def served_path(path: bytes) -> bytes:
 
 
 def unresolved_readings(path: bytes) -> tuple[bytes, ...]:
-    """Return the ways in which servers that keep dot segments may read `path`.
+    """Return the ways in which servers that do not resolve dot segments may read `path`.
 
-    Starlette decodes `%2F` before it routes, so it serves `/admin%2F../x` below `/admin`. A route
-    that changes the path sends its `compared_path`, which may still hide such a segment.
+    Starlette decodes `%2F` before it routes, so it serves `/admin%2F../x` below `/admin`.
     """
     literal = plain_pattern(path)
-    found = [literal]
-    for sent in (literal, compared_path(path)):
-        if has_dot_segment(sent):
-            found.append(sent.replace(b"%2F", b"/"))
-            found.append(_with_plain_separators(sent))
-    return tuple(dict.fromkeys(found))
+    variants = [literal]
+    # A route that rewrites the path sends its `compared_path`, which may still hide a dot segment
+    # behind an escaped slash.
+    for sent_path in (literal, compared_path(path)):
+        if has_dot_segment(sent_path):
+            variants.append(sent_path.replace(b"%2F", b"/"))
+            variants.append(_with_plain_separators(sent_path))
+    return tuple(dict.fromkeys(variants))  # without duplicates, in order
 
 
 def _with_plain_separators(path: bytes) -> bytes:
-    """Do as `served_path`, but keep dot segments."""
-    plain = _escaped.sub(_unescaped, path)
-    segments = [segment.partition(b";")[0] for segment in _separators.split(plain)]
-    end = segments[-1:] if segments[-1] else [b""]
-    return b"/".join([b"", *filter(None, segments[:-1]), *end])
+    """Normalise separators and drop parameters like `served_path`, but keep dot segments."""
+    unescaped = _escaped.sub(_unescaped, path)
+    segments = [segment.partition(b";")[0] for segment in _separators.split(unescaped)]
+    # Drop empty segments, except the last one, which stands for a final slash.
+    last_segment = segments[-1:] if segments[-1] else [b""]
+    return b"/".join([b"", *filter(None, segments[:-1]), *last_segment])
 
 
 def readings(path: bytes) -> tuple[bytes, ...]:
     """Return all ways in which servers may read `path`, starting with its `plain_path`."""
     if is_ambiguous(path) is None:
         return (plain_path(path),)
-    return tuple(dict.fromkeys(read(path) for read in (plain_path, compared_path, served_path)))
+    return tuple(
+        dict.fromkeys(normalise(path) for normalise in (plain_path, compared_path, served_path))
+    )
 
 
 def _unescaped(match: re.Match[bytes]) -> bytes:
-    if match[1] is None:
+    """Decode the escape of an unreserved character; return other escapes in upper case."""
+    if match[1] is None:  # a stray `%`
         return b"%25"
     character = bytes.fromhex(match[1].decode())
     return character if _is_unreserved(character) else match[0].upper()

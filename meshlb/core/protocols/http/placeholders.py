@@ -1,8 +1,9 @@
-"""The placeholders in configured texts, such as `{client}`, each with its value.
+"""Fills in placeholders such as `{client}` in strings from the configuration.
 
 Header values, error pages, redirects such as `https://{host}/new/{1}{query}`, and login URLs each
-have a table of placeholders. In a URL, a value is escaped for its position. The schema accepts, and
-the importer recognises, only what a table has, so there is no placeholder without a value.
+have a table of placeholders. In a URL, a value is escaped according to where it stands. The
+configuration schema and the importer of other proxies' configurations use the same tables, so they
+accept no placeholder that has no value.
 """
 
 import re
@@ -15,6 +16,7 @@ from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_o
 from meshlb.records import dataclass
 
 Facts = TypeVar("Facts")
+"""The type of the object from which a table of placeholders takes its values."""
 
 CLIENT: Final = "{client}"
 HOST: Final = "{host}"
@@ -23,7 +25,9 @@ REQUEST_ID: Final = "{request_id}"
 TARGET: Final = "{target}"
 USER: Final = "{user}"
 
-OF_CERTIFICATE: Final = {f"{{cert_{name}}}": at for at, name in enumerate(ClientIdentity._fields)}
+OF_CERTIFICATE: Final = {
+    f"{{cert_{name}}}": index for index, name in enumerate(ClientIdentity._fields)
+}
 """The placeholders such as `{cert_subject}`, each with its index in `ClientIdentity`."""
 
 CERT_VERIFY: Final = "{cert_verify}"
@@ -34,11 +38,11 @@ names_certificate: Final = re.compile("|".join(map(re.escape, OF_CERTIFICATE))).
 
 
 class Placeholders(Generic[Facts]):
-    """The placeholders of one kind of text.
+    """A table of the placeholders that one kind of string may contain.
 
     Attributes:
         values: for each placeholder, with its braces, the function that returns its value.
-        pattern: a regular expression that matches any of them.
+        pattern: a regular expression that matches any of the placeholders.
     """
 
     def __init__(self, values: Mapping[str, Callable[[Facts], bytes]]) -> None:
@@ -46,20 +50,23 @@ class Placeholders(Generic[Facts]):
         self.pattern = "|".join(map(re.escape, values))
         self._replace = re.compile(self.pattern.encode()).sub
 
-    def fill(self, text: bytes, facts: Facts, escape: Callable[[bytes], bytes] = bytes) -> bytes:
-        """Return `text` with its placeholders replaced; those within a value stay as they are."""
-        return self._replace(lambda found: escape(self.values[found[0].decode()](facts)), text)
+    def fill(self, text: bytes, source: Facts, escape: Callable[[bytes], bytes] = bytes) -> bytes:
+        """Return `text` with its placeholders replaced by their escaped values.
+
+        By default nothing is escaped. A value that looks like a placeholder is not expanded again.
+        """
+        return self._replace(lambda match: escape(self.values[match[0].decode()](source)), text)
 
 
 @dataclass(frozen=True, slots=True)
 class RequestVariables:
-    """The variables of one request, and the lines that its login adds.
+    """The placeholder values of one request, and the headers that its login service adds.
 
     Attributes:
-        client, host, request_id, user: the values of the placeholders.
-        request_lines: lines that a login adds to the request, each with its CRLF.
-        response_lines: lines that a login adds to the response.
-        adds_to_errors: whether it adds them to errors too.
+        client, host, request_id, user: the values of the placeholders with these names.
+        request_lines: header lines that the login adds to the request, each with its CRLF.
+        response_lines: header lines that the login adds to the response.
+        adds_to_errors: whether `response_lines` are also added if the status is 400 or higher.
     """
 
     client: bytes
@@ -88,14 +95,14 @@ IN_FIELDS: Final = Placeholders[RequestVariables](
         HOST: lambda request: request.host,
         REQUEST_ID: lambda request: request.request_id,
         USER: lambda request: request.user,
-        **{name: _of_certificate(at) for name, at in OF_CERTIFICATE.items()},
+        **{name: _of_certificate(index) for name, index in OF_CERTIFICATE.items()},
     }
 )
 """The placeholders in the values of header fields."""
 
 
 class ErrorFacts(NamedTuple):
-    """The facts that an error page may show."""
+    """The values that an error page may show."""
 
     status: int
     request_id: bytes
@@ -122,6 +129,7 @@ class UrlParts(NamedTuple):
 
 
 def _star(index: int) -> Callable[[UrlParts], bytes]:
+    """Return a function that gets the text which the `*` with this index has matched."""
     return lambda url: url.starred[index] if index < len(url.starred) else b""
 
 
@@ -132,50 +140,59 @@ IN_TARGETS: Final = Placeholders[UrlParts](
         **{f"{{{number}}}": _star(number - 1) for number in range(1, 10)},
     }
 )
-"""The placeholders in `redirect` and `rewrite`; the schema says where each of them may stand."""
+"""The placeholders in the options `redirect` and `rewrite`. `{1}` to `{9}` are the texts that the
+stars of the route's path have matched. The schema says where each placeholder may stand.
+"""
 
 _unsafe_in_parameter = re.compile(rb"%(?![0-9A-Fa-f]{2})|[^\w.~%/:@,-]")
 _has_parameters = re.compile(r"\?|#.*=").search
+"""Finds the start of parameters in a URL: a query, or a fragment with a `=`."""
 _split_url = re.compile(r"(?s)(.*?)(#(?![/!]).*)?").fullmatch
-"""Finds the fragment, unless it is the path of a single-page application, which takes the query."""
+"""Splits off the fragment of a URL. A fragment that begins with `#/` or `#!` is not split off: it
+is the path of a single-page application, and the query belongs after it.
+"""
 
 
 def as_parameter(part: bytes) -> bytes:
-    """Return a part of a path as a value in a query, where `&` and `+` have a meaning."""
-    return _unsafe_in_parameter.sub(lambda found: b"%%%02X" % found[0][0], part)
+    """Escape a part of a path for use in a query, where `&` and `+` have a meaning."""
+    return _unsafe_in_parameter.sub(lambda match: b"%%%02X" % match[0][0], part)
 
 
 def _as_further_parameters(query: bytes) -> bytes:
+    """Return `query` with `&` in place of its `?`, for a URL that already has a query."""
     return b"&" + query[1:] if query[1:] else b""
 
 
 class UrlSlot(NamedTuple):
-    """A placeholder at its place in a URL; `escape` is None if the value fits there as it is."""
+    """A placeholder in a URL, with the `escape` function that its position needs, if any."""
 
     name: str
     escape: Callable[[bytes], bytes] | None
 
     def value(self, url: UrlParts) -> bytes:
-        """Return the text for this place."""
+        """Return the escaped value of the placeholder for the requested `url`."""
         value = IN_TARGETS.values[self.name](url)
         return value if self.escape is None else self.escape(value)
 
 
 def redirect_parts(redirect: str) -> tuple[bytes | UrlSlot, ...]:
-    """Return the texts and placeholders of a `redirect`, in their order in the new URL."""
+    """Split the URL of a `redirect` option into its literal texts and its placeholders."""
     if redirect.endswith(QUERY) and (url := _split_url(redirect.removesuffix(QUERY))):
+        # Move a final `{query}` in front of the fragment. Drop a `?` or `&` before it, because its
+        # value begins with a separator.
         redirect = re.sub(r"\?\Z|(\?.*)&\Z", r"\1", url[1]) + QUERY + (url[2] or "")
+
     parts: list[bytes | UrlSlot] = []
-    before = ""
-    for at, part in enumerate(re.split(f"({IN_TARGETS.pattern})", redirect)):
-        if at % 2 == 0:
+    preceding_text = ""
+    for index, part in enumerate(re.split(f"({IN_TARGETS.pattern})", redirect)):
+        if index % 2 == 0:  # `re.split` alternates between literal text and placeholders.
             parts.append(part.encode())
         elif part == QUERY:
-            has_query = "?" in before.rpartition("#")[2]
+            has_query = "?" in preceding_text.rpartition("#")[2]
             parts.append(UrlSlot(part, _as_further_parameters if has_query else None))
         else:
-            parts.append(UrlSlot(part, as_parameter if _has_parameters(before) else None))
-        before += part
+            parts.append(UrlSlot(part, as_parameter if _has_parameters(preceding_text) else None))
+        preceding_text += part
     return tuple(parts)
 
 
@@ -185,17 +202,18 @@ class ReturnAddress(NamedTuple):
     site: bytes
     """The scheme and the host."""
     target: bytes
+    """The path and the query, as the client sent them."""
     method: bytes = b"GET"
 
 
 IN_SIGN_IN: Final = Placeholders[ReturnAddress](
     {
-        HOST: lambda back: back.site.partition(b"://")[2],
-        "{scheme}": lambda back: back.site.partition(b"://")[0],
-        "{method}": lambda back: quote(back.method, safe="").encode(),
-        TARGET: lambda back: back.target,
-        "{path}": lambda back: quote(back.target, safe="").encode(),
-        "{url}": lambda back: quote(back.site + back.target, safe="").encode(),
+        HOST: lambda request: request.site.partition(b"://")[2],
+        "{scheme}": lambda request: request.site.partition(b"://")[0],
+        "{method}": lambda request: quote(request.method, safe="").encode(),
+        TARGET: lambda request: request.target,
+        "{path}": lambda request: quote(request.target, safe="").encode(),
+        "{url}": lambda request: quote(request.site + request.target, safe="").encode(),
     }
 )
 """The placeholders in the address of a login page, and in the path of a login service."""
@@ -209,42 +227,54 @@ _punctuation_or_index = re.compile(rb"(?s)\[[^[]*\]|\0.*|[\W_]")
 
 
 def _parameter_names(url: bytes) -> set[bytes]:
-    """Return the names in `url` as the most lenient server reads them: `A.b[]` may be `a_b`."""
+    """Return the parameter names in `url`, reduced to what the most lenient server compares.
+
+    Some servers read `A.b[]` as `a_b`, so case, punctuation and array indexes are removed.
+    """
     names = map(unquote_to_bytes, _name_in_query.findall(url))
     return {_punctuation_or_index.sub(b"", name).lower() for name in names}
 
 
-def login_url(text: bytes, back: ReturnAddress) -> bytes:
-    """Fill `IN_SIGN_IN` into the URL `text`, so that no client can override its parameters.
+def login_url(text: bytes, return_address: ReturnAddress) -> bytes:
+    """Fill the placeholders of a login URL, so that no client can override its parameters.
 
-    `{target}` is escaped only if it would override one, because some services read it without
-    decoding. If it is in the path, the client's parameters follow those of `text`.
+    `text` is the configured URL, and `return_address` is the request that needs the login. In a
+    query, `{target}` is escaped only if it would override a parameter, because some services read
+    it without decoding. If it is in the path, the client's parameters follow those of `text`.
     """
-    path, _, query = back.target.partition(b"?")
-    own = _parameter_names(_in_sign_in.sub(b"", text))
-    further = b""
+    path, _, query = return_address.target.partition(b"?")
+    configured_names = _parameter_names(_in_sign_in.sub(b"", text))
+    client_parameters = b""
 
-    def value_of(found: re.Match[bytes]) -> bytes:
-        nonlocal further
-        name = found[0].decode()
-        before = text[: found.start()]
-        value = IN_SIGN_IN.values[name](back)
-        if name == HOST and text.startswith(b":", found.end()):
-            value = _port.sub(b"", value)
-        if _is_in_authority(before):
+    def value_of(match: re.Match[bytes]) -> bytes:
+        nonlocal client_parameters
+        name = match[0].decode()
+        preceding_text = text[: match.start()]
+        value = IN_SIGN_IN.values[name](return_address)
+        if name == HOST and text.startswith(b":", match.end()):
+            value = _port.sub(b"", value)  # The configured URL has a port of its own.
+        if _is_in_authority(preceding_text):
             return value
-        if _is_in_path(before):
+
+        if _is_in_path(preceding_text):
             if name == TARGET:
+                # Only the path goes here. The client's parameters are appended at the end, except
+                # for those that the configured URL sets.
                 pairs = query.split(b"&")
-                further = b"&".join([p for p in pairs if not own & _parameter_names(b"&" + p)])
+                client_parameters = b"&".join(
+                    [pair for pair in pairs if not configured_names & _parameter_names(b"&" + pair)]
+                )
                 return path
             if not value.strip(b"."):  # A host or a method must not be a dot segment.
                 return b"_"
-        # Within a query, a further `?` begins no parameter.
-        overrides = name == TARGET and own & _parameter_names(value.replace(b"?", b""))
-        return quote(value, safe="/:?=@,[]").encode() if overrides or name == HOST else value
 
-    url, mark, fragment = _in_sign_in.sub(value_of, text).partition(b"#")
-    if further:
-        url += (b"&" if b"?" in url else b"?") + further
-    return url + mark + fragment
+        # Within a query, a further `?` does not begin a parameter.
+        overridden_names = name == TARGET and configured_names & _parameter_names(
+            value.replace(b"?", b"")
+        )
+        return quote(value, safe="/:?=@,[]").encode() if overridden_names or name == HOST else value
+
+    url, hash_sign, fragment = _in_sign_in.sub(value_of, text).partition(b"#")
+    if client_parameters:
+        url += (b"&" if b"?" in url else b"?") + client_parameters
+    return url + hash_sign + fragment

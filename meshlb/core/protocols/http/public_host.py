@@ -1,4 +1,4 @@
-"""Decides which host a login service judges, when proxies in front state one of their own.
+"""Decides which host to report to a login service (forward auth) behind other proxies.
 
 Routes are chosen by `Host`. A proxy in front may send an internal name there, and the public one in
 `X-Forwarded-Host`. But HAProxy and nginx also pass that header on as a client has sent it, and
@@ -7,8 +7,8 @@ Apache appends to it. So a client can send
     Host: admin.example.com
     X-Forwarded-Host: www.example.com
 
-to get the route of one host with the login rules of the other. `judged_host` notices that if the
-listener has routes for both. The manual's "Logins behind a proxy" has its limits.
+to get the route of one host with the login rules of the other. `judged_host` prevents that if the
+listener has routes for both hosts. The manual's "Logins behind a proxy" describes the limits.
 """
 
 import re
@@ -27,7 +27,9 @@ HostPatterns = Callable[[bytes], Set[bytes]]
 """Returns the host patterns of a listener's routes that match a host, other than catch-alls."""
 
 HOSTS_BYTES_MAX: Final = 4_096
-"""The most bytes that `with_same_host` may write into `Forwarded`; beyond that, it is dropped."""
+"""The maximum number of bytes of hosts that `with_same_host` writes into `Forwarded`. If it would
+need more, it drops the header.
+"""
 
 _INTRANET_DOMAINS: Final = (b".internal", b".local")
 
@@ -45,33 +47,40 @@ _host_parameter = re.compile(rb'host[ \t]*+=[ \t]*+"?([^;,]*?)"?(?=[;,]|\Z)', re
 """Matches whatever a lenient backend may take for the host in `Forwarded`."""
 
 
-def judged_host(client: ClientFacts, routed: bytes, patterns_of: HostPatterns) -> bytes:
-    """Return the host that a login service judges, for a request whose `Host` is `routed`."""
-    stated = stated_host(client, routed, patterns_of)
-    if stated == routed or _is_plain_host(stated) is None:
-        return routed
-    of_routed = patterns_of(routed)
-    of_stated = patterns_of(stated)
-    has_own_routes = of_routed and of_stated and of_routed != of_stated
-    return routed if has_own_routes else stated
+def judged_host(client: ClientFacts, host_header: bytes, patterns_of: HostPatterns) -> bytes:
+    """Return the host that a login service is to check: `Host` or `X-Forwarded-Host`."""
+    forwarded_host = stated_host(client, host_header, patterns_of)
+    if forwarded_host == host_header or _is_plain_host(forwarded_host) is None:
+        return host_header
+    # If different routes serve the two hosts, the client may have forged `X-Forwarded-Host`.
+    host_header_patterns = patterns_of(host_header)
+    forwarded_patterns = patterns_of(forwarded_host)
+    routes_differ = (
+        host_header_patterns and forwarded_patterns and host_header_patterns != forwarded_patterns
+    )
+    return host_header if routes_differ else forwarded_host
 
 
-def stated_host(client: ClientFacts, routed: bytes, patterns_of: HostPatterns) -> bytes:
+def stated_host(client: ClientFacts, host_header: bytes, patterns_of: HostPatterns) -> bytes:
     """Return the item of `X-Forwarded-Host` that the outermost trusted proxy has written.
 
-    Each proxy is taken to have added one item, so earlier items are the client's.
+    Each proxy is assumed to have added one item, so earlier items are the client's. Without that
+    header, return `host_header`, which is the request's `Host`.
     """
-    listed = field_value(b"\n" + client.lines, b"x-forwarded-host") or routed
-    hosts = [each.strip() for each in listed.split(b",")]
+    header_value = field_value(b"\n" + client.lines, b"x-forwarded-host") or host_header
+    hosts = [item.strip() for item in header_value.split(b",")]
     if len(hosts) == 1:
         return hosts[0]
-    outermost = hosts[-max(count_proxies(client), 1) :][0]
-    if _host_name(hosts[-1]) != _host_name(routed):
+
+    proxy_count = max(count_proxies(client), 1)
+    outermost = hosts[-proxy_count:][0]
+    if _host_name(hosts[-1]) != _host_name(host_header):
         return outermost
+
     # The last proxy has kept `Host`. That is the public name, unless a proxy before it has replaced
-    # it, as nginx does by default. HAProxy keeps it and adds no item, so that `outermost` may be
-    # the client's: believe that only if `Host` is evidently not a site's name.
-    if _is_internal(routed, next_to=outermost) and not patterns_of(routed):
+    # it, as nginx does by default. But HAProxy keeps it and adds no item, so `outermost` may come
+    # from the client. Believe `outermost` only if `Host` is evidently not the name of a site.
+    if _is_internal(host_header, next_to=outermost) and not patterns_of(host_header):
         return outermost
     return hosts[-1]
 
@@ -85,12 +94,13 @@ def with_forwarded_host(lines: bytes, host: bytes) -> bytes:
 
 
 def with_plain_scheme(lines: bytes, *, secure: bool) -> bytes:
-    """Return field lines whose `X-Forwarded-Proto` cannot name a host.
+    """Return field lines whose `X-Forwarded-Proto` contains nothing but scheme names.
 
-    Services join it with the host to a URL, which a client could begin with `https://other/?`.
+    Services build a URL from that header and the host. With a value such as `https://other/?`, a
+    client could make the URL name another host. Such a value is replaced according to `secure`.
     """
-    stated = field_value(b"\n" + lines, b"x-forwarded-proto")
-    if stated is None or _is_scheme_list(stated):
+    proto = field_value(b"\n" + lines, b"x-forwarded-proto")
+    if proto is None or _is_scheme_list(proto):
         return lines
     line = b"X-Forwarded-Proto: %b\r\n" % (b"https" if secure else b"http")
     return without_fields(lines, [b"x-forwarded-proto"]) + line
@@ -99,23 +109,26 @@ def with_plain_scheme(lines: bytes, *, secure: bool) -> bytes:
 def with_same_host(lines: bytes) -> bytes:
     """Return field lines whose `Forwarded` names no other host than `X-Forwarded-Host` does.
 
-    A proxy that writes only the latter passes on a client's `Forwarded`, which Spring prefers.
+    A proxy that writes only `X-Forwarded-Host` passes on a client's `Forwarded` unchecked, and
+    Spring prefers that header.
     """
     block = b"\n" + lines
-    elements = field_value(block, b"forwarded")
+    forwarded = field_value(block, b"forwarded")
     host = field_value(block, b"x-forwarded-host")
-    if elements is None or host is None:
+    if forwarded is None or host is None:
         return lines
-    safe = as_parameter(host)
+    safe_host = as_parameter(host)
 
-    def replace(found: re.Match[bytes]) -> bytes:
-        is_same = safe.lower() in (found[1].lower(), _host_name(found[1]))
-        return found[0] if is_same and found[0].count(b'"') != 1 else b'host="%b"' % safe
+    def replace(match: re.Match[bytes]) -> bytes:
+        is_same = safe_host.lower() in (match[1].lower(), _host_name(match[1]))
+        has_unbalanced_quote = match[0].count(b'"') == 1
+        return match[0] if is_same and not has_unbalanced_quote else b'host="%b"' % safe_host
 
-    others = without_fields(lines, [b"forwarded"])
-    if len(_host_parameter.findall(elements)) * len(safe) > HOSTS_BYTES_MAX:
-        return others
-    return others + b"Forwarded: %b\r\n" % _host_parameter.sub(replace, elements)
+    other_lines = without_fields(lines, [b"forwarded"])
+    # With many `host=` parameters and a long host, the rewritten header would be huge.
+    if len(_host_parameter.findall(forwarded)) * len(safe_host) > HOSTS_BYTES_MAX:
+        return other_lines
+    return other_lines + b"Forwarded: %b\r\n" % _host_parameter.sub(replace, forwarded)
 
 
 def _host_name(host: bytes) -> bytes:
@@ -124,11 +137,14 @@ def _host_name(host: bytes) -> bytes:
 
 
 def _is_internal(host: bytes, *, next_to: bytes) -> bool:
-    """Return whether `host` looks like the address of a proxy, and not like another site."""
+    """Return whether `host` looks like the internal name of a proxy, and not like another site.
+
+    `next_to` is the other candidate for the public host.
+    """
     name = _host_name(host)
-    other = _host_name(next_to)
+    other_name = _host_name(next_to)
     if parse_address(name.strip(b"[]")) is not None:
         return True
     # nginx sends the name of its `upstream` block. But on an intranet, sites have such names too.
-    is_other_public = b"." in other and not other.endswith(_INTRANET_DOMAINS)
+    is_other_public = b"." in other_name and not other_name.endswith(_INTRANET_DOMAINS)
     return is_other_public and (b"." not in name or name.endswith(b".internal"))

@@ -1,23 +1,22 @@
-"""Request heads: what a client asks for, and the lines that are sent upstream for it.
+"""Parses HTTP/1 request heads, and prepares the lines that are forwarded to the backend.
 
-Owns the request line, the fields that direct a proxy, the Cookie field with the load-balancer
-cookie in it, and the head that is forwarded. The grammar of field lines is in `fields`.
+The grammar of field lines is in `fields`. This module interprets:
 
-* *Request line* (RFC 9112 section 3): a target is always sent upstream in origin form.
+* the request line (RFC 9112 section 3). A target is always sent upstream in origin form.
   `origin_line` matches this form directly; any other line is rewritten, or is an error.
-* *Controls*: Host, Connection and the other hop-by-hop fields, the framing, Expect, Upgrade,
-  Max-Forwards, and what other proxies claim.
-* *Cookies* (RFC 6265 section 5.4): browsers send nearly anything as a value, so no cookie is
-  refused.
+* the fields that control a proxy: Host, Connection and the other hop-by-hop fields, the framing,
+  Expect, Upgrade, Max-Forwards, `Forwarded` and `X-Forwarded-*`.
+* cookies (RFC 6265 section 5.4), among them the load balancer's own sticky cookie. Browsers send
+  nearly anything as a value, so no cookie is refused.
 
-Heads repeat, and are remembered. A client that polls sends the same head again and again. A client
+Heads repeat, so they are cached. A client that polls sends the same head again and again. A client
 that browses a site sends different request lines with the same fields, and the fields of many
 clients differ only in their cookies. So heads, fields (`RequestFields`) and cookies
-(`RequestCookies`) are remembered separately, and most requests cost one regex and a few look-ups in
+(`RequestCookies`) are cached separately, and most requests cost one regex and a few look-ups in
 dicts.
 
-`RequestParser.parse` is the entry point, and returns a `RequestHead`. A *block* is the head after
-its request line (see `fields`).
+`RequestParser.parse` is the entry point, and returns a `RequestHead`. A `block` is the header
+block: the head from the LF of its request line on.
 """
 
 import re
@@ -79,8 +78,9 @@ _any_line = re.compile(
 ).match
 
 _beyond_ascii = re.compile(rb"[\x80-\xff]")
-"""Matches octets that a URL must contain only in escaped form (RFC 3987 3.1). Some clients leave
-the escaping to others."""
+"""Matches non-ASCII octets, which a URL may contain only percent-encoded (RFC 3987 3.1). Some
+clients send them unencoded.
+"""
 
 _absolute_form = re.compile(
     rb"(?i:https?|wss?)://([^/?]++)((?:[/?]" + _TARGET_CHAR + rb"*+)?)"
@@ -103,11 +103,15 @@ _IDENTITY_FIELDS: Final = frozenset(
         b"x-forwarded-tls-client-cert-info",
     }
 )
-"""Fields that a proxy in front removes for anonymous clients, but perhaps only in this spelling.
-Other names with an underscore may be a site's own, so they stay."""
+"""Fields that identify a user or a client certificate to the backend.
+
+A proxy in front removes them from anonymous requests, but perhaps only in this spelling, so we drop
+look-alikes such as `X-Forwarded-Client_Cert`. Other names with an underscore may be a site's own,
+so they stay.
+"""
 
 LINE_START_BYTES: Final = 256
-"""How much of a body shows whether it begins like a request line."""
+"""How many bytes at the start of a body `may_begin_request` examines."""
 
 _line_start = re.compile(
     rb"\s*+(?:GET\s|OPTIONS\s++\*|%b{0,64}+\Z|"
@@ -115,19 +119,22 @@ _line_start = re.compile(
     % (TOKEN_CHAR, TOKEN_CHAR),
     re.IGNORECASE,
 ).match
+"""Matches text that a lenient server may parse as a request line, or as the beginning of one."""
 
 _ODD_SPACES: Final = bytes.maketrans(b"\x1c\x1d\x1e\x1f\x85\xa0", b" " * 6)
 """Python's `http.server` also splits a request line at these bytes."""
 
 
 def may_begin_request(body: bytes | bytearray, *, is_whole: bool) -> bool:
-    """Return whether a lenient server may read a request line at the start of `body`.
+    """Return whether a lenient server may parse the start of `body` as a request line.
 
-    Unless the body `is_whole`, that includes a line which further bytes may complete.
+    A backend that expects no body would take such a body for the next request. If more of the body
+    may follow (`is_whole` is false), a line that further bytes may complete counts too.
     """
     start = bytes(body[:LINE_START_BYTES]).translate(_ODD_SPACES)
-    has_end = is_whole and len(body) <= LINE_START_BYTES
-    return _line_start(start + b"\n\0" if has_end else start) is not None
+    is_entire_body = is_whole and len(body) <= LINE_START_BYTES
+    # The two added bytes end the line, so that the patterns for an unfinished line do not match.
+    return _line_start(start + b"\n\0" if is_entire_body else start) is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,6 +174,7 @@ def parse_unusual_line(head: bytes) -> RequestLine:
 
 
 def _to_origin_form(method: bytes, target: bytes) -> tuple[bytes, bytes | None]:
+    """Return the target in origin form or `*`, and its host if it was in absolute form."""
     if target == b"*" and method == b"OPTIONS":
         return target, None
     if re.fullmatch(rb"/" + _TARGET_CHAR + rb"*+", target):
@@ -178,15 +186,17 @@ def _to_origin_form(method: bytes, target: bytes) -> tuple[bytes, bytes | None]:
     if is_host(host) is None:
         raise DownstreamError(400, "the host in the request target is malformed")
     if not path:
+        # For OPTIONS, an empty path means the server as a whole (RFC 9112 3.2.4).
         return (b"*" if method == b"OPTIONS" else b"/"), host
     return (path if path.startswith(b"/") else b"/" + path), host
 
 
-# Fields that direct a proxy ----------------------------------------------------------------
+# Fields that control a proxy ---------------------------------------------------------------
 
 
 NOTED: Final = (
-    rb"authorization(?=:[ \t]*+(?:credssp|kerberos|nego|ntlm))",  # they log in a connection
+    # These schemes authenticate the whole connection.
+    rb"authorization(?=:[ \t]*+(?:credssp|kerberos|nego|ntlm))",
     rb"connection",
     rb"content%blength" % SIGN,
     rb"cookie",
@@ -205,12 +215,14 @@ NOTED: Final = (
     rb"upgrade",
     rb"x%bforwarded%b%b++" % (SIGN, SIGN, TOKEN_CHAR),
 )
-"""The fields that a parser reads, in each form that an application may take for one of them; see
-`fields.hyphenated`."""
+"""Patterns for the fields that the parser interprets. Some also match spellings that an application
+may mistake for the field, such as `Content_Length`; see `fields.hyphenated`.
+"""
 
 PASSED: Final = (b"authorization", b"host", b"sec-websocket-key", b"sec-websocket-version")
-"""The noted fields that are forwarded unchanged. Cookie, Content-Length and Transfer-Encoding are
-rewritten after them."""
+"""The interpreted fields that are also forwarded unchanged. Cookie, Content-Length and
+Transfer-Encoding are instead rewritten, and appended to the forwarded lines.
+"""
 
 FORWARDS_DIGITS_MAX = 9
 """The maximum number of digits in Max-Forwards; no request passes that many proxies."""
@@ -226,6 +238,7 @@ _FRAMING = frozenset((b"content-length", b"transfer-encoding"))
 _DISGUISED_FRAMING = frozenset(
     [name.replace(b"-", b"%c" % sign) for name in _FRAMING for sign in OTHER_SIGNS]
 )
+"""Spellings such as `content_length`, which an application may mistake for a framing field."""
 
 _NEVER_NOMINATED = _FRAMING | {b"host", b"cookie", b"authorization"}
 """The fields that a client may not remove by naming them in Connection."""
@@ -233,9 +246,9 @@ _NEVER_NOMINATED = _FRAMING | {b"host", b"cookie", b"authorization"}
 
 @dataclass(slots=True)
 class RequestControls:
-    """The values of the fields that direct a proxy, except for cookies.
+    """The values of the fields that control a proxy, except for cookies.
 
-    It is not frozen, because that would double the time of a parse, but no code changes it.
+    The class is not frozen, because that would double the time of a parse, but no code changes it.
     """
 
     host: bytes | None
@@ -245,93 +258,97 @@ class RequestControls:
     keeps: bool
     """Whether Connection contains `keep-alive`."""
     nominated: list[bytes]
-    """The fields that Connection names, except for those that are dropped in any case."""
+    """The fields that Connection declares hop-by-hop, except for those that are always dropped."""
     expects: bool
     """Whether Expect is `100-continue`, and there is a body that waits for it."""
     upgrade: bytes
-    """The protocols to ask the backend for."""
+    """The value of Upgrade to send to the backend; empty if there is none."""
     upgrade_fault: str
     """Why the client's Upgrade is not forwarded to the backend; empty if there is no fault."""
     opens_websocket: bool
     logs_in: bool
     """Whether the request authenticates its whole connection, as NTLM and Negotiate do."""
     forwarded: tuple[tuple[bytes, bytes], ...]
+    """The `Forwarded` and `X-Forwarded-*` fields, as pairs of lower-case name and value."""
     max_forwards: bytes | None
     lines: bytes
-    """The fields that were removed from the head but are still forwarded, each in canonical
-    form."""
+    """The framing and TE lines to forward, in canonical form. They replace the client's own."""
 
 
-def read_controls(found: Found) -> RequestControls:
-    """Read the fields in `NOTED`.
+def read_controls(fields: Found) -> RequestControls:
+    """Interpret the fields that match `NOTED`.
 
     Raises:
         DownstreamError: 400, 417 or 501.
     """
-    options = list_items(found.get(b"connection", ()))
-    nominated = [option for option in options if option not in _KNOWN_OPTIONS]
-    if not _NEVER_NOMINATED.isdisjoint(nominated):
+    connection_options = list_items(fields.get(b"connection", ()))
+    hop_by_hop_names = [option for option in connection_options if option not in _KNOWN_OPTIONS]
+    if not _NEVER_NOMINATED.isdisjoint(hop_by_hop_names):
         raise DownstreamError(400, "Connection names a field that is not hop-by-hop")
-    if not _DISGUISED_FRAMING.isdisjoint(found):
+    if not _DISGUISED_FRAMING.isdisjoint(fields):
         raise DownstreamError(
             400, "a field that could be mistaken for Content-Length or Transfer-Encoding"
         )
-    body = _read_body(found)
-    upgrade, upgrade_fault = b"", ""
-    if b"upgrade" in found:
-        upgrade, upgrade_fault = requested_upgrade(found[b"upgrade"], options=options)
+    body = _read_body(fields)
+    upgrade = b""
+    upgrade_fault = ""
+    if b"upgrade" in fields:
+        upgrade, upgrade_fault = requested_upgrade(fields[b"upgrade"], options=connection_options)
     return RequestControls(
-        host=_read_host(found),
+        host=_read_host(fields),
         body=body,
-        closes=b"close" in options,
-        keeps=b"keep-alive" in options,
-        nominated=nominated,
-        expects=_read_expect(found) and body.kind is not NONE,
+        closes=b"close" in connection_options,
+        keeps=b"keep-alive" in connection_options,
+        nominated=hop_by_hop_names,
+        expects=_read_expect(fields) and body.kind is not NONE,
         upgrade=upgrade,
         upgrade_fault=upgrade_fault,
         opens_websocket=opens_websocket(
-            upgrade=upgrade, versions=found.get(b"sec-websocket-version", [])
+            upgrade=upgrade, versions=fields.get(b"sec-websocket-version", [])
         ),
-        logs_in=b"authorization" in found,
+        logs_in=b"authorization" in fields,
         forwarded=tuple(
             [
                 (name, b", ".join(values))
-                for name, values in found.items()
+                for name, values in fields.items()
                 if name.startswith((b"x-forwarded-", b"forwarded"))
-                and not _is_disguised(name, found)
+                and not _is_disguised(name, fields)
             ]
         ),
-        max_forwards=_read_max_forwards(found),
-        lines=_rewritten_lines(found, body),
+        max_forwards=_read_max_forwards(fields),
+        lines=_rewritten_lines(fields, body),
     )
 
 
-def _is_disguised(name: bytes, found: Found) -> bool:
+def _is_disguised(name: bytes, fields: Found) -> bool:
     """Return whether an application may mistake a forwarding field for one that a proxy sets."""
-    usual = hyphenated(name)
-    return name != usual and (usual in found or usual in _IDENTITY_FIELDS)
+    canonical_name = hyphenated(name)
+    return name != canonical_name and (
+        canonical_name in fields or canonical_name in _IDENTITY_FIELDS
+    )
 
 
-def _rewritten_lines(found: Found, body: Body) -> bytes:
+def _rewritten_lines(fields: Found, body: Body) -> bytes:
+    """Return the framing and TE lines to forward, in canonical form."""
     lines = b""
     if body.kind is CHUNKED:
         lines = b"Transfer-Encoding: chunked\r\n"
-    elif b"content-length" in found:
+    elif b"content-length" in fields:
         lines = b"Content-Length: %d\r\n" % body.length
-    if b"te" in found and b"trailers" in list_items(found[b"te"]):
+    if b"te" in fields and b"trailers" in list_items(fields[b"te"]):
         lines += b"TE: trailers\r\nConnection: TE\r\n"
     return lines
 
 
-def _read_body(found: Found) -> Body:
-    if is_chunked(found):
+def _read_body(fields: Found) -> Body:
+    if is_chunked(fields):
         return CHUNKED_BODY
-    length = stated_length(found)
+    length = stated_length(fields)
     return Body(LENGTH, length) if length else NO_BODY
 
 
-def _read_host(found: Found) -> bytes | None:
-    values = found.get(b"host")
+def _read_host(fields: Found) -> bytes | None:
+    values = fields.get(b"host")
     if values is None:
         return None
     if len(values) > 1 or is_host(values[0]) is None:
@@ -339,8 +356,8 @@ def _read_host(found: Found) -> bytes | None:
     return values[0]
 
 
-def _read_expect(found: Found) -> bool:
-    values = found.get(b"expect")
+def _read_expect(fields: Found) -> bool:
+    values = fields.get(b"expect")
     if values is None:
         return False
     if list_items(values) != [b"100-continue"]:
@@ -348,8 +365,8 @@ def _read_expect(found: Found) -> bool:
     return True
 
 
-def _read_max_forwards(found: Found) -> bytes | None:
-    values = found.get(b"max-forwards")
+def _read_max_forwards(fields: Found) -> bytes | None:
+    values = fields.get(b"max-forwards")
     if values is None:
         return None
     if len(values) > 1 or not values[0].isdigit() or len(values[0]) > FORWARDS_DIGITS_MAX:
@@ -361,18 +378,20 @@ def _read_max_forwards(found: Found) -> bytes | None:
 
 
 SUFFIX_SEPARATOR: Final = b"+"
-"""The separator between the name of a load-balancer cookie and its suffix, which it has if the name
-was taken."""
+"""The separator in the name of a load-balancer cookie that has a suffix. The cookie gets one if its
+usual name is already in use.
+"""
 
 SHARED_MARK: Final = b"="
-"""Ends a name in `drop_cookies`, as in `route=`, if the application may use that name too. Cookies
-of exactly that name are read and also forwarded."""
+"""A marker at the end of a name in `drop_cookies`, as in `route=`. It says that the application may
+use that name too, so cookies of exactly that name are read but also forwarded.
+"""
 
 _prefix = re.compile(rb"(?i)__(?:host-http|http|host|secure)-").match
 
 
 def plain_name(name: bytes) -> bytes:
-    """Return `name` without a prefix that browsers accept only in cookies set over TLS."""
+    """Return `name` without a prefix such as `__Host-`, which browsers accept only over TLS."""
     match = _prefix(name)
     return name if match is None else name[match.end() :]
 
@@ -401,40 +420,44 @@ def find_further_cookies(values: Iterable[bytes], name: bytes) -> list[bytes]:
 
 
 def split_lb_cookies(values: list[bytes], name: bytes) -> tuple[list[bytes], list[bytes]]:
-    """Return the values of the load-balancer cookies, and the Cookie fields without them.
+    """Return the values of the load-balancer cookies, and the Cookie field `values` without them.
 
-    Cookies called `name` come first, then those with a suffix. A field that contains no other
-    cookie is left out. The other fields are unchanged, or have the canonical form `a=b; c=d` if a
-    cookie was removed from them. `name` may end with `SHARED_MARK`.
+    The values of cookies called `name` come first, then those of cookies whose name has a suffix
+    (see `SUFFIX_SEPARATOR`). A field that contains no other cookie is left out. The other fields
+    are unchanged, or have the canonical form `a=b; c=d` if a cookie was removed from them. `name`
+    may end with `SHARED_MARK`.
     """
-    named: list[bytes] = []
-    suffixed: list[bytes] = []
-    left: list[bytes] = []
+    exact_values: list[bytes] = []
+    suffixed_values: list[bytes] = []
+    remaining_fields: list[bytes] = []
     is_shared = name.endswith(SHARED_MARK)
     name = name.removesuffix(SHARED_MARK)
-    plain = plain_name(name) if name.startswith(b"__") else name
+    unprefixed_name = plain_name(name) if name.startswith(b"__") else name
+
     for value in values:
-        if plain not in value:
-            left.append(value)
+        if unprefixed_name not in value:
+            remaining_fields.append(value)
             continue
         may_have_suffix = SUFFIX_SEPARATOR in value
-        pairs: list[bytes] = []
+        other_pairs: list[bytes] = []
         for pair in value.split(b";"):
             key, _, content = pair.partition(b"=")
             key = key.strip(b" \t")
             if key == name:
-                named.append(content.strip(b" \t"))
+                exact_values.append(content.strip(b" \t"))
                 if is_shared:
-                    pairs.append(pair.strip(b" \t"))
+                    other_pairs.append(pair.strip(b" \t"))
             elif may_have_suffix and key.startswith(
-                (name + SUFFIX_SEPARATOR, plain + SUFFIX_SEPARATOR)
+                (name + SUFFIX_SEPARATOR, unprefixed_name + SUFFIX_SEPARATOR)
             ):
-                suffixed.append(content.strip(b" \t"))
+                suffixed_values.append(content.strip(b" \t"))
             else:
-                pairs.append(pair.strip(b" \t"))
-        if pairs:
-            left.append(b"; ".join(pairs))
-    return named + suffixed if suffixed else named, left
+                other_pairs.append(pair.strip(b" \t"))
+        if other_pairs:
+            remaining_fields.append(b"; ".join(other_pairs))
+
+    lb_values = exact_values + suffixed_values if suffixed_values else exact_values
+    return lb_values, remaining_fields
 
 
 # Heads -------------------------------------------------------------------------------------
@@ -449,14 +472,17 @@ class RequestCookies:
     passed: tuple[bytes, ...]
     """The Cookie fields as they are forwarded."""
     lines: bytes
+    """The forwarded Cookie fields as header lines, each with its CRLF."""
     lb_cookies: list[bytes]
+    """The values of the load balancer's own cookies."""
 
 
 @dataclass(slots=True)
 class RequestFields:
-    """The content of all fields except Cookie, independent of the request line."""
+    """The parsed fields of a request, cached without the request line and usually the cookies."""
 
     block: bytes
+    """The header block. If it has a single Cookie field, that value is usually cut out."""
     lines: bytes
     """The lines that are forwarded, except for Expect, and for Host with HTTP/1.0, which are added
     later."""
@@ -464,45 +490,50 @@ class RequestFields:
     cookies: list[bytes]
     """The values of the Cookie fields in `block`."""
     looked_up: dict[bytes, bytes | None]
-    """The values that `RequestHead.field` has returned."""
+    """A cache for `RequestHead.field`."""
 
 
 _NO_ELEMENTS: Final[Mapping[str, bytes]] = {}
 
 
 class RequestHead:
-    """A request head as the proxy needs it. It shares remembered parts: treat it as immutable.
+    """A parsed request head. It is cached and shares parts with others: treat it as immutable.
 
     Attributes:
         method: the case-sensitive method, as it was sent.
         target: the target in origin form, or `*`.
-        minor: 1 for HTTP/1.1, 0 for HTTP/1.0, 2 for HTTP/2.
+        minor: the version: 1 for HTTP/1.1, 0 for HTTP/1.0, 2 for HTTP/2.
         host: the host in Host, or in a target in absolute form; empty if an HTTP/1.0 client sent
             none.
         line: the request line to send upstream, with its CRLF; always HTTP/1.1.
-        forward: the end-to-end field lines to send upstream, each with its CRLF: Host and the other
-            fields, unchanged and in their order, then the framing and the cookies. They do not
-            include hop-by-hop fields, `Forwarded`, `X-Forwarded-*` and the load-balancer cookie.
-        is_repeatable: whether it may be sent again if a reused connection breaks, because it has no
-            body and an idempotent method.
+        forward: the end-to-end field lines to send upstream, each with its CRLF: Host and the
+            other fields, unchanged and in their order, then the framing and the cookies. They
+            do not include hop-by-hop fields, `Forwarded`, `X-Forwarded-*` and the load-balancer
+            cookie.
+        is_repeatable: whether the request may be sent again if a reused connection breaks, because
+            it has no body and an idempotent method.
         keep_alive: whether the client would reuse the connection.
         expect_continue: whether the client waits for `100 Continue` before it sends the body.
-        upgrade: the protocols to which the client asks to switch, and a backend may agree; else
-            empty.
-        upgrade_fault: the reason why the backend is not asked for the protocols that the client
-            requested.
+        websocket: whether the request opens a WebSocket.
+        upgrade: the protocols in the client's Upgrade that are offered to the backend; empty if
+            there are none.
+        upgrade_fault: why the client's Upgrade is not forwarded; empty if there is no such fault.
         upgrade_forward: the lines to send after `forward` for an upgrade; else empty.
-        logs_in: whether it logs in the connection on which it is sent (NTLM, Negotiate).
-        is_login_or_dropped_upgrade: whether it has an `upgrade_fault` or `logs_in`.
+        logs_in: whether the request authenticates its whole connection (NTLM,
+            Negotiate).
+        is_login_or_dropped_upgrade: whether `logs_in` or `upgrade_fault` is set.
+            Ordinary requests thus need one test for both rare cases.
         cookies: the values of the Cookie fields, as they are forwarded.
         lb_cookies: the values of the load-balancer cookies; the pools of one host may have one
             each.
-        is_without_id: whether it is known to neither carry nor ask for a backend's session id.
-        is_final_recipient: whether it must not be forwarded any further (Max-Forwards).
-        forwarded: the client's `Forwarded` and `X-Forwarded-*` fields, as pairs of lower-case name
-            and value, with repeated fields combined. Trust them only if they come from a trusted
-            proxy.
-        soap_elements: the texts of the elements in its SOAP Header that rules ask for, by name.
+        is_without_id: whether a search has shown that the request neither carries nor asks
+            for a session id of a backend. The code that searches caches its result here.
+        is_final_recipient: whether Max-Forwards forbids forwarding the request any further.
+        forwarded: the client's `Forwarded` and `X-Forwarded-*` fields, as pairs of
+            lower-case name and value, with repeated fields combined. Trust them only if they come
+            from a trusted proxy.
+        soap_elements: the text of each SOAP Header element that a rule reads, by the element's
+            name.
     """
 
     __slots__ = (
@@ -582,14 +613,19 @@ class RequestHead:
         return value
 
     def as_sent(self) -> bytes:
-        """Return a head that parses to the same method, target, host and `field`s. Slow path."""
+        """Rebuild a head that parses to the same method, target, host and field values.
+
+        This is slow, so ordinary requests avoid it.
+        """
         target = self.target
         fields = self._fields
         cookies = self._cookies.as_sent
         if self.method != b"CONNECT" and self.host != (fields.controls.host or b""):
+            # The host differs from the Host field, so it came from a target in absolute form.
             target = b"http://%b%b" % (self.host, b"" if target == b"*" else target)
-        lines = fields.block[1:-2]
+        lines = fields.block[1:-2]  # without the leading LF and the empty line
         if cookies is not None:
+            # The cached block may lack the value of Cookie.
             lines = without_fields(lines, (b"cookie",)) + b"Cookie: %b\r\n" % cookies
         return b"%b %b HTTP/1.%d\r\n%b\r\n" % (self.method, target, min(self.minor, 1), lines)
 
@@ -604,7 +640,7 @@ def without_expectation(request: RequestHead) -> RequestHead:
 
 
 class RequestParser:
-    """Parses the request heads of one listener, and remembers the field blocks that it has seen."""
+    """Parses the request heads of one listener, and caches the results."""
 
     def __init__(
         self,
@@ -620,7 +656,8 @@ class RequestParser:
         Args:
             head_bytes_max: the largest head; a larger one gets 431.
             drop_cookies: the names of load-balancer cookies, which are not forwarded.
-            drop_cookies_at: returns them for a request's `host`, in place of `drop_cookies`.
+            drop_cookies_at: returns those names for a request's host. If it is given,
+                `drop_cookies` is not used.
             default_host: the Host to send upstream for an HTTP/1.0 client that sent none.
             minor: the `RequestHead.minor` of HTTP/1.1 heads; 2 if they represent HTTP/2 requests.
         """
@@ -637,7 +674,7 @@ class RequestParser:
         self._heads: Memo[RequestHead] = Memo()
 
     def remembered(self, piece: bytes) -> RequestHead | None:
-        """Return the head that was parsed from `piece` before, or None. This is cheap."""
+        """Return the cached head whose bytes are exactly `piece`, or None. This is cheap."""
         return self._heads.get(piece) if len(piece) <= MEMO_KEY_BYTES_MAX else None
 
     def parse(self, head: bytes) -> RequestHead:
@@ -661,19 +698,27 @@ class RequestParser:
             return self._parse_unusual(head)
         method, target, minor = match.groups()
         end = match.end()
+        # The header block begins with the LF of the request line.
         return self._build(method, target, minor == b"1", head[:end], head[end - 1 :])
 
     def _parse_unusual(self, head: bytes) -> RequestHead:
         """Parse a head with another form of target or with empty lines in front, or refuse it."""
-        start = parse_unusual_line(head)
-        line = b"%b %b HTTP/1.1\r\n" % (start.method, start.target)
-        block = head[start.size_bytes - 1 :]
-        request = self._build(start.method, start.target, start.minor == 1, line, block, start.host)
-        if start.host is not None:
+        parsed_line = parse_unusual_line(head)
+        line = b"%b %b HTTP/1.1\r\n" % (parsed_line.method, parsed_line.target)
+        block = head[parsed_line.size_bytes - 1 :]
+        request = self._build(
+            parsed_line.method,
+            parsed_line.target,
+            parsed_line.minor == 1,
+            line,
+            block,
+            parsed_line.host,
+        )
+        if parsed_line.host is not None:
             # The target takes precedence over the field (RFC 9112 3.2.2).
-            request.host = start.host
-            others = without_fields(request.forward, (b"host",))
-            request.forward = b"Host: %b\r\n%b" % (start.host, others)
+            request.host = parsed_line.host
+            other_lines = without_fields(request.forward, (b"host",))
+            request.forward = b"Host: %b\r\n%b" % (parsed_line.host, other_lines)
         return request
 
     def _build(
@@ -685,6 +730,7 @@ class RequestParser:
         block: bytes,
         host: bytes | None = None,
     ) -> RequestHead:
+        """Build the head from its header `block`; `host` is the target's host, if it has one."""
         if method == b"TRACE":
             raise DownstreamError(
                 405, "TRACE is refused: it would reveal what proxies add to a request"
@@ -695,9 +741,11 @@ class RequestParser:
         controls = fields.controls
         if controls.max_forwards is not None:
             _count_forwards(request, controls.max_forwards)
+
         if not is_http11:
             self._adapt_http10(request, controls)
             return request
+
         if controls.host is None:
             raise DownstreamError(400, "HTTP/1.1 without Host")
         if controls.expects:
@@ -723,62 +771,71 @@ class RequestParser:
             request.forward = b"Host: %b\r\n%b" % (self._default_host, request.forward)
 
     def _read(self, block: bytes, host: bytes | None) -> tuple[RequestFields, RequestCookies]:
-        """Read the fields; `host` is that of the target, if it has one."""
-        at = block.rfind(b"\nCookie: ")  # browsers send it last, or nearly so
-        if at < 0:
-            at = block.rfind(b"\ncookie: ")  # the form in which proxies that speak HTTP/2 send it
-        if at >= 0:
+        """Parse the fields and the cookies; `host` is the target's host, if it has one."""
+        cookie_offset = block.rfind(b"\nCookie: ")  # browsers send it last, or nearly so
+        if cookie_offset < 0:
+            cookie_offset = block.rfind(
+                b"\ncookie: "
+            )  # the form in which proxies that speak HTTP/2 send it
+        if cookie_offset >= 0:
             # Cut out the cookie's value, so that different clients share one cached block.
-            begin = at + len(b"\nCookie: ")
-            end = block.find(b"\r", at)
+            begin = cookie_offset + len(b"\nCookie: ")
+            end = block.find(b"\r", cookie_offset)
             fields = self._fields_of(block[:begin] + block[end:])
             if len(fields.cookies) == 1:
                 return fields, self._cookies_of(block[begin:end], host or fields.controls.host)
+
+        # There is no Cookie field, several, or one in an unusual spelling.
         fields = self._fields_of(block)
-        names = self._drop_cookies
+        lb_names = self._drop_cookies
         if fields.cookies and self._drop_cookies_at is not None:
-            names = tuple(self._drop_cookies_at(host or fields.controls.host or b""))
-        return fields, _read_cookies(fields.cookies, names)
+            lb_names = tuple(self._drop_cookies_at(host or fields.controls.host or b""))
+        return fields, _read_cookies(fields.cookies, lb_names)
 
     def _fields_of(self, block: bytes) -> RequestFields:
         fields = self._fields.get(block)
         if fields is None:
-            noted, lines = self._reader.split(block)
-            found = by_name(noted)
-            controls = read_controls(found)
+            interpreted_lines, lines = self._reader.split(block)
+            values_by_name = by_name(interpreted_lines)
+            controls = read_controls(values_by_name)
             if controls.nominated:
                 lines = without_fields(lines, controls.nominated)
             lines += controls.lines
-            fields = RequestFields(block, lines, controls, found.get(b"cookie", []), looked_up={})
+            fields = RequestFields(
+                block, lines, controls, values_by_name.get(b"cookie", []), looked_up={}
+            )
             if not controls.upgrade:  # most upgrades have a random key, so their blocks differ
                 self._fields.keep(block, fields)
         return fields
 
     def _cookies_of(self, value: bytes, host: bytes | None) -> RequestCookies:
+        """Return the parsed `value` of a request's only Cookie field; results are cached."""
         key = value
-        names = self._drop_cookies
+        lb_names = self._drop_cookies
         if self._drop_cookies_at is not None:
-            names = tuple(self._drop_cookies_at(host or b""))
-            key = b"%b\r%b" % (b";".join(names), value)
+            lb_names = tuple(self._drop_cookies_at(host or b""))
+            # The result depends on the host's cookie names, so they are part of the cache key.
+            key = b"%b\r%b" % (b";".join(lb_names), value)
         cookies = self._cookies.get(key)
         if cookies is None:
+            # The value was cut out of the block, so `FieldReader` has not checked it.
             if not is_field_value(value):
                 raise DownstreamError(400, "a field line is malformed")
-            cookies = _read_cookies([value.strip(b" \t")], names)
+            cookies = _read_cookies([value.strip(b" \t")], lb_names)
             self._cookies.keep(key, cookies)
         return cookies
 
 
 def _read_cookies(values: list[bytes], lb_names: Iterable[bytes]) -> RequestCookies:
     lb_cookies: list[bytes] = []
-    passed = values
+    remaining_values = values
     for name in lb_names:
-        taken, passed = split_lb_cookies(passed, name)
-        lb_cookies += taken
+        lb_values, remaining_values = split_lb_cookies(remaining_values, name)
+        lb_cookies += lb_values
     return RequestCookies(
         as_sent=b", ".join(values) if values else None,
-        passed=tuple(passed),
-        lines=b"".join([b"Cookie: %b\r\n" % value for value in passed]),
+        passed=tuple(remaining_values),
+        lines=b"".join([b"Cookie: %b\r\n" % value for value in remaining_values]),
         lb_cookies=lb_cookies,
     )
 
@@ -786,8 +843,8 @@ def _read_cookies(values: list[bytes], lb_names: Iterable[bytes]) -> RequestCook
 class ForwardRequestParser(RequestParser):
     """Parses the requests to a forward proxy: CONNECT, or a target that starts with `http://`.
 
-    `host` is the destination. It includes the port for a CONNECT, and otherwise only if that is not
-    80. For a CONNECT, `target` is the same.
+    The `host` of the result is the destination. It includes the port for a CONNECT, and otherwise
+    only if that is not 80. For a CONNECT, `target` equals `host`.
     """
 
     def _parse(self, head: bytes) -> RequestHead:
@@ -810,7 +867,8 @@ class ForwardRequestParser(RequestParser):
         target = match[2]
         if is_host(target) is None:
             raise DownstreamError(400, "the target of CONNECT is malformed")
-        # Treat it as HTTP/1.0, because many clients leave Host out of a CONNECT.
+        # Treat it as HTTP/1.0, because many clients leave Host out of a CONNECT. It needs no
+        # request line, since it is not forwarded. `match.string` is the repaired head.
         request = self._build(match[1], target, False, b"", match.string[match.end() - 1 :])
         if request.body.kind is not NONE:
             raise DownstreamError(400, "CONNECT with a body")
@@ -818,9 +876,9 @@ class ForwardRequestParser(RequestParser):
         return request
 
 
-def _count_forwards(request: RequestHead, stated: bytes) -> None:
+def _count_forwards(request: RequestHead, max_forwards: bytes) -> None:
     """Apply Max-Forwards (RFC 9110 7.6.2) to OPTIONS; for other methods, just forward it."""
     if request.method == b"OPTIONS":
-        request.is_final_recipient = int(stated) == 0
-        stated = b"%d" % max(int(stated) - 1, 0)
-    request.forward += b"Max-Forwards: %b\r\n" % stated
+        request.is_final_recipient = int(max_forwards) == 0
+        max_forwards = b"%d" % max(int(max_forwards) - 1, 0)
+    request.forward += b"Max-Forwards: %b\r\n" % max_forwards

@@ -1,15 +1,15 @@
-"""Response heads: the answer of a backend, and the lines that are sent to the client for it.
+"""Parses the response heads of backends, and builds the proxy's own responses.
 
-Owns the meaning of a response's fields at a gateway: framing, Connection and the other hop-by-hop
-fields, and the switch to WebSocket. Also owns the proxy's own responses. The grammar of field lines
-is in `fields`, and the deviations that are tolerated in `response_repair`. Anything wrong with a
-response is the backend's fault: the client gets a 502, and the reason names the field.
+This module interprets the framing, Connection and the other hop-by-hop fields, and the switch to
+WebSocket. The grammar of field lines is in `fields`, and the deviations that are tolerated are in
+`response_repair`. Anything wrong with a response is the backend's fault: the client gets a 502, and
+the reason names the field.
 
-A client must find the end of a body in the same place as the proxy. So the fields that state the
-end are rewritten in one canonical way, and a response that states two ends is refused.
+A client must find the end of a body in the same place as the proxy. So the framing fields are
+rewritten in one canonical way, and a response with conflicting lengths is refused.
 
-Whole responses repeat more often than one would think (same status, same second of Date), so a head
-is remembered together with its status line; `ResponseHead` contains nothing about the request.
+Whole heads repeat more often than one would think (same status, same second of Date), so a head is
+cached together with its status line; `ResponseHead` contains nothing about the request.
 
 The proxy's own responses are short, plain, and the same for everybody. A detailed reason is logged
 but never sent to the client, which may be probing for it.
@@ -84,13 +84,16 @@ _NOTED = (
     rb"http2-settings",
     rb"keep-alive",
     PROXY_FIELDS,
-    rb"www-authenticate(?=:.*(?:credssp|kerberos|nego|ntlm))",  # these schemes log in a connection
+    # These schemes authenticate the whole connection.
+    rb"www-authenticate(?=:.*(?:credssp|kerberos|nego|ntlm))",
     rb"te",
     rb"transfer-encoding",
     rb"upgrade",
 )
+"""Patterns for the fields that the parser interprets."""
 
 _PASSED = (b"date", b"www-authenticate")
+"""The interpreted fields that are also forwarded unchanged."""
 
 _KNOWN_OPTIONS = frozenset((b"close", b"keep-alive", b"upgrade", b"te"))
 
@@ -107,8 +110,10 @@ _END_TO_END = frozenset(
         b"www-authenticate",
     )
 )
-"""The fields that clients need, and get even if Connection names them (RFC 9110 7.6.1). So do
-fields that start with `content-`. The framing is always rewritten."""
+"""The fields that are forwarded even if Connection declares them hop-by-hop (RFC 9110 7.6.1),
+because clients need them. So are fields that start with `content-`. The framing is always
+rewritten.
+"""
 
 IDLE_MARGIN_S: Final = 1.0
 """The proxy stops reusing a connection this long before the backend's stated idle timeout."""
@@ -120,7 +125,7 @@ _read_keep_alive = re.compile(
 
 @dataclass(slots=True)
 class ResponseHead:
-    """A response head as the proxy needs it. It is remembered: treat it as immutable.
+    """A parsed response head. It is cached, so treat it as immutable.
 
     Attributes:
         head: the bytes that were read.
@@ -128,20 +133,22 @@ class ResponseHead:
         minor: 1 for HTTP/1.1, 0 for HTTP/1.0.
         line: the status line to send to the client, with its CRLF; always HTTP/1.1, with the
             backend's reason phrase.
-        forward: the end-to-end field lines, each with its CRLF, unchanged and in their order, then
-            the framing. They do not include hop-by-hop fields.
+        forward: the end-to-end field lines, each with its CRLF, unchanged and in their
+            order, then the framing. They do not include hop-by-hop fields.
         body: the framing of the body; `NONE` after HEAD, and for 1xx, 204 and 304.
-        keep_alive: whether the backend would take another request on the connection.
+        keep_alive: whether the backend would accept another request on the connection.
         websocket: whether the response is a 101 that switches to WebSocket.
         is_dated: whether the response has a Date; if not, the proxy has to add one (RFC 9110
             6.6.1).
-        idle_s: how long the connection may wait for its next request, according to the backend.
-        logs_in: whether the response is part of the login of this connection (NTLM, Negotiate).
+        idle_s: how long the connection may be idle and still be reused, according to the backend's
+            Keep-Alive field; infinite if that sets no limit.
+        logs_in: whether the response is part of a handshake that authenticates
+            the whole connection (NTLM, Negotiate). Any Proxy-Authenticate counts as such.
         begins_tunnel: whether HTTP ends here, by a switch to another protocol or the response to
             CONNECT.
         is_login_or_upgrade: whether `logs_in` or `begins_tunnel` is true.
-        may_begin_login: whether the response is a redirect, or the application sets a cookie of its
-            own.
+        may_begin_login: whether the response is a redirect or sets a cookie, as it would at the
+            start of an application's login.
     """
 
     head: bytes = field(repr=False)
@@ -159,42 +166,46 @@ class ResponseHead:
     is_login_or_upgrade: bool
     may_begin_login: bool
     kept: bytes = field(repr=False)
-    """The whole head for the most common kind of client: HTTP/1.1, keep-alive, nothing to add."""
+    """The complete head to send in the most common case: the client speaks HTTP/1.1, keeps its
+    connection, and the proxy adds no field.
+    """
     _block: bytes = field(repr=False)
     is_without_id: bool = field(default=False, repr=False, compare=False)
-    """Whether the head is known to issue no session id, unless its request asks for one."""
+    """Whether a search has shown that the head issues no session id, unless its request asks for
+    one. The code that searches caches its result here.
+    """
     _guard: bytes | None = field(default=None, repr=False, compare=False)
     _in_chunks: "ResponseHead | None" = field(default=None, repr=False, compare=False)
 
     def carrying(self, forward: bytes) -> "ResponseHead":
-        """Return the same response with other field lines, which end with the same framing."""
-        other = ResponseHead(*_slots_of(self))  # takes a tenth of the time of `replace`
-        other.forward = forward
-        other.kept = self.line + forward + b"\r\n"
-        other._guard = other._in_chunks = None
-        return other
+        """Return a copy with the field lines `forward`, which end with the same framing lines."""
+        response = ResponseHead(*_slots_of(self))  # takes a tenth of the time of `replace`
+        response.forward = forward
+        response.kept = self.line + forward + b"\r\n"
+        response._guard = response._in_chunks = None
+        return response
 
     def with_body(self, lines: bytes, length: int) -> "ResponseHead":
-        """Return the same response with another body of `length`, or in chunks if that is -1.
+        """Return a copy for another body of `length` bytes, or a chunked one if that is -1.
 
-        `lines` are its fields without those that state the framing.
+        `lines` are its field lines, without Content-Length and Transfer-Encoding.
         """
         framing = CHUNKED_LINE if length < 0 else b"Content-Length: %d\r\n" % length
-        other = self.carrying(lines + framing)
-        other.body = CHUNKED_BODY if length < 0 else Body(LENGTH, length)
-        return other
+        response = self.carrying(lines + framing)
+        response.body = CHUNKED_BODY if length < 0 else Body(LENGTH, length)
+        return response
 
     @property
     def in_chunks(self) -> "ResponseHead":
-        """This response in chunks, for a body that ends with the backend's connection."""
+        """A chunked copy of this response, whose own body ends when the backend closes."""
         if self._in_chunks is None:
             self._in_chunks = self.with_body(self.forward, -1)
         return self._in_chunks
 
-    def leading_to(self, reference: bytes) -> "ResponseHead":
-        """Return a redirect to `reference`, with this page for clients that do not follow it."""
+    def leading_to(self, location: bytes) -> "ResponseHead":
+        """Return a 302 redirect to `location`. Clients that do not follow it see this body."""
         line = b"HTTP/1.1 302 Found\r\n"
-        forward = b"Location: %b\r\n%b" % (reference, self.forward)
+        forward = b"Location: %b\r\n%b" % (location, self.forward)
         return replace(self, status=302, line=line).carrying(forward)
 
     def field(self, name: bytes) -> bytes | None:
@@ -205,9 +216,10 @@ class ResponseHead:
         return field_value(self._block, name)
 
     def guard(self, added: bytes = b"") -> bytes:
-        """Return a Cache-Control line that keeps caches from sharing a cookie, if one is needed.
+        """Return the Cache-Control line that is needed when the proxy sets a cookie, or nothing.
 
-        `added`: the lines that the client gets in addition, which may let caches store it.
+        The line keeps shared caches from giving the cookie to other clients. `added` are further
+        lines that the proxy adds to the response, which may make it cacheable.
         """
         if added:
             return _guard_line(self.forward + added)
@@ -221,12 +233,12 @@ _slots_of = attrgetter(*ResponseHead.__slots__)
 FRAMING_METHODS = frozenset((b"HEAD", b"CONNECT"))
 """The methods after which the same head has another meaning: no body, or a tunnel (RFC 9112 6.3).
 
-Code that remembers responses by their bytes has to keep these apart.
+Code that caches responses by their bytes needs a separate cache for each of these methods.
 """
 
 
 class ResponseParser:
-    """Parses the response heads of one pool, and remembers those that it has seen."""
+    """Parses the response heads of one pool, and caches the results."""
 
     def __init__(self) -> None:
         self._reader = FieldReader(
@@ -258,11 +270,12 @@ class ResponseParser:
         return response
 
     def _read(self, head: bytes, method: bytes) -> ResponseHead:
+        """Parse `head`. If it is invalid, repair the faults that are tolerated, and try again."""
         try:
             return self._read_strictly(head, head, method)
         except UpstreamError:
-            mended = repair_head(head)
-        return self._read_strictly(head, mended, method)
+            repaired = repair_head(head)
+        return self._read_strictly(head, repaired, method)
 
     def _read_strictly(self, as_sent: bytes, head: bytes, method: bytes) -> ResponseHead:
         """Parse `head`, which is either `as_sent` or its repaired form."""
@@ -271,24 +284,27 @@ class ResponseParser:
             raise UpstreamError(502, "invalid response: the status line is malformed")
         minor = int(match[1])
         status = int(match[2])
-        block = head[match.end() - 1 :]
-        noted, lines = self._reader.split(block)
-        found = by_name(noted)
-        options = list_items(found.get(b"connection", ()))
-        nominated = [option for option in options if option not in _KNOWN_OPTIONS]
-        if nominated:
-            lines = without_fields(lines, filter(_is_hop_by_hop, nominated))
-        begins_tunnel = method == b"CONNECT" and 200 <= status < 300
-        if begins_tunnel:
+
+        block = head[match.end() - 1 :]  # It begins with the LF of the status line.
+        interpreted_lines, lines = self._reader.split(block)
+        fields = by_name(interpreted_lines)
+        connection_options = list_items(fields.get(b"connection", ()))
+        hop_by_hop_names = [option for option in connection_options if option not in _KNOWN_OPTIONS]
+        if hop_by_hop_names:
+            lines = without_fields(lines, filter(_is_hop_by_hop, hop_by_hop_names))
+
+        is_connect_success = method == b"CONNECT" and 200 <= status < 300
+        if is_connect_success:
             body, framing = NO_BODY, b""  # whatever the fields say (RFC 9112 6.3)
         else:
-            body, framing = _read_body(found, status=status, to_head=method == b"HEAD")
-        if status == UPGRADE_REQUIRED and b"upgrade" in found:
-            lines += b"Upgrade: %b\r\nConnection: Upgrade\r\n" % b", ".join(found[b"upgrade"])
+            body, framing = _read_body(fields, status=status, to_head=method == b"HEAD")
+        if status == UPGRADE_REQUIRED and b"upgrade" in fields:
+            lines += b"Upgrade: %b\r\nConnection: Upgrade\r\n" % b", ".join(fields[b"upgrade"])
+
         line = b"HTTP/1.1 %b %b\r\n" % (match[2], match[3] or b"")
         forward = lines + framing
-        idle_s = _read_idle_s(found)
-        logs_in = b"www-authenticate" in found or b"proxy-authenticate" in found
+        idle_s = _read_idle_s(fields)
+        authenticates_connection = b"www-authenticate" in fields or b"proxy-authenticate" in fields
         return ResponseHead(
             head=as_sent,
             status=status,
@@ -297,57 +313,72 @@ class ResponseParser:
             forward=forward,
             kept=line + forward + b"\r\n",
             body=body,
-            keep_alive=body.kind is not CLOSE
-            and not (status == NO_CONTENT and _states_body(found))
-            and not (body.kind is CHUNKED and b"content-length" in found)
-            and b"close" not in options
-            and idle_s > 0
-            and (minor == 1 or (b"keep-alive" in options and body.kind is not CHUNKED)),
+            keep_alive=(
+                body.kind is not CLOSE
+                # After contradictory framing, it is unclear where the next response would begin.
+                and not (status == NO_CONTENT and _states_body(fields))
+                and not (body.kind is CHUNKED and b"content-length" in fields)
+                and b"close" not in connection_options
+                and idle_s > 0
+                # HTTP/1.0 has to opt in, and has no chunks (RFC 9112 6.1).
+                and (
+                    minor == 1 or (b"keep-alive" in connection_options and body.kind is not CHUNKED)
+                )
+            ),
             websocket=status == SWITCHING_PROTOCOLS
             and accepts_websocket(
-                upgrade=list_items(found.get(b"upgrade", ())), connection=options
+                upgrade=list_items(fields.get(b"upgrade", ())), connection=connection_options
             ),
-            is_dated=b"date" in found,
+            is_dated=b"date" in fields,
             idle_s=idle_s,
-            logs_in=logs_in,
-            begins_tunnel=begins_tunnel or status == SWITCHING_PROTOCOLS,
-            is_login_or_upgrade=logs_in or begins_tunnel or status == SWITCHING_PROTOCOLS,
+            logs_in=authenticates_connection,
+            begins_tunnel=is_connect_success or status == SWITCHING_PROTOCOLS,
+            is_login_or_upgrade=authenticates_connection
+            or is_connect_success
+            or status == SWITCHING_PROTOCOLS,
             may_begin_login=status in REDIRECTIONS or b"\nset-cookie:" in b"\n" + lines.lower(),
             _block=block,
         )
 
 
-def _read_idle_s(found: Found) -> float:
+def _read_idle_s(fields: Found) -> float:
     """Return how long Keep-Alive lets a connection be idle: `timeout=5, max=100`, or `5`."""
     idle_s = math.inf
-    if b"keep-alive" in found:
-        for name, number in _read_keep_alive(b",".join(found[b"keep-alive"])):
+    if b"keep-alive" in fields:
+        for name, number in _read_keep_alive(b",".join(fields[b"keep-alive"])):
             if name.lower() != b"max":
                 idle_s = min(idle_s, int(number) - IDLE_MARGIN_S)
-            elif int(number) == 0:
+            elif int(number) == 0:  # `max=0` allows no further request.
                 idle_s = 0.0
     return idle_s
 
 
-def _states_body(found: Found) -> bool:
-    """Return whether a body is announced. A 204 has none, but its bytes might still follow."""
+def _states_body(fields: Found) -> bool:
+    """Return whether the fields declare a body: by Transfer-Encoding, or a length other than 0.
+
+    A 204 has no body, but a backend that declares one might still send its bytes.
+    """
     return (
-        b"transfer-encoding" in found or found.get(b"content-length", [b"0"])[0].strip(b"0") != b""
+        b"transfer-encoding" in fields
+        or fields.get(b"content-length", [b"0"])[0].strip(b"0") != b""
     )
 
 
-def _read_body(found: Found, *, status: int, to_head: bool) -> tuple[Body, bytes]:
-    """Return how the body is framed (RFC 9112 6.3), and the lines that tell the client."""
-    if status < 200 and status != SWITCHING_PROTOCOLS and _stated_length(found):
+def _read_body(fields: Found, *, status: int, to_head: bool) -> tuple[Body, bytes]:
+    """Return how the body is framed (RFC 9112 6.3), and the framing lines for the client.
+
+    `to_head` says whether the response answers a HEAD request.
+    """
+    if status < 200 and status != SWITCHING_PROTOCOLS and _stated_length(fields):
         raise _fault(
             "Content-Length in an interim response, which makes some clients wait for a body"
         )
     if status < 200 or status == NO_CONTENT:
         return NO_BODY, b""  # whatever the fields say, because the status decides
-    chunked = _is_chunked(found)
-    length = _stated_length(found)
+    chunked = _is_chunked(fields)
+    length = _stated_length(fields)
     has_body = not to_head and status != NOT_MODIFIED
-    if chunked:  # then a length is neither used nor forwarded
+    if chunked:  # Transfer-Encoding overrides Content-Length, which is not forwarded.
         if status == NOT_MODIFIED:
             return NO_BODY, b""  # some clients would wait for chunks
         return (CHUNKED_BODY if has_body else NO_BODY), CHUNKED_LINE
@@ -357,9 +388,9 @@ def _read_body(found: Found, *, status: int, to_head: bool) -> tuple[Body, bytes
     return (Body(LENGTH, length) if has_body and length else NO_BODY), framing
 
 
-def _is_chunked(found: Found) -> bool:
+def _is_chunked(fields: Found) -> bool:
     """Return whether Transfer-Encoding is `chunked`, the only value that is accepted."""
-    values = found.get(b"transfer-encoding")
+    values = fields.get(b"transfer-encoding")
     if values is None:
         return False
     codings = list_items(values)
@@ -370,9 +401,9 @@ def _is_chunked(found: Found) -> bool:
     return True
 
 
-def _stated_length(found: Found) -> int | None:
+def _stated_length(fields: Found) -> int | None:
     """Return the value of Content-Length, which may be repeated if it is equal (RFC 9110 8.6)."""
-    values = found.get(b"content-length")
+    values = fields.get(b"content-length")
     if values is None:
         return None
     lengths = set()
@@ -386,21 +417,22 @@ def _stated_length(found: Found) -> int | None:
     return lengths.pop()
 
 
-def _is_hop_by_hop(nominated: bytes) -> bool:
+def _is_hop_by_hop(name: bytes) -> bool:
     """Return whether a field that Connection names is meant only for this proxy."""
-    return nominated not in _END_TO_END and not nominated.startswith(b"content-")
+    return name not in _END_TO_END and not name.startswith(b"content-")
 
 
 def _fault(reason: str) -> MeshlbError:
     return backend_fault(400, reason)
 
 
-# Answers of the proxy itself ---------------------------------------------------------------
+# The proxy's own responses -----------------------------------------------------------------
 
 
 VIA_SERVER = b"meshlb"
 
 _NOT_SHARED = frozenset((b"private", b"no-store"))
+"""The Cache-Control directives that keep a response out of shared caches."""
 
 
 @lru_cache(2)
@@ -412,16 +444,17 @@ def date_line(at_s: int) -> bytes:
 def _guard_line(lines: bytes) -> bytes:
     """Return a line that keeps caches from giving one client's cookie to others, or nothing.
 
-    Nothing is needed if no cache would store the response. Caches that follow RFC 9111 5.2.2.4
-    store the response without Set-Cookie, and others revalidate it each time.
+    Nothing is needed if no shared cache would store a response with these `lines`. With the line,
+    caches that follow RFC 9111 5.2.2.4 store the response without Set-Cookie, and others revalidate
+    it each time.
     """
     block = b"\n" + lines
     cache_control = field_value(block, b"cache-control")
     has_dates = any(field_value(block, name) is not None for name in (b"expires", b"last-modified"))
     if cache_control is None and not has_dates:
         return b""
-    words = {word.partition(b"=")[0] for word in list_items((cache_control or b"",))}
-    return b"" if words & _NOT_SHARED else b'Cache-Control: no-cache="Set-Cookie"\r\n'
+    directives = {directive.partition(b"=")[0] for directive in list_items((cache_control or b"",))}
+    return b"" if directives & _NOT_SHARED else b'Cache-Control: no-cache="Set-Cookie"\r\n'
 
 
 def _unchanged(lines: bytes) -> bytes:
@@ -439,7 +472,7 @@ def answer(
     page: tuple[bytes, bytes] | None = None,
     edit: Callable[[bytes], bytes] = _unchanged,
 ) -> bytes:
-    """Return a whole response.
+    """Return a complete response, head and body, that the proxy sends on its own behalf.
 
     Args:
         status: a registered HTTP status: 200 for OPTIONS, otherwise 300 or higher.
@@ -448,16 +481,16 @@ def answer(
         retry_after_s: the value of Retry-After, if any.
         location: the value of Location, if any.
         head_only: whether to leave the body out, as after HEAD; its length is still stated.
-        page: the media type of a text, and the text; by default, the status in words.
+        page: the media type and the content of the body; by default, the status as plain text.
         edit: changes the field lines, each with its CRLF, before the framing is added.
     """
     reason = http.HTTPStatus(status).phrase.encode()
-    kind, body = page or (b"text/plain", b"%d %b\n" % (status, reason))
+    media_type, body = page or (b"text/plain", b"%d %b\n" % (status, reason))
     has_body = status != http.HTTPStatus.NO_CONTENT
     lines = [
         date_line(int(at)).removesuffix(b"\r\n"),
         b"Server: " + VIA_SERVER,
-        *([b"Content-Type: %b; charset=utf-8" % kind] if has_body else []),
+        *([b"Content-Type: %b; charset=utf-8" % media_type] if has_body else []),
         b"Cache-Control: no-store",
     ]
     if page is None and status in (http.HTTPStatus.OK, http.HTTPStatus.METHOD_NOT_ALLOWED):
@@ -469,6 +502,7 @@ def answer(
         lines.append(b"Location: " + location)
     if retry_after_s is not None:
         lines.append(b"Retry-After: %d" % retry_after_s)
+
     head = b"HTTP/1.1 %d %b\r\n%b" % (status, reason, edit(b"\r\n".join([*lines, b""])))
     framing = b"Content-Length: %d\r\n" % len(body) if has_body else b""
     framing += b"Connection: close\r\n" if close else b""

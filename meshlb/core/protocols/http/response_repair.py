@@ -1,12 +1,12 @@
-"""Repair of malformed responses: one that can be read in only one way is put into valid form.
+"""Repairs a backend's malformed response head, if it can be read in only one way.
 
-Owns the deviations from the grammar of `fields` that are tolerated from a backend. These are the
-ones that both HAProxy and nginx tolerate (lines that end in a bare LF, control characters,
-whitespace in the status line, other versions), and whitespace before a colon, which a proxy has to
-remove (RFC 9112 5.1). A response that two readers could take for different messages is refused,
-with the name of the field. Nothing of this is tolerated from a client.
+The deviations that are tolerated are those that both HAProxy and nginx tolerate (lines that end in
+a bare LF, control characters, whitespace in the status line, other versions), and whitespace before
+a colon, which a proxy has to remove (RFC 9112 5.1). A response that two parsers could read as
+different messages is refused, with the name of the field. None of this is tolerated from a client.
 
-Only heads that the strict grammar rejects get here, so a normal response pays nothing for this.
+Only heads that the strict grammar in `fields` rejects get here, so a normal response pays nothing
+for this.
 """
 
 import re
@@ -20,7 +20,7 @@ from meshlb.core.protocols.http.fields import (
 )
 
 SHOWN_BYTES_MAX: Final = 40
-"""The part of a name that an error shows."""
+"""The maximum number of bytes of a field name that an error message quotes."""
 
 _status_line = re.compile(
     rb"HTTP/([1-9]\.[0-9]) ++([1-9][0-9]{2})(?>(?: ([^\r\n]*+))?)(\r?+\n)"
@@ -34,15 +34,15 @@ _WITHOUT_CONTROLS: Final = bytes.maketrans(_CONTROLS, b" " * len(_CONTROLS))
 
 
 class MalformedLineError(ValueError):
-    """A field line that does not have exactly one meaning; the message contains its name."""
+    """A field line that cannot be repaired unambiguously. The message names the field."""
 
 
 def repair_head(head: bytes) -> bytes:
-    """Return the response head that `head` stands for, in the grammar of `fields`.
+    """Return the response `head` in the strict grammar of the module `fields`.
 
     Args:
         head: from the status line to the empty line at the end. If it has more than
-            `RESPONSE_FIELDS_MAX` lines, it is returned unchanged.
+            `RESPONSE_FIELDS_MAX` lines, it is returned unchanged, for the parser to refuse.
 
     Raises:
         UpstreamError: 502, with the problem and the field.
@@ -53,12 +53,15 @@ def repair_head(head: bytes) -> bytes:
     version = b"1.0" if match[1] == b"1.0" else b"1.1"
     reason = (match[3] or b"").translate(_WITHOUT_CONTROLS)
     repaired = [b"HTTP/%b %b %b" % (version, match[2], reason)]
+
+    # The last two items come from the empty line at the end.
     lines = head[match.end() :].split(b"\n")
     if len(lines) - 2 > RESPONSE_FIELDS_MAX:
         return head
+
     name = b""
-    has_crlf = match[4] == b"\r\n"
-    ends_in_lf = False
+    has_seen_crlf = match[4] == b"\r\n"
+    ends_in_bare_lf = False
     for line in lines[:-2]:
         if line[:1] in (b" ", b"\t"):
             problem = (
@@ -68,21 +71,27 @@ def repair_head(head: bytes) -> bytes:
             )
             raise backend_fault(400, problem)
         name = line.partition(b":")[0]
-        follows_lf = ends_in_lf
-        ends_in_lf = not line.endswith(b"\r")
-        if has_crlf and (follows_lf or ends_in_lf) and name.strip(b" \t").lower() in _FRAMING:
-            # To a reader that accepts only CRLF, the field has another value, or is part of one.
+        follows_bare_lf = ends_in_bare_lf
+        ends_in_bare_lf = not line.endswith(b"\r")
+        if (
+            has_seen_crlf
+            and (follows_bare_lf or ends_in_bare_lf)
+            and name.strip(b" \t").lower() in _FRAMING
+        ):
+            # A parser that accepts only CRLF would see another value for this framing field, or
+            # take the field for part of the previous value.
             raise backend_fault(
                 400, f"{shown(name)} is next to a bare LF, while other lines end in CRLF"
             )
-        if not ends_in_lf:
-            has_crlf = True
+        if not ends_in_bare_lf:
+            has_seen_crlf = True
             line = line[:-1]
         try:
             repaired.append(repair_line(line))
         except MalformedLineError as error:
             raise backend_fault(400, str(error)) from None
-    if has_crlf and ends_in_lf:
+
+    if has_seen_crlf and ends_in_bare_lf:
         raise backend_fault(400, f"the head ends after a bare LF, in the line of {shown(name)}")
     return b"\r\n".join((*repaired, b"", b""))
 
@@ -107,5 +116,5 @@ def repair_line(line: bytes) -> bytes:
 
 
 def shown(name: bytes) -> str:
-    """Return a name in the form in which errors show it."""
+    """Return `name` shortened and in backticks, for an error message."""
     return f"`{name[:SHOWN_BYTES_MAX].decode('latin-1')}`"

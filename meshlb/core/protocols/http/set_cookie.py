@@ -1,9 +1,9 @@
-"""The Set-Cookie field, read as browsers read it: which cookies will they send back?
+"""Parses Set-Cookie as browsers do, to predict which cookies they will send back.
 
-Owns its syntax, the dates in it, and the reasons for which a browser drops a cookie (RFC 6265bis
-5.1.1, 5.6 and 5.7). Reasons that depend on the address that the browser requested are ignored,
-because proxies in front may have rewritten it. At worst, a cookie is considered kept although no
-browser sends it back.
+This covers the syntax, the dates, and the reasons for which a browser drops a cookie (RFC 6265bis
+5.1.1, 5.6 and 5.7). Reasons that depend on the URL that the browser requested are ignored, because
+proxies in front may have rewritten it. At worst, a cookie is considered stored although no browser
+sends it back.
 """
 
 import re
@@ -14,9 +14,9 @@ from typing import Final
 from meshlb.records import dataclass
 
 COOKIE_BYTES_MAX: Final = 4_096
+"""The limit of browsers for a cookie's name and value together; they ignore a longer cookie."""
 ATTRIBUTE_BYTES_MAX: Final = 1_024
-"""The size limits of browsers: they ignore a cookie whose name and value are longer, and longer
-attributes."""
+"""The limit of browsers for the value of an attribute; they ignore a longer attribute."""
 
 _BLANK: Final = b" \t"
 _has_controls = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]").search
@@ -40,8 +40,7 @@ class SetCookie:
     Attributes:
         name: the case-sensitive name.
         value: the whole value, perhaps with quotes and whitespace.
-        domain: the domain of the cookie, without a leading dot; empty for only the host that
-            responded.
+        domain: the domain of the cookie, without a leading dot; empty for a host-only cookie.
         is_deletion: whether the cookie has expired, which also deletes an earlier one with the same
             `identity`.
         is_partitioned: whether browsers keep it apart for each top-level site (CHIPS).
@@ -80,20 +79,26 @@ def read_set_cookie(
     value = value.strip(_BLANK)
     if not (equals and name) or len(name) + len(value) > COOKIE_BYTES_MAX or _has_controls(field):
         return None
-    by_name: dict[bytes, bytes] = {}
+
+    attributes_by_name: dict[bytes, bytes] = {}
     for attribute in attributes:
-        key, _, content = attribute.partition(b"=")
+        key, _, attribute_value = attribute.partition(b"=")
         key = key.strip(_BLANK).lower()
-        content = content.strip(_BLANK)
-        if len(content) <= ATTRIBUTE_BYTES_MAX and _counts(key, content):
-            by_name[key] = content
-    domain = by_name.get(b"domain", b"").removeprefix(b".").lower()
-    path = by_name.get(b"path", b"")
+        attribute_value = attribute_value.strip(_BLANK)
+        if len(attribute_value) <= ATTRIBUTE_BYTES_MAX and _counts(key, attribute_value):
+            attributes_by_name[key] = attribute_value
+    domain = attributes_by_name.get(b"domain", b"").removeprefix(b".").lower()
+    path = attributes_by_name.get(b"path", b"")
+
+    # Browsers ignore a cookie whose attributes do not meet the requirements of its name's prefix.
     prefix = name[:9].lower()
-    if prefix == b"__secure-" and b"secure" not in by_name:
+    if prefix == b"__secure-" and b"secure" not in attributes_by_name:
         return None
-    if prefix.startswith(b"__host-") and (b"secure" not in by_name or domain or path != b"/"):
+    if prefix.startswith(b"__host-") and (
+        b"secure" not in attributes_by_name or domain or path != b"/"
+    ):
         return None
+
     if not path.startswith(b"/"):
         path = default_path
     return SetCookie(
@@ -101,24 +106,24 @@ def read_set_cookie(
         value,
         domain,
         path,
-        _is_over(by_name, now),
-        b"partitioned" in by_name,
-        b"secure" in by_name,
-        b"httponly" in by_name,
-        by_name.get(b"samesite", b"").lower(),
+        _is_over(attributes_by_name, now),
+        b"partitioned" in attributes_by_name,
+        b"secure" in attributes_by_name,
+        b"httponly" in attributes_by_name,
+        attributes_by_name.get(b"samesite", b"").lower(),
     )
 
 
 def kept_cookies(fields: Iterable[bytes], *, now: float | None) -> list[SetCookie]:
-    """Return the cookies that a browser keeps of several Set-Cookie values of one response."""
-    kept: dict[CookieIdentity, SetCookie] = {}
+    """Return the cookies that a browser stores, given the Set-Cookie values of one response."""
+    stored: dict[CookieIdentity, SetCookie] = {}
     for field in fields:
         cookie = read_set_cookie(field, now=now)
         if cookie is not None:
-            kept.pop(cookie.identity, None)
+            stored.pop(cookie.identity, None)
             if not cookie.is_deletion:
-                kept[cookie.identity] = cookie
-    return list(kept.values())
+                stored[cookie.identity] = cookie
+    return list(stored.values())
 
 
 def parse_cookie_date(text: bytes) -> int | None:
@@ -153,9 +158,10 @@ def _counts(key: bytes, content: bytes) -> bool:
 
 
 def _is_over(attributes: dict[bytes, bytes], now: float | None) -> bool:
+    """Return whether the cookie has already expired. Max-Age takes precedence over Expires."""
     max_age = attributes.get(b"max-age")
     if max_age is not None:
-        return max_age.startswith(b"-") or not max_age.strip(b"0")
+        return max_age.startswith(b"-") or not max_age.strip(b"0")  # It is negative or zero.
     expires = attributes.get(b"expires")
     if expires is None or now is None:
         return False

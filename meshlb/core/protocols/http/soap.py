@@ -1,17 +1,19 @@
-"""Session keys in a SOAP Header, which are read before a request is decided on.
+"""Finds session keys in the Header of a SOAP message, before a backend is chosen for it.
 
 Some services send the session id in the body, as in `<Header><SessionId>abc</SessionId></Header>`.
 An envelope (SOAP 1.1 or 1.2) is parsed only to the end of its Header, and is forwarded unchanged.
 
 The XML is untrusted, so the features that make XML dangerous are disabled in expat: a document type
-declaration, and with it every entity that the document defines, ends the search. Prefixes are
-resolved here, because expat would copy a namespace, however long, into every name that uses it.
+declaration, and with it every entity that the document defines, ends the search. Namespace prefixes
+are resolved here, because expat would copy a namespace, however long, into every name that uses it.
 
-No key is found, and the next sticky rule is tried, if the Header ends after the first 64 KiB of the
-body, compressed or not, as it may behind a large attachment; if a Header of more than 2 KiB is
-compressed to less than a 32nd of its size; if the envelope has a document type or is binary (Fast
-Infoset, WCF's own encoding); or if its charset is none of UTF-8, UTF-16, ASCII, ISO-8859-1, -2 and
--15, and Windows-1250 to 1252.
+No key is found, and the next sticky rule is tried, if:
+
+* the Header ends after the first 64 KiB of the body, compressed or not, as it may behind a large
+  attachment;
+* a Header of more than 2 KiB is compressed to less than a 32nd of its size;
+* the envelope has a document type, or is binary (Fast Infoset, WCF's own encoding); or
+* its charset is none of UTF-8, UTF-16, ASCII, ISO-8859-1, -2 and -15, and Windows-1250 to 1252.
 """
 
 from collections.abc import Iterable, Mapping
@@ -27,9 +29,10 @@ DEPTH_MAX: Final = 64
 """The largest depth of nested elements; headers have a handful."""
 
 ROUNDS_MAX: Final = 1_024
-"""The maximum number of pieces in which a Header may arrive, not counting those without a `>`.
-Expat reads an unfinished tag from its start each time, which a client that sends single bytes could
-make expensive."""
+"""The maximum number of times that expat is called for one envelope. Pieces without a `>` are
+collected first, and do not count. Expat rereads an unfinished tag from its start each time, which a
+client that sends single bytes could make expensive.
+"""
 
 CHARSETS: Final = frozenset(
     (
@@ -51,19 +54,19 @@ _HEADERS: Final = {
         "http://www.w3.org/2003/05/soap-envelope",
     )
 }
-"""The name of the Header by the name of its envelope."""
+"""The (namespace, local name) of the Header, by that of the Envelope, for SOAP 1.1 and 1.2."""
 
 
 class _Answered(Exception):  # noqa: N818 - no error, but the way to stop expat
-    """Stops expat, because nothing that follows matters."""
+    """Raised from a handler to stop expat, because nothing that follows matters."""
 
 
 class SoapHeaderReader:
     """Looks for elements in the Header of one envelope.
 
     Attributes:
-        found: the texts by the requested names. If several elements have the same name, the first
-            one that has a text is used.
+        found: the text of each requested element, by its name. If several elements have the same
+            name, the first one that has a text is used.
     """
 
     def __init__(self, names: Iterable[str], charset: str | None = None) -> None:
@@ -76,36 +79,40 @@ class SoapHeaderReader:
         """
         self.found: dict[str, bytes] = {}
         self._wanted = {tuple(name[1:].rsplit("}", 1)): name for name in names}
-        """The requested names by their namespace and local part."""
+        """The requested names that have not been found yet, by (namespace, local name)."""
         self._header: tuple[str, str] | None = None
+        """The name that the Header has in this envelope's version of SOAP."""
         self._attributes: list[dict[str, str]] = []
         """The attributes of each open element, which may declare prefixes."""
         self._depth = 0
         self._texts: dict[int, list[str]] = {}
+        """The pieces of text of each requested element that is open, by its depth."""
         self._waiting = b""
         self._after_tag = False
         """Whether the last piece ended with a `>`, or perhaps, in UTF-16, in the middle of one."""
         self._rounds_left = ROUNDS_MAX
         self._parser: expat.XMLParserType | None = None
+        """The parser, or None once the search is over."""
         if charset is not None:
             charset = _ALIASES.get(charset.lower(), charset.lower())
         if charset is None or charset in CHARSETS:
             self._parser = self._make_parser(charset)
 
     def feed(self, piece: bytes, *, ended: bool = False) -> bool:
-        """Read the next piece; `ended` means that nothing follows.
+        """Read the next piece, and return whether the search is finished.
 
-        Returns:
-            Whether `found` is complete.
+        `ended` means that no further piece follows.
         """
         parser = self._parser
         if parser is None:
             return True
         piece = self._waiting + piece
         if not ended and not self._after_tag and b">" not in piece:
-            self._waiting = piece  # no element ends here
+            self._waiting = piece  # No element ends here, so there is nothing to parse yet.
             return False
-        self._waiting, self._after_tag = b"", piece.endswith(b">")
+
+        self._waiting = b""
+        self._after_tag = piece.endswith(b">")
         self._rounds_left -= 1
         ended = ended or not self._rounds_left
         try:
@@ -151,16 +158,16 @@ class SoapHeaderReader:
         if self._depth == 1:
             self._header = _HEADERS.get(name)
         if self._depth > DEPTH_MAX or not self._header:
-            raise _Answered
+            raise _Answered  # The nesting is too deep, or the root is not a SOAP Envelope.
         if self._depth == 2 and name != self._header:
             raise _Answered  # the Body: the Header would come before it, so there is none
         if name in self._wanted:
             self._texts[self._depth] = []
 
     def _add(self, text: str) -> None:
-        into = self._texts.get(self._depth)
-        if into is not None:
-            into.append(text)
+        pieces = self._texts.get(self._depth)
+        if pieces is not None:
+            pieces.append(text)
 
     def _end(self, tag: str) -> None:
         value = "".join(self._texts.pop(self._depth, ())).strip()
@@ -169,7 +176,7 @@ class SoapHeaderReader:
         self._attributes.pop()
         self._depth -= 1
         if self._depth == 1 or not self._wanted:
-            raise _Answered
+            raise _Answered  # The Header has ended, or every element has been found.
 
 
 MEDIA_TYPES: Final = frozenset((b"text/xml", b"application/soap+xml", b"application/xml"))
@@ -180,7 +187,11 @@ _DIME: Final = b"application/dime"
 
 
 def is_plain_xml(content_type: bytes) -> bool | None:
-    """Return whether such a body is only XML, in a superset of ASCII; None: it is not searched."""
+    """Return whether a body of this type is bare XML in a charset that extends ASCII.
+
+    The C fast path can search only such a body. False means that it has attachments or another
+    charset, and None that it is not a SOAP message, and is not searched at all.
+    """
     media_type = _media_type(content_type)
     if media_type not in MEDIA_TYPES:
         return False if media_type in (_MULTIPART, _DIME) else None
@@ -195,7 +206,7 @@ def _media_type(content_type: bytes) -> bytes:
 def soap_scanner(head: RequestHead | ResponseHead, names: Iterable[str]) -> BodyScanner | None:
     """Return a scanner that searches the body after `head` for the elements with `names`.
 
-    Return None if it cannot be a SOAP message, or cannot be unpacked.
+    Return None if the body cannot be a SOAP message, or has an unsupported encoding.
     """
 
     def open_xml(content_type: bytes) -> SoapHeaderReader:

@@ -1,8 +1,9 @@
 """Finds the envelope in a SOAP message with attachments.
 
 MTOM and SOAP with Attachments are `multipart/related` (RFC 2387); older stacks send DIME
-(draft-nielsen-dime-02). The readers take a message in pieces and do not wait for its attachments,
-which the parsers of Python's `email` would. `BodyScanner` limits how much they get.
+(draft-nielsen-dime-02). The readers here take a message in pieces, and stop after the envelope. The
+parsers of Python's `email` would wait for the attachments. `BodyScanner` limits how many bytes the
+readers get.
 """
 
 import binascii
@@ -28,16 +29,22 @@ _TRANSFER_DECODERS: Final[dict[bytes, Callable[[bytes], bytes]]] = {
 
 def parameters_of(content_type: bytes) -> dict[bytes, bytes]:
     """Return the parameters of a Content-Type by their lower-case names."""
-    return {name.lower(): quoted or bare for name, quoted, bare in _PARAMETER.findall(content_type)}
+    return {
+        name.lower(): quoted or unquoted
+        for name, quoted, unquoted in _PARAMETER.findall(content_type)
+    }
 
 
-def _content_id(written: bytes) -> bytes:
+def _content_id(value: bytes) -> bytes:
     """Return a Content-ID without its brackets, which some stacks leave out."""
-    return written.removeprefix(b"cid:").strip(b"<>")
+    return value.removeprefix(b"cid:").strip(b"<>")
 
 
 class RootPartReader:
-    """Reads the root part of `multipart/related`: the one that `start` names, or else the first."""
+    """Searches the root part of a `multipart/related` body, which holds the envelope.
+
+    The root part is the one that the `start` parameter names, or else the first.
+    """
 
     def __init__(self, content_type: bytes, open_root: Callable[[bytes], BodyReader]) -> None:
         """Start a message; `open_root` returns the reader for a root part's Content-Type."""
@@ -47,46 +54,55 @@ class RootPartReader:
         self._open_root = open_root
         self._root: BodyReader | None = None
         self._decode: Callable[[bytes], bytes] | None = None
+        """The decoder for the root part's Content-Transfer-Encoding; None if it needs none."""
+        # With this LF in front, a boundary on the very first line matches `_delimiter` too.
         self._unread = bytearray(b"\n")
         self._is_in_head = False
 
     @property
     def found(self) -> dict[str, bytes]:
-        """The keys in the root part, by name."""
+        """The session keys that have been found in the root part, by name."""
         return {} if self._root is None else self._root.found
 
     def feed(self, piece: bytes, *, ended: bool = False) -> bool:
-        """Read the next piece, and return whether `found` is complete."""
+        """Read the next piece, and return whether the search is finished."""
         unread = self._unread
-        searched = max(0, len(unread) - len(self._delimiter))
+        # A delimiter may begin in the last bytes of the previous piece.
+        search_from = max(0, len(unread) - len(self._delimiter))
         unread += piece
+
+        # Alternately skip to the next part and read its headers, until it is the root part.
         while self._root is None:
-            if not (self._read_head if self._is_in_head else self._skip_part)(searched):
-                return ended
+            advance = self._read_head if self._is_in_head else self._skip_part
+            if not advance(search_from):
+                return ended  # More bytes are needed.
             self._is_in_head = not self._is_in_head
-            searched = 0
+            search_from = 0
+
         if self._decode is None:  # XML has an end of its own, so the delimiter is not needed.
             self._unread = bytearray()
             return self._root.feed(bytes(unread), ended=ended)
-        if not ended and unread.find(self._delimiter, searched) < 0:
+
+        # An encoded part is decoded all at once. If it is cut off, use its complete lines.
+        if not ended and unread.find(self._delimiter, search_from) < 0:
             return False
-        encoded, is_whole, _ = bytes(unread).partition(self._delimiter)
+        encoded, closing_delimiter, _ = bytes(unread).partition(self._delimiter)
         try:
-            content = self._decode(encoded if is_whole else encoded.rpartition(b"\n")[0])
+            content = self._decode(encoded if closing_delimiter else encoded.rpartition(b"\n")[0])
         except binascii.Error:
             return True
         return self._root.feed(content, ended=True)
 
-    def _skip_part(self, searched: int) -> bool:
+    def _skip_part(self, search_from: int) -> bool:
         """Drop everything up to the next part; return whether one begins."""
-        at = self._unread.find(self._delimiter, searched)
-        if at >= 0:
-            del self._unread[: at + len(self._delimiter)]
-        return at >= 0
+        delimiter_start = self._unread.find(self._delimiter, search_from)
+        if delimiter_start >= 0:
+            del self._unread[: delimiter_start + len(self._delimiter)]
+        return delimiter_start >= 0
 
-    def _read_head(self, searched: int) -> bool:
-        """Read the fields of a part; return whether they are complete."""
-        end = _HEAD_END.search(self._unread, searched)
+    def _read_head(self, search_from: int) -> bool:
+        """Read the headers of a part, and open it if it is the root; return False if incomplete."""
+        end = _HEAD_END.search(self._unread, search_from)
         if end is None:
             return False
         head = bytes(self._unread[: end.end()])
@@ -110,17 +126,19 @@ class DimeReader:
         self.found = record.found
         self._record = record
         self._head: bytearray | None = bytearray()
+        """The bytes that have arrived, until the record's head is complete; then None."""
 
     def feed(self, piece: bytes, *, ended: bool = False) -> bool:
-        """Read the next piece, and return whether `found` is complete."""
+        """Read the next piece, and return whether the search is finished."""
         if (head := self._head) is not None:
             head += piece
             if len(head) < _DIME_HEAD.size:
                 return ended
-            padded = (length + -length % 4 for length in _DIME_HEAD.unpack_from(head))
-            start = _DIME_HEAD.size + sum(padded)
-            if len(head) < start:
+            # The envelope follows the options, the id and the type, each padded to 4 bytes.
+            padded_lengths = (length + -length % 4 for length in _DIME_HEAD.unpack_from(head))
+            envelope_start = _DIME_HEAD.size + sum(padded_lengths)
+            if len(head) < envelope_start:
                 return ended
-            piece = bytes(head[start:])
+            piece = bytes(head[envelope_start:])
             self._head = None
         return self._record.feed(piece, ended=ended)

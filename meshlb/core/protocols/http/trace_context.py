@@ -13,7 +13,9 @@ PARENT_FIELD: Final = TRACE_FIELDS[:1]
 
 SAMPLED: Final = 1
 RANDOM_ID: Final = 2
-"""The flag that says that the trace id is random. It stays with that id; other flags do not."""
+"""The flag that says that the trace id is random. It is passed on with that id, whereas other flags
+are not copied.
+"""
 
 _match = re.compile(
     rb"(?:00(?=.{53}\Z)|(?!00|ff)[0-9a-f]{2})"  # Later versions may add parts.
@@ -30,7 +32,10 @@ class TraceParent(NamedTuple):
 
     @classmethod
     def parse(cls, value: bytes | None) -> "TraceParent | None":
-        """Return None if the field is missing, malformed or repeated: a new trace begins then."""
+        """Parse the value of `traceparent`.
+
+        Return None if the field is missing, malformed or repeated; the caller begins a new trace.
+        """
         match = _match(value) if value else None
         return None if match is None else cls(match[1], match[2], int(match[3], 16))
 
@@ -40,12 +45,13 @@ class TraceParent(NamedTuple):
         return bool(self.flags & SAMPLED)
 
 
-def with_parent(head: bytes, own: TraceParent, *, is_continued: bool) -> bytes:
-    """Return a request's `head` with `own` in place of the caller's `traceparent`.
+def with_parent(head: bytes, parent: TraceParent, *, is_continued: bool) -> bytes:
+    """Return a request's `head` with `parent` in place of the client's `traceparent`.
 
-    The `tracestate` is dropped unless `is_continued` says that the caller's trace goes on.
+    `is_continued` says whether `parent` continues the client's trace. If it does not, `tracestate`
+    is dropped.
     """
-    line, _, fields = head[:-2].partition(b"\r\n")
+    request_line, _, fields = head[:-2].partition(b"\r\n")
     if b"trace" in fields.lower():
         fields = without_fields(fields, PARENT_FIELD if is_continued else TRACE_FIELDS)
-    return b"%b\r\n%btraceparent: 00-%b-%b-%02x\r\n\r\n" % (line, fields, *own)
+    return b"%b\r\n%btraceparent: 00-%b-%b-%02x\r\n\r\n" % (request_line, fields, *parent)

@@ -1,11 +1,12 @@
 """Upgrades of HTTP/1.1 to another protocol (RFC 9110 section 7.8), above all to WebSocket.
 
-Owns which protocols a client may ask a backend for, which of them a 101 accepts, which upgrades are
-followed by the frames of RFC 6455, and the frame that closes a WebSocket (section 5.5.1). Callers
-pass in the values of the fields that they found.
+This module decides which protocols a client may ask a backend for, which of them a 101 accepts, and
+whether the result is a WebSocket as in RFC 6455. It also builds the Close frame (section 5.5.1).
+Callers pass in the values of the relevant header fields.
 
-The keys of the opening handshake (RFC 6455 section 4) are left to the two ends: charging stations
-and scripts send keys that do not follow the RFC, or none, and some servers accept that.
+The keys of the opening handshake (RFC 6455 section 4) are left to client and backend to check. Some
+clients, such as charging stations and scripts, send keys that do not follow the RFC, or none, and
+some servers accept that.
 """
 
 import enum
@@ -16,11 +17,9 @@ from meshlb.core.protocols.http.fields import list_items, split_list
 
 WEBSOCKET: Final = b"websocket"
 
-
+# The reasons why a client's Upgrade is not forwarded.
 NOT_BY_HTTP10: Final = "Upgrade in HTTP/1.0; a proxy in front has to speak HTTP/1.1"
-
 _MORE_HTTP: Final = "an upgrade to h2c, HTTP or TLS would hide further requests from the proxy"
-
 _NO_OPTION: Final = "Upgrade without `Connection: upgrade`"
 
 _is_more_http = re.compile(rb"(?:h2c?|http|tls)(?:[/-].*)?").fullmatch
@@ -35,12 +34,13 @@ def requested_upgrade(values: list[bytes], *, options: list[bytes]) -> tuple[byt
         options: the lower-case items of Connection.
 
     Returns:
-        The protocols and an empty string, or no protocols and the reason.
+        The protocols and an empty string, or empty bytes and the reason. Both are empty if Upgrade
+        names no protocol.
     """
-    asked = split_list(b",".join(values))
-    protocols = [protocol for protocol in asked if not _is_more_http(protocol.lower())]
+    requested = split_list(b",".join(values))
+    protocols = [protocol for protocol in requested if not _is_more_http(protocol.lower())]
     if not protocols:
-        return b"", _MORE_HTTP if asked else ""
+        return b"", (_MORE_HTTP if requested else "")
     if b"upgrade" not in options:
         return b"", _NO_OPTION
     if all(protocol.lower() == WEBSOCKET for protocol in protocols):
@@ -48,17 +48,19 @@ def requested_upgrade(values: list[bytes], *, options: list[bytes]) -> tuple[byt
     return b", ".join(protocols), ""
 
 
-def agreed_protocols(asked: bytes, answered: bytes | None) -> bytes:
-    """Return the protocol to which a 101 with `answered` in Upgrade switches.
+def agreed_protocols(asked: bytes, accepted: bytes | None) -> bytes:
+    """Return the protocol to which a 101 switches; empty if the client did not ask for it.
 
-    It is empty if the client did not ask for that protocol. Some servers leave the field out. Then
-    it is the one in `asked`, if that is a single protocol.
+    Args:
+        asked: the Upgrade of the request.
+        accepted: the Upgrade of the 101. Some servers leave it out (None), which is accepted if the
+            request names a single protocol.
     """
-    protocols = set(list_items((asked,)))
-    if answered is None:
-        return asked if len(protocols) == 1 else b""
-    chosen = set(list_items((answered,)))
-    return answered if chosen and chosen <= protocols else b""
+    offered = set(list_items((asked,)))
+    if accepted is None:
+        return asked if len(offered) == 1 else b""
+    chosen = set(list_items((accepted,)))
+    return accepted if chosen and chosen <= offered else b""
 
 
 def opens_websocket(*, upgrade: bytes, versions: list[bytes]) -> bool:
@@ -72,7 +74,10 @@ def opens_websocket(*, upgrade: bytes, versions: list[bytes]) -> bool:
 
 
 def accepts_websocket(*, upgrade: list[bytes], connection: list[bytes]) -> bool:
-    """Return whether the lower-case items of these fields in a 101 switch to WebSocket."""
+    """Return whether a 101 switches to WebSocket.
+
+    The arguments are the lower-case items of its Upgrade and Connection fields.
+    """
     return upgrade == [WEBSOCKET] and b"upgrade" in connection
 
 

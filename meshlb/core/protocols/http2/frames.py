@@ -1,6 +1,6 @@
 """The numbers that RFC 9113 assigns to frames, flags, settings and errors, and their layout.
 
-`session` decides what a frame means. The fast path takes these numbers from here as well.
+The module `session` interprets the frames. The C fast path takes these numbers from here as well.
 """
 
 import enum
@@ -10,7 +10,7 @@ from typing import Final
 from meshlb.core.protocols.http2.translation import PREFACE_HEAD
 
 PREFACE: Final = PREFACE_HEAD + b"SM\r\n\r\n"
-"""The bytes with which the client starts."""
+"""The connection preface, which a client sends first."""
 
 FRAME_BYTES_MAX: Final = 16_384
 """The largest frame that is accepted here, which is the smallest limit that HTTP/2 allows. A larger
@@ -20,7 +20,7 @@ WINDOW_MAX: Final = (1 << 31) - 1
 """The largest window, and the highest stream number (RFC 9113 5.1.1, 6.9.1)."""
 
 FIRST_WINDOW: Final = 65_535
-"""The window of each side until it states another one (6.9.2)."""
+"""The size of each flow-control window until the peer changes it (6.9.2)."""
 
 
 class ErrorCode(enum.IntEnum):
@@ -39,6 +39,7 @@ class ErrorCode(enum.IntEnum):
     HTTP_1_1_REQUIRED = 0xD
 
 
+# Frame types.
 DATA: Final = 0x0
 HEADERS: Final = 0x1
 PRIORITY: Final = 0x2
@@ -50,12 +51,14 @@ GOAWAY: Final = 0x7
 WINDOW_UPDATE: Final = 0x8
 CONTINUATION: Final = 0x9
 
+# Flags.
 ACK: Final = 0x1
 END_STREAM: Final = 0x1
 END_HEADERS: Final = 0x4
 PADDED: Final = 0x8
 HAS_PRIORITY: Final = 0x20
 
+# Identifiers of settings.
 ENABLE_PUSH: Final = 0x2
 MAX_CONCURRENT_STREAMS: Final = 0x3
 INITIAL_WINDOW_SIZE: Final = 0x4
@@ -64,7 +67,9 @@ MAX_HEADER_LIST_SIZE: Final = 0x6
 ENABLE_CONNECT_PROTOCOL: Final = 0x8
 
 FRAME_HEAD = struct.Struct(">LBL")
-"""The head of a frame: its length in three bytes and its type in the fourth, flags, the stream."""
+"""The frame header: the length (24 bits) and the type (8 bits) in one integer, then the flags, then
+the stream id.
+"""
 
 SETTING = struct.Struct(">HL")
 NUMBER = struct.Struct(">L")

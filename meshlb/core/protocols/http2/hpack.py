@@ -1,10 +1,10 @@
 """HPACK: the compressed header lists of HTTP/2 (RFC 7541).
 
-Owns the tables and the Huffman code. Clients send the same lists again and again, so a block that
-was decoded before is looked up, as long as the dynamic table has not changed since.
+Clients send the same header lists again and again, so the decoder caches each header block that it
+has decoded, as long as the dynamic table does not change.
 
-The encoder uses neither the dynamic table nor the Huffman code. So a block is valid on every
-connection, and can be remembered along with its head. nginx does not use the table either.
+The encoder uses neither the dynamic table nor the Huffman code. So an encoded block is valid on
+every connection, and can be cached along with its head. nginx does not use the table either.
 """
 
 from typing import Final
@@ -22,11 +22,12 @@ ENTRY_BYTES: Final = 32
 header list."""
 
 NO_TABLE: Final = b"\x20"
-"""The bytes to send before the first block: this encoder's dynamic table has size 0 (6.3)."""
+"""A dynamic table size update to 0 (section 6.3), which is sent before the first block."""
 
 BLOCKS_MAX: Final = 128
-"""The maximum number of blocks that a decoder remembers; each connection has a decoder. Beyond
-that, all blocks are forgotten, and decoded again."""
+"""The maximum number of blocks that a decoder caches; each connection has a decoder. A full cache
+is emptied.
+"""
 
 _INTEGER_BYTES_MAX: Final = 5
 
@@ -71,7 +72,7 @@ class HpackError(ValueError):
 
 
 class TooLongListError(ValueError):
-    """The list is longer than allowed, but the tables are still valid."""
+    """The header list is larger than allowed. The dynamic table is still valid."""
 
 
 @c_struct
@@ -81,9 +82,12 @@ class Decoder:
     __slots__ = ("_decoded", "_list_bytes_max", "_room_bytes", "_table", "_table_bytes")
 
     _table: list[Field]
+    """The dynamic table, with the oldest entry first."""
     _decoded: Memo[list[Field]]
+    """The fields by encoded block; valid until the table changes."""
     _table_bytes: int
     _room_bytes: int
+    """The maximum size of the dynamic table, which the peer can change."""
     _list_bytes_max: int
 
     def __init__(self, *, list_bytes_max: int) -> None:
@@ -109,40 +113,42 @@ class Decoder:
     def _decode(self, block: bytes) -> list[Field]:
         fields: list[Field] = []
         size_bytes = 0
-        at = 0
+        offset = 0
         end = len(block)
-        keeps = True
-        while at < end:
-            first = block[at]
-            if first >= 0x80:
-                index, at = _integer(block, at, 0x7F)
+        is_cacheable = True
+        while offset < end:
+            first_byte = block[offset]
+            if first_byte >= 0x80:  # an indexed field (section 6.1)
+                index, offset = _integer(block, offset, 0x7F)
                 field = self._field(index)
-            elif first & 0xE0 == 0x20:
+            elif first_byte & 0xE0 == 0x20:  # a dynamic table size update (6.3)
                 if fields:
                     raise HpackError("a table size update in the middle of a header block")
-                room_bytes, at = _integer(block, at, 0x1F)
-                if room_bytes > TABLE_BYTES:
+                table_bytes_max, offset = _integer(block, offset, 0x1F)
+                if table_bytes_max > TABLE_BYTES:
                     raise HpackError("the table is larger than allowed")
-                self._make_room(room_bytes)
+                self._make_room(table_bytes_max)
                 continue
-            else:
-                is_indexed = first >= 0x40
-                index, at = _integer(block, at, 0x3F if is_indexed else 0x0F)
+            else:  # a literal field, whose name may be in a table (6.2)
+                adds_to_table = first_byte >= 0x40
+                index, offset = _integer(block, offset, 0x3F if adds_to_table else 0x0F)
                 if index:
                     name = self._field(index)[0]
                 else:
-                    name, at = _string(block, at)
-                value, at = _string(block, at)
+                    name, offset = _string(block, offset)
+                value, offset = _string(block, offset)
                 field = name, value
-                if is_indexed:
+                if adds_to_table:
                     self._add(field)
-                    keeps = False
+                    is_cacheable = False  # Each time this block arrives, it changes the table.
             size_bytes += len(field[0]) + len(field[1]) + ENTRY_BYTES
+            # Go on decoding beyond the limit, so that the table stays in step with the peer's.
             if size_bytes <= self._list_bytes_max:
                 fields.append(field)
+
         if size_bytes > self._list_bytes_max:
             raise TooLongListError(f"the header list is larger than {self._list_bytes_max} bytes")
-        if keeps:
+        if is_cacheable:
             if len(self._decoded) >= BLOCKS_MAX:
                 self._decoded.forget()
             self._decoded.keep(block, fields)
@@ -151,15 +157,17 @@ class Decoder:
     def _field(self, index: int) -> Field:
         if 0 < index < len(STATIC_TABLE):
             return STATIC_TABLE[index]
-        place = len(self._table) - 1 - (index - len(STATIC_TABLE))
-        if index == 0 or place < 0:
+        # Dynamic indices follow the static ones, and count from the newest entry.
+        position = len(self._table) - 1 - (index - len(STATIC_TABLE))
+        if index == 0 or position < 0:
             raise HpackError("a table index is out of range")
-        return self._table[place]
+        return self._table[position]
 
     def _add(self, field: Field) -> None:
         self._decoded.forget()
         size_bytes = len(field[0]) + len(field[1]) + ENTRY_BYTES
         self._evict(self._room_bytes - size_bytes)
+        # An entry that is larger than the table only empties it (section 4.4).
         if size_bytes <= self._room_bytes:
             self._table.append(field)
             self._table_bytes += size_bytes
@@ -169,28 +177,32 @@ class Decoder:
         self._room_bytes = room_bytes
         self._evict(room_bytes)
 
-    def _evict(self, to_bytes: int) -> None:
-        gone = 0
-        while self._table_bytes > to_bytes and gone < len(self._table):
-            name, value = self._table[gone]
+    def _evict(self, target_bytes: int) -> None:
+        """Remove the oldest entries until the table has at most `target_bytes`."""
+        evicted_count = 0
+        while self._table_bytes > target_bytes and evicted_count < len(self._table):
+            name, value = self._table[evicted_count]
             self._table_bytes -= len(name) + len(value) + ENTRY_BYTES
-            gone += 1
-        del self._table[:gone]
+            evicted_count += 1
+        del self._table[:evicted_count]
 
 
 def list_size(fields: list[Field]) -> int:
-    """Return the size of `fields` by which a peer limits its header lists (RFC 9113 6.5.2)."""
+    """Return the size of `fields` as SETTINGS_MAX_HEADER_LIST_SIZE counts it (RFC 9113 6.5.2)."""
     return sum([len(name) + len(value) + ENTRY_BYTES for name, value in fields])
 
 
 def encode(fields: list[Field]) -> bytes:
-    """Return a block with `fields` that is valid on any connection; see the module's docstring."""
+    """Encode `fields` with the static table only, so that the block suits any connection."""
     block = bytearray()
     for field in fields:
         index = _INDICES.get(field)
         if index is not None:
             block.append(0x80 | index)
             continue
+
+        # Write a literal without indexing (section 6.2.2). The index of its name has a 4-bit
+        # prefix, and is 0 if the name follows as a string.
         name, value = field
         index = _NAMES.get(name, 0)
         if index < 0x0F:
@@ -204,38 +216,42 @@ def encode(fields: list[Field]) -> bytes:
 
 
 def _write_string(block: bytearray, content: bytes) -> None:
-    left = len(content)
-    if left < 0x7F:
-        block.append(left)
+    """Append a string without Huffman coding; its length has a 7-bit prefix (section 5.2)."""
+    length = len(content)
+    if length < 0x7F:
+        block.append(length)
     else:
         block.append(0x7F)
-        left -= 0x7F
-        while left >= 0x80:
-            block.append(0x80 | left & 0x7F)
-            left >>= 7
-        block.append(left)
+        length -= 0x7F
+        while length >= 0x80:
+            block.append(0x80 | length & 0x7F)
+            length >>= 7
+        block.append(length)
     block += content
 
 
 def _integer(block: bytes, at: int, mask: int) -> tuple[int, int]:
-    """Return the integer at `at` (section 5.1), and its end."""
+    """Return the integer at `at` (section 5.1), and the offset after it.
+
+    `mask` selects the bits of the first byte that belong to the integer.
+    """
     number = block[at] & mask
     at += 1
     if number < mask:
         return number, at
-    for position in range(_INTEGER_BYTES_MAX):
+    for byte_index in range(_INTEGER_BYTES_MAX):
         if at >= len(block):
             break
         byte = block[at]
         at += 1
-        number += (byte & 0x7F) << (7 * position)
+        number += (byte & 0x7F) << (7 * byte_index)
         if byte < 0x80:
             return number, at
     raise HpackError("an integer is cut off, or too large")
 
 
 def _string(block: bytes, at: int) -> tuple[bytes, int]:
-    """Return the string at `at` (section 5.2), and its end."""
+    """Return the string at `at` (section 5.2), and the offset after it."""
     if at >= len(block):
         raise HpackError("a string is missing")
     is_huffman = block[at] >= 0x80
@@ -266,18 +282,20 @@ _PADDING_BITS_MAX: Final = 7
 
 
 def _tree() -> tuple[list[list[int]], frozenset[int]]:
-    """Return each node's children by the next bit, and the nodes where a string may end.
+    """Build the Huffman tree; return its nodes, and those at which a string may end.
 
-    Leaves are given as `~byte`.
+    A node is the pair of its children, for the bits 0 and 1. A child is the index of another node,
+    or `~symbol` (a negative number) for a leaf.
     """
     nodes = [[0, 0]]
-    code = bits = 0
+    code = code_bits = 0
+    # In a canonical code, the symbols get consecutive codes in the order of their lengths.
     for symbol in sorted(range(len(HUFFMAN_BITS)), key=HUFFMAN_BITS.__getitem__):
-        more = HUFFMAN_BITS[symbol] - bits
-        code <<= more
-        bits += more
+        extra_bits = HUFFMAN_BITS[symbol] - code_bits
+        code <<= extra_bits
+        code_bits += extra_bits
         node = _ROOT
-        for shift in range(bits - 1, 0, -1):
+        for shift in range(code_bits - 1, 0, -1):
             bit = code >> shift & 1
             if not nodes[node][bit]:
                 nodes[node][bit] = len(nodes)
@@ -285,48 +303,50 @@ def _tree() -> tuple[list[list[int]], frozenset[int]]:
             node = nodes[node][bit]
         nodes[node][code & 1] = ~symbol
         code += 1
-    ends = [_ROOT]
+
+    # A string may be padded with up to seven 1 bits (section 5.2).
+    end_nodes = [_ROOT]
     node = _ROOT
     for _ in range(_PADDING_BITS_MAX):
         node = nodes[node][1]
-        ends.append(node)
-    return nodes, frozenset(ends)
+        end_nodes.append(node)
+    return nodes, frozenset(end_nodes)
 
 
 _NODES, _ENDS = _tree()
 
 _steps: dict[int, tuple[bytes, int]] = {}
-"""The decoded bytes and the next node, by the current node and the next byte. It is filled as
-strings need it, up to 65,536 entries."""
+"""A cache of `_step`, by `node << 8 | byte`. It is filled on demand, up to 65,536 entries."""
 
 
-def _unpacked(packed: bytes) -> bytes:
-    """Return the string that is encoded by the Huffman code.
+def _unpacked(encoded: bytes) -> bytes:
+    """Decode a Huffman-coded string.
 
     Raises:
         HpackError: the encoding is malformed.
     """
     node = _ROOT
-    said = []
-    for byte in packed:
+    decoded = []
+    for byte in encoded:
         step = _steps.get(node << 8 | byte)
         if step is None:
             step = _steps[node << 8 | byte] = _step(node, byte)
-        said.append(step[0])
+        decoded.append(step[0])
         node = step[1]
     if node not in _ENDS:
         raise HpackError("a Huffman string has invalid padding")
-    return b"".join(said)
+    return b"".join(decoded)
 
 
 def _step(node: int, byte: int) -> tuple[bytes, int]:
-    said = bytearray()
+    """Follow the bits of `byte` from `node`; return the decoded bytes, and the node reached."""
+    decoded = bytearray()
     for shift in range(7, -1, -1):
         node = _NODES[node][byte >> shift & 1]
         if node < 0:
             symbol = ~node
             if symbol > 0xFF:
                 raise HpackError("a Huffman string contains the EOS symbol")
-            said.append(symbol)
+            decoded.append(symbol)
             node = _ROOT
-    return bytes(said), node
+    return bytes(decoded), node

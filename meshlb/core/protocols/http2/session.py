@@ -1,23 +1,22 @@
-"""One HTTP/2 connection: its frames, the states of its streams, and their windows (RFC 9113).
+"""The state of one HTTP/2 connection, without I/O: frames, streams and flow control (RFC 9113).
 
-`receive_data` takes the bytes of the peer, and `data_to_send` returns those to send. Events of a
-stream are passed to its `StreamState`. A session can be the server for clients, or the client for
-backends.
+The owner of an `Http2Session`, the code that does the I/O, passes the peer's bytes to
+`receive_data`, and sends what `data_to_send` returns. Events of a stream are passed to its
+`StreamState`. A session can be the server for clients, or the client for backends.
 
 An error in one stream ends that stream with RST_STREAM. An error of the connection raises
 `SessionError`, and then GOAWAY is the last frame that `data_to_send` returns.
 
-Useless frames and cancelled requests are counted: a peer that sends many of them costs more than a
-client that waits for its responses. The owner of the session decides how many are too many.
+Against floods, the session counts useless frames and cancelled requests: a peer that sends many of
+them costs more than a client that waits for its responses. The owner decides how many are too many.
 
-*Windows.* The window of the connection is at least the sum of the windows of its streams. So
-streams whose data nobody reads never block the others, and the amount of data that they hold is
-bounded. A stream starts with a small window, which grows as its data is used, out of a reserve that
-all streams share.
+The receive window of the connection is at least the sum of the windows of its streams. So streams
+whose data nobody reads never block the others, and the amount of data that they hold is bounded.
+The owner calls `acknowledge` when it has consumed data. A stream starts with a small window, which
+grows as its data is consumed, out of a reserve that all streams share.
 
-The *owner* is the code that does the connection's I/O. Received data is *used* once the owner has
-consumed it and called `acknowledge`. Numbers such as (6.8) are sections of the RFC. `WINDOW_MAX`,
-2**31 - 1, also serves as the highest stream id, and as the mask that clears the reserved bit.
+Numbers such as (6.8) are sections of the RFC. `WINDOW_MAX`, 2**31 - 1, also serves as the highest
+stream id, and as the mask that clears the reserved bit.
 """
 
 import math
@@ -77,11 +76,12 @@ RESPONSE_CONTINUATIONS_MAX: Final = 64
 many requests may share the connection: a list that is too long should fail only its own request."""
 
 STREAMS_MAX_UNSTATED: Final = 100
-"""The number of concurrent requests that a server is assumed to allow until it states a number."""
+"""The number of concurrent requests that a server is assumed to allow until it announces one."""
 
 _RESETS_KNOWN: Final = 256
-"""The maximum number of streams reset by this side that are remembered, so that frames that were
-still on their way are ignored."""
+"""How many of the streams that this side has reset are remembered, so that frames that were still
+in flight for them are ignored.
+"""
 
 _FLAGS_AT: Final = 4
 """The offset of the flags in a frame."""
@@ -100,18 +100,21 @@ class SessionError(Exception):
 
 @c_struct
 class StreamState(ABC):
-    """One stream, and the events on it.
+    """The state of one stream. A subclass handles its events.
 
-    Once it has ended, the object may be reused for another one.
+    Once the stream has ended, the object may be reused for another one.
 
     Attributes:
-        stream_id: the number of the stream; 0 before it has started.
+        stream_id: the id of the stream; 0 before it has started.
         has_sent_end, has_received_end: whether this side, or the peer, has sent everything.
         send_window: how many bytes the peer would accept.
-        receive_window: how many bytes the peer may send.
-        unacknowledged_bytes: the bytes that were used, but not yet returned to the peer's window.
-        stated_bytes: the rest of the length that the peer has stated; -1 if it has stated none.
-        window_bytes: how many bytes the peer may have sent that are not used here yet.
+        receive_window: how many bytes the peer may still send.
+        unacknowledged_bytes: the bytes that were consumed, but not yet returned to the peer by a
+            WINDOW_UPDATE.
+        stated_bytes: how many bytes of the peer's Content-Length are still to come; -1
+            if it has sent no length.
+        window_bytes: the full size of the receive window, that is, how many bytes the peer may have
+            sent that are not consumed yet.
     """
 
     __slots__ = (
@@ -145,7 +148,11 @@ class StreamState(ABC):
 
     @abstractmethod
     def on_data(self, content: bytes, size_bytes: int) -> None:
-        """Handle a piece of the body; `Http2Session.acknowledge` its bytes once it is used."""
+        """Handle a piece of the body.
+
+        Once it is consumed, pass `size_bytes`, which includes padding, to
+        `Http2Session.acknowledge`.
+        """
 
     @abstractmethod
     def on_end(self) -> None:
@@ -156,7 +163,7 @@ class StreamState(ABC):
         """Handle the early end of the stream.
 
         Args:
-            code: the error code that the peer has sent or was sent.
+            code: the error code of the reset, whichever side has sent it.
             fault: the rule that the peer has violated; empty if it has ended the stream itself.
         """
 
@@ -176,22 +183,25 @@ class Http2Session:
     """One HTTP/2 connection.
 
     Attributes:
-        accept: see `__init__`; a new owner replaces it.
-        completed: grows with each read that completes a frame, along with its header list if it
-            was part of one.
+        accept: returns the stream object for the next request; None if this side is the client. A
+            new owner replaces it.
+        completed: a counter that grows with each read that completes a frame, unless a
+            header block is left unfinished. The owner uses it to time out stalled frames.
         fields_bytes_max: the largest header list that the peer accepts; infinite without a limit.
         resets: counts the requests that the peer has reset, or has ended by violating the protocol,
             minus those that were answered.
         has_sent_goaway: whether the peer has been told which of its requests is the last one.
-        has_settings: whether the peer has shown that it speaks HTTP/2.
+        has_settings: whether the peer's first SETTINGS has arrived, so that it speaks HTTP/2.
         has_settings_ack: whether this side is the client, and its settings were acknowledged.
         has_received_goaway: whether the peer accepts, or makes, no further requests.
-        is_closing: whether the owner ends the connection once it is idle, and lends no streams.
-        lent_streams: the number of open streams that other code carries, such as the fast path.
-            That code sends their frames, and passes none of the peer's on until `take_back`.
-        streams: the other streams that have not ended, by number.
+        is_closing: whether the owner is going to close the connection once it is idle. No further
+            streams are lent then.
+        lent_streams: the number of open streams that are lent to other code, such as the C fast
+            path. That code sends and receives their frames, until it calls `take_back`.
+        streams: the open streams that are not lent, by id.
         streams_max: the number of concurrent streams that the peer allows.
-        useless_frames: counts the frames that had no effect.
+        useless_frames: counts the frames that advanced no request, such as PING, SETTINGS and
+            empty DATA.
     """
 
     __slots__ = (
@@ -235,6 +245,7 @@ class Http2Session:
     )
 
     _out: bytearray
+    """The frames that `data_to_send` returns next."""
     _begun: bytes
     """The received start of an incomplete frame or preface."""
     _awaits: bytes
@@ -245,10 +256,11 @@ class Http2Session:
     _block_of: int
     """The stream whose header block (`_block`) awaits a CONTINUATION; 0 if there is none."""
     _latest: int
-    """The highest stream id that the peer has opened; `_next` is the id for our next request."""
+    """The highest stream id that the peer has opened."""
     _next: int
     lent_streams: int
     _streams_max: int
+    """The number of concurrent streams that this side allows."""
     streams_max: int
     completed: int
     resets: int
@@ -261,8 +273,11 @@ class Http2Session:
     _receive_window: int
     _unacknowledged_bytes: int
     _window_bytes: int
+    """The size of the receive window with which each stream starts."""
     _window_bytes_max: int
+    """The size to which the receive window of a stream may grow."""
     _spare_window_bytes: int
+    """What is left of the shared reserve out of which the windows of streams grow."""
     fields_bytes_max: float
     has_settings: bool
     has_sent_goaway: bool
@@ -284,11 +299,12 @@ class Http2Session:
         """Start a session; `data_to_send` returns the first frames at once.
 
         Args:
-            accept: returns the stream for the next request; None if this side is the client.
-            list_bytes_max: the largest header list.
+            accept: returns the stream object for the next request; None if this side is the client.
+            list_bytes_max: the largest header list that this side accepts.
             streams_max: the number of concurrent requests, whichever side makes them.
-            window_bytes: how much the peer may send on a new stream before it is used here.
-            window_bytes_max: the same for a stream whose data is used as it arrives.
+            window_bytes: the receive window of a new stream.
+            window_bytes_max: the size to which that window may grow, if the stream's data is
+                consumed as it arrives.
             spare_window_bytes: by how much the windows of all streams together may grow.
         """
         self.accept = accept
@@ -298,9 +314,9 @@ class Http2Session:
         self._window_bytes = window_bytes
         self._window_bytes_max = window_bytes_max
         self._spare_window_bytes = spare_window_bytes
-        # Add one window for data that is already used but has not been returned yet.
-        whole_window = (streams_max + 1) * window_bytes + spare_window_bytes
-        self._receive_window = max(whole_window, FIRST_WINDOW)
+        # Add one stream's window for data that is consumed, but not yet returned to the peer.
+        connection_window = (streams_max + 1) * window_bytes + spare_window_bytes
+        self._receive_window = max(connection_window, FIRST_WINDOW)
         self._streams_max = streams_max
         self._awaits = b"" if is_client else PREFACE
         self._begun = b""
@@ -311,7 +327,8 @@ class Http2Session:
         self._first_send_window = self._send_window = self._widest_send_window = FIRST_WINDOW
         self.has_settings = self.has_settings_ack = False
         self._last_data = None
-        """The stream, start and end of the latest DATA frame in `_out`."""
+        """The stream id, start and end offset of the latest DATA frame in `_out`; see `send_end`.
+        """
         self._latest = 0
         self._next = 1
         self._owes_table_size = True
@@ -322,6 +339,7 @@ class Http2Session:
         self.streams = {}
         self.streams_max = STREAMS_MAX_UNSTATED
         self.completed = self.lent_streams = self.resets = self.useless_frames = 0
+
         settings = [(INITIAL_WINDOW_SIZE, window_bytes), (MAX_HEADER_LIST_SIZE, list_bytes_max)]
         if is_client:
             settings.append((ENABLE_PUSH, 0))
@@ -329,8 +347,8 @@ class Http2Session:
             settings += [(MAX_CONCURRENT_STREAMS, streams_max), (ENABLE_CONNECT_PROTOCOL, 1)]
         self._out = bytearray(PREFACE if is_client else b"")
         self._write(SETTINGS, 0, 0, b"".join([SETTING.pack(*setting) for setting in settings]))
-        if whole_window > FIRST_WINDOW:
-            self._grow(0, whole_window - FIRST_WINDOW)
+        if connection_window > FIRST_WINDOW:
+            self._grow(0, connection_window - FIRST_WINDOW)
 
     @property
     def is_idle(self) -> bool:
@@ -368,11 +386,12 @@ class Http2Session:
         self._out += payload
 
     def send_request(self, stream: StreamState, block: bytes, *, ended: bool) -> None:
-        """Send a request on a new stream; `block` contains its fields."""
+        """Send a request on a new stream; `block` is its HPACK-encoded header list."""
         stream.stream_id = self._next
         self._next += 2
         if self._next > WINDOW_MAX:
-            self.has_received_goaway = True  # there are no more numbers (5.1.1)
+            # The stream ids are used up (5.1.1), which has the same effect as a GOAWAY.
+            self.has_received_goaway = True
         self._open(stream)
         self.send_fields(stream, block, ended=ended)
 
@@ -395,9 +414,11 @@ class Http2Session:
             self._write(HEADERS, flags | END_HEADERS, stream.stream_id, block)
         else:
             self._write(HEADERS, flags, stream.stream_id, block[:size_max])
-            for at in range(size_max, len(block), size_max):
-                flags = END_HEADERS if at + size_max >= len(block) else 0
-                self._write(CONTINUATION, flags, stream.stream_id, block[at : at + size_max])
+            for offset in range(size_max, len(block), size_max):
+                flags = END_HEADERS if offset + size_max >= len(block) else 0
+                self._write(
+                    CONTINUATION, flags, stream.stream_id, block[offset : offset + size_max]
+                )
         if ended:
             self._sent_end(stream)
 
@@ -411,7 +432,7 @@ class Http2Session:
         return self._send_window
 
     def send_data(self, stream: StreamState, content: bytes | bytearray, *, ended: bool) -> None:
-        """Send `content`, which must fit into the `room`."""
+        """Send `content`, which the flow-control windows must allow; see `room`."""
         size = len(content)
         size_max = FRAME_BYTES_MAX
         self._use_window(stream, size)
@@ -420,16 +441,17 @@ class Http2Session:
             self._write(DATA, END_STREAM if ended else 0, stream.stream_id, content)
             self._last_data = stream.stream_id, start, len(self._out)
         else:
-            for at in range(0, size, size_max):
-                flags = END_STREAM if ended and at + size_max >= size else 0
-                self._write(DATA, flags, stream.stream_id, content[at : at + size_max])
+            for offset in range(0, size, size_max):
+                flags = END_STREAM if ended and offset + size_max >= size else 0
+                self._write(DATA, flags, stream.stream_id, content[offset : offset + size_max])
         if ended:
             self._sent_end(stream)
 
     def send_end(self, stream: StreamState) -> None:
-        """End the message on `stream`, by a flag on its last DATA frame if that has not gone yet.
+        """End the message on `stream`.
 
-        Tomcat takes small frames that do not end their stream for an attack.
+        If its last DATA frame is still at the end of the output buffer, set END_STREAM on that
+        frame, because Tomcat treats small frames that do not end their stream as an attack.
         """
         stream_id, start, end = self._last_data or (0, 0, 0)
         if stream_id == stream.stream_id and end == len(self._out):
@@ -439,7 +461,7 @@ class Http2Session:
             self.send_data(stream, b"", ended=True)
 
     def send_message(self, stream: StreamState, block: bytes, content: bytes | bytearray) -> None:
-        """Send a whole message: a header list, and `content`, which must fit into the `room`."""
+        """Send a header list and a whole body, which must fit the windows; see `room`."""
         size = len(content)
         block_size = len(block)
         if not size or size + block_size > FRAME_BYTES_MAX or self._owes_table_size:
@@ -447,6 +469,8 @@ class Http2Session:
             if size:
                 self.send_data(stream, content, ended=True)
             return
+
+        # The common case is faster: one HEADERS and one DATA frame, appended at once.
         self._use_window(stream, size)
         self._out += b"".join(
             (
@@ -463,14 +487,15 @@ class Http2Session:
         self._send_window -= size_bytes
 
     def acknowledge(self, stream: StreamState, size_bytes: int) -> None:
-        """Record that `size_bytes` from the peer are used, so that it may send as many again."""
+        """Record that `size_bytes` from the peer are consumed, so that it may send more."""
         stream.unacknowledged_bytes += size_bytes
+        # Send a WINDOW_UPDATE only for half a window or more, and only if more data can follow.
         if stream.unacknowledged_bytes >= stream.window_bytes >> 1 and not stream.has_received_end:
-            by = stream.unacknowledged_bytes
+            increment = stream.unacknowledged_bytes
             if stream.window_bytes < self._window_bytes_max:
-                by += self._widen(stream)
-            stream.receive_window += by
-            self._grow(stream.stream_id, by)
+                increment += self._widen(stream)
+            stream.receive_window += increment
+            self._grow(stream.stream_id, increment)
             stream.unacknowledged_bytes = 0
         self._give_back(size_bytes)
 
@@ -479,30 +504,30 @@ class Http2Session:
         self._window_bytes_max = window_bytes_max
 
     def _widen(self, stream: StreamState) -> int:
-        """Widen the window of a stream whose data is used as it arrives, and return by how much.
+        """Enlarge the receive window of `stream` out of the reserve, and return by how much.
 
-        Connections with a long delay need a large window.
+        Connections with a long round-trip time need a large window.
         """
-        by = min(
+        increment = min(
             stream.unacknowledged_bytes,
             self._window_bytes_max - stream.window_bytes,
             self._spare_window_bytes,
         )
-        stream.window_bytes += by
-        self._spare_window_bytes -= by
-        return by
+        stream.window_bytes += increment
+        self._spare_window_bytes -= increment
+        return increment
 
     def _give_back(self, size_bytes: int, *, at_once: bool = False) -> None:
         """Return bytes to the connection's receive window; WINDOW_UPDATEs are batched."""
         self._unacknowledged_bytes += size_bytes
-        due_bytes = 1 if at_once else self._window_bytes >> 1
-        if self._unacknowledged_bytes >= due_bytes:
+        threshold_bytes = 1 if at_once else self._window_bytes >> 1
+        if self._unacknowledged_bytes >= threshold_bytes:
             self._receive_window += self._unacknowledged_bytes
             self._grow(0, self._unacknowledged_bytes)
             self._unacknowledged_bytes = 0
 
-    def _grow(self, stream_id: int, by: int) -> None:
-        self._write(WINDOW_UPDATE, 0, stream_id, NUMBER.pack(by))
+    def _grow(self, stream_id: int, increment: int) -> None:
+        self._write(WINDOW_UPDATE, 0, stream_id, NUMBER.pack(increment))
 
     def reset(self, stream: StreamState, code: ErrorCode) -> None:
         """End a stream early; it gets no more events."""
@@ -512,27 +537,34 @@ class Http2Session:
             self._refuse(stream.stream_id, code)
 
     def _refuse(self, stream_id: int, code: ErrorCode) -> None:
+        """Send RST_STREAM, and remember the stream, so that its late frames are ignored."""
         self._reset_streams.append(stream_id)
         self._write(RST_STREAM, 0, stream_id, NUMBER.pack(code))
 
     def announce_goaway(self) -> None:
-        """Ask the client for no further requests; `send_goaway` follows once it has answered.
+        """Begin a graceful shutdown: ask the client to make no further requests.
 
-        Requests that are on their way until then are still accepted (6.8).
+        This sends a GOAWAY with the highest possible stream id, and a PING. Requests that are in
+        flight are still accepted (6.8). `send_goaway` follows once the client has answered the
+        PING.
         """
         self._is_leaving = True
         self._write(GOAWAY, 0, 0, TWO_NUMBERS.pack(WINDOW_MAX, ErrorCode.NO_ERROR))
         self._write(PING, 0, 0, _LEAVING)
 
     def send_goaway(self, code: ErrorCode = ErrorCode.NO_ERROR, *, before: int = 0) -> None:
-        """Send GOAWAY, which refuses new streams, and all from `before` on if that is set."""
+        """Send GOAWAY, which refuses new streams.
+
+        If `before` is not 0, the stream with that id and all later ones are refused too.
+        """
         self.has_sent_goaway = True
-        last = max(0, before - 2) if before else self._latest
-        self._write(GOAWAY, 0, 0, TWO_NUMBERS.pack(last, code))
+        # The ids of a client's streams are odd, so the previous one is lower by 2.
+        last_stream_id = max(0, before - 2) if before else self._latest
+        self._write(GOAWAY, 0, 0, TWO_NUMBERS.pack(last_stream_id, code))
 
     def _sent_end(self, stream: StreamState) -> None:
         stream.has_sent_end = True
-        if self.resets:
+        if self.resets:  # Each completed message makes up for one reset.
             self.resets -= 1
         if stream.has_received_end:
             del self.streams[stream.stream_id]
@@ -562,7 +594,7 @@ class Http2Session:
             raise
 
     def _receive_frames(self, chunk: bytes) -> None:
-        at = 0
+        offset = 0
         end = len(chunk)
         if self._awaits:
             if end < len(self._awaits) and self._awaits.startswith(chunk):
@@ -570,37 +602,40 @@ class Http2Session:
                 return
             if not chunk.startswith(self._awaits):
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "no connection preface")
-            at = len(self._awaits)
+            offset = len(self._awaits)
             self._awaits = b""
-        while end - at >= FRAME_HEAD_BYTES:
-            size_and_kind, flags, stream_id = FRAME_HEAD.unpack_from(chunk, at)
-            size = size_and_kind >> 8
+
+        while end - offset >= FRAME_HEAD_BYTES:
+            size_and_type, flags, stream_id = FRAME_HEAD.unpack_from(chunk, offset)
+            size = size_and_type >> 8
             if size > FRAME_BYTES_MAX:
                 raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "a frame is too long")
-            begin = at + FRAME_HEAD_BYTES
-            if begin + size > end:
+            payload_start = offset + FRAME_HEAD_BYTES
+            if payload_start + size > end:
                 break
-            at = begin + size
+            offset = payload_start + size
             self._receive_frame(
-                size_and_kind & 0xFF, flags, stream_id & WINDOW_MAX, chunk[begin:at]
+                size_and_type & 0xFF, flags, stream_id & WINDOW_MAX, chunk[payload_start:offset]
             )
-        self._begun = chunk[at:]
-        if at and not self._block_of:
+
+        self._begun = chunk[offset:]
+        if offset and not self._block_of:
             self.completed += 1
 
     @property
     def is_amid_head(self) -> bool:
-        """Whether the peer has sent part of something whose rest has to follow at once.
+        """Whether the peer has sent part of something whose rest has to follow without delay.
 
-        This is everything except the body of a request or response in progress: the preface, a
-        header list, a frame of another type, and data of a stream that has ended.
+        That is the preface, a header list, or any frame except DATA of an open stream. Only the
+        body of a request or response in progress may arrive slowly.
         """
         if self._block_of:
             return True
         if len(self._begun) < FRAME_HEAD_BYTES or self._awaits:
             return bool(self._begun)
-        size_and_kind, _, stream_id = FRAME_HEAD.unpack_from(self._begun)
-        return size_and_kind & 0xFF != DATA or stream_id & WINDOW_MAX not in self.streams
+        size_and_type, _, stream_id = FRAME_HEAD.unpack_from(self._begun)
+        is_data = (size_and_type & 0xFF) == DATA
+        return not is_data or (stream_id & WINDOW_MAX) not in self.streams
 
     def _receive_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         if self._block_of and (kind != CONTINUATION or stream_id != self._block_of):
@@ -631,12 +666,12 @@ class Http2Session:
         if flags & PADDED:
             payload = _unpadded(payload)
         if flags & HAS_PRIORITY:
-            if len(payload) < 5:
+            if len(payload) < 5:  # The stream dependency has 4 bytes, and the weight one.
                 raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "HEADERS lacks its priority fields")
             if NUMBER.unpack_from(payload)[0] & WINDOW_MAX == stream_id:
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "a stream that depends on itself")
             payload = payload[5:]
-        self._block_ends = flags & END_STREAM != 0
+        self._block_ends = (flags & END_STREAM) != 0
         if flags & END_HEADERS:
             self._receive_block(stream_id, payload)
         else:
@@ -660,15 +695,17 @@ class Http2Session:
             self._receive_block(stream_id, block)
 
     def _receive_block(self, stream_id: int, block: bytes) -> None:
+        """Decode a complete header block, and pass it to its stream, or start a new stream."""
         fields: list[Field] | None
-        too_long = ""
+        size_error = ""
         try:
             fields = self._decoder.decode(block)
         except TooLongListError as error:
             fields = None
-            too_long = str(error)
+            size_error = str(error)
         except HpackError as error:
             raise SessionError(ErrorCode.COMPRESSION_ERROR, str(error)) from None
+
         ended = self._block_ends
         stream = self.streams.get(stream_id)
         if stream is None:
@@ -676,15 +713,16 @@ class Http2Session:
         elif stream.has_received_end:
             self._fail(stream, ErrorCode.STREAM_CLOSED, "HEADERS after END_STREAM")
         elif fields is None:
-            self._fail(stream, ErrorCode.ENHANCE_YOUR_CALM, too_long)
-        elif not (self._is_client or ended):
+            self._fail(stream, ErrorCode.ENHANCE_YOUR_CALM, size_error)
+        elif not (self._is_client or ended):  # A client's second header block is its trailers.
             self._fail(stream, ErrorCode.PROTOCOL_ERROR, "trailers without END_STREAM")
         else:
             stream.on_headers(fields)
-            if ended and stream_id in self.streams:
+            if ended and stream_id in self.streams:  # The handler may have reset the stream.
                 self._received_end(stream)
 
     def _receive_request(self, stream_id: int, fields: list[Field] | None, *, ended: bool) -> None:
+        # Only a server accepts requests, and their ids have to be odd and increasing (5.1.1).
         if self.accept is None or stream_id <= self._latest or not stream_id & 1:
             self._receive_late_headers(stream_id)
             return
@@ -700,7 +738,10 @@ class Http2Session:
         stream.on_request(fields, ended=ended)
 
     def _receive_late_headers(self, stream_id: int) -> None:
-        """Handle HEADERS that start no stream; the peer may not know that it has ended here."""
+        """Handle HEADERS that belong to no open stream, and cannot start one.
+
+        They are ignored if the peer may not have known yet that this side has ended the stream.
+        """
         if stream_id in self._reset_streams or (
             self._is_client and not self._is_idle_stream(stream_id)
         ):
@@ -719,9 +760,10 @@ class Http2Session:
         ended = flags & END_STREAM
         if not (content or ended):
             self.useless_frames += 1
+
         stream = self.streams.get(stream_id)
         if stream is None or stream.has_received_end:
-            self._give_back(size)
+            self._give_back(size)  # Discarded data counts against the connection's window too.
             if stream is not None:
                 self._fail(stream, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
             elif self._is_idle_stream(stream_id) or not stream_id:
@@ -729,6 +771,7 @@ class Http2Session:
             elif stream_id not in self._reset_streams:
                 self._refuse(stream_id, ErrorCode.STREAM_CLOSED)
             return
+
         stream.receive_window -= size
         if stream.receive_window < 0:
             self._give_back(size)
@@ -740,6 +783,7 @@ class Http2Session:
                 self._fail(stream, ErrorCode.PROTOCOL_ERROR, "body longer than Content-Length")
                 return
             stream.stated_bytes -= len(content)
+
         if size:
             stream.on_data(content, size)
         if ended and stream_id in self.streams:
@@ -753,8 +797,8 @@ class Http2Session:
         if stream.has_sent_end:
             self._remove(stream)
             if not self._is_client:
-                # curl 7 ends a refused upload, and notices the refusal only when it receives
-                # anything.
+                # curl 7 ends an upload that was refused, but notices the refusal only when another
+                # frame arrives. So send it a WINDOW_UPDATE.
                 self._give_back(1, at_once=True)
         stream.on_end()
 
@@ -766,33 +810,39 @@ class Http2Session:
 
     def _is_idle_stream(self, stream_id: int) -> bool:
         """Return whether the stream has not started yet."""
-        if bool(stream_id & 1) is self._is_client:
+        is_own_stream = bool(stream_id & 1) is self._is_client  # Clients open the odd ids.
+        if is_own_stream:
             return stream_id >= self._next
         return stream_id > self._latest
 
     # Frames that concern the connection
 
     def _receive_window_update(self, stream_id: int, payload: bytes) -> None:
-        """Widen a window. The frame is useful if it returns what was used, even byte by byte."""
+        """Enlarge the send window of the connection or of a stream.
+
+        A frame that only returns bytes that we have sent is not counted as useless, even if it
+        returns a single byte.
+        """
         if len(payload) != 4:
             raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "a malformed WINDOW_UPDATE")
-        by = NUMBER.unpack(payload)[0] & WINDOW_MAX
+        increment = NUMBER.unpack(payload)[0] & WINDOW_MAX
         if not stream_id:
-            self._send_window += by
+            self._send_window += increment
             if self._send_window > self._widest_send_window:
                 self._widest_send_window = self._send_window
                 self.useless_frames += 1
-            if not by or self._send_window > WINDOW_MAX:
-                code = ErrorCode.FLOW_CONTROL_ERROR if by else ErrorCode.PROTOCOL_ERROR
+            if not increment or self._send_window > WINDOW_MAX:
+                code = ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR
                 raise SessionError(code, "a window increment that is zero or too large")
             return
+
         stream = self.streams.get(stream_id)
-        if stream is None or stream.send_window + by > self._first_send_window:
+        if stream is None or stream.send_window + increment > self._first_send_window:
             self.useless_frames += 1
         if stream is not None:
-            stream.send_window += by
-            if not by or stream.send_window > WINDOW_MAX:
-                code = ErrorCode.FLOW_CONTROL_ERROR if by else ErrorCode.PROTOCOL_ERROR
+            stream.send_window += increment
+            if not increment or stream.send_window > WINDOW_MAX:
+                code = ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR
                 self._fail(stream, code, "a window increment that is zero or too large")
         elif self._is_idle_stream(stream_id):
             raise SessionError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE on an idle stream")
@@ -810,6 +860,7 @@ class Http2Session:
             if name == INITIAL_WINDOW_SIZE:
                 self._set_initial_window(value)
             elif name == MAX_FRAME_SIZE:
+                # The value is only validated: we never send frames above the default size.
                 if not FRAME_BYTES_MAX <= value < 1 << 24:
                     raise SessionError(ErrorCode.PROTOCOL_ERROR, "a frame size that is not allowed")
             elif name == MAX_CONCURRENT_STREAMS:
@@ -821,16 +872,18 @@ class Http2Session:
         self._write(SETTINGS, ACK, 0, b"")
 
     def _set_initial_window(self, size_bytes: int) -> None:
+        """Apply the peer's SETTINGS_INITIAL_WINDOW_SIZE, also to open streams (6.9.2)."""
         if size_bytes > WINDOW_MAX:
             raise SessionError(ErrorCode.FLOW_CONTROL_ERROR, "a window that is too large")
-        by = size_bytes - self._first_send_window
+        increment = size_bytes - self._first_send_window
         self._first_send_window = size_bytes
         for stream in self.streams.values():
-            stream.send_window += by
+            stream.send_window += increment
             if stream.send_window > WINDOW_MAX:
                 raise SessionError(ErrorCode.FLOW_CONTROL_ERROR, "a window that is too large")
 
     def _receive_other(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        """Handle the remaining frame types. Unknown types are ignored (4.1)."""
         size = len(payload)
         if kind == RST_STREAM:
             if size != 4:
@@ -869,7 +922,9 @@ class Http2Session:
 
     def _refuse_streams(self, *, after_id: int) -> None:
         """End the streams that the server has not processed; they can start elsewhere (6.8)."""
-        for stream in [stream for number, stream in self.streams.items() if number > after_id]:
+        for stream in [
+            stream for stream_id, stream in self.streams.items() if stream_id > after_id
+        ]:
             stream.has_sent_end = stream.has_received_end = True
             self._remove(stream)
             stream.on_reset(ErrorCode.REFUSED_STREAM)

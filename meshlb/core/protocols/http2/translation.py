@@ -1,11 +1,11 @@
-"""Translation of HTTP/2 messages to HTTP/1.1, and back (RFC 9113 section 8).
+"""Translates HTTP/2 messages to HTTP/1.1, and back (RFC 9113 section 8).
 
-Only `request` decides what a request means. So the header list of an HTTP/2 request is turned into
-an HTTP/1.1 head, which is parsed like any other, and a response is translated back. Frames, streams
-and windows are up to `session`.
+The proxy has a single request parser, in `http.request`. So the header list of an HTTP/2 request is
+turned into an HTTP/1.1 head, which is parsed like any other, and the response is translated back.
+Frames, streams and flow control are in the module `session`.
 
-Anything that HTTP/1.1 would interpret differently must not get that far: a field about the framing
-or the connection, or a byte that ends a line, is refused.
+Anything that HTTP/1.1 would interpret differently must not reach that parser. So Transfer-Encoding,
+connection-specific fields and bytes that end a line are refused.
 """
 
 import http
@@ -20,8 +20,9 @@ from meshlb.core.protocols.http2.hpack import Field
 from meshlb.errors import DownstreamError
 
 PREFACE_HEAD: Final = b"PRI * HTTP/2.0\r\n\r\n"
-"""The start of the preface from a client that knows without asking that the server speaks HTTP/2
-(3.4). To HTTP/1.1 it looks like a whole head, so a server without HTTP/2 refuses it at once."""
+"""The start of the preface from a client that uses HTTP/2 with prior knowledge (3.4). To HTTP/1.1
+it looks like a whole head, so a server without HTTP/2 refuses it at once.
+"""
 
 OPENS_WEBSOCKET: Final = (b":protocol", WEBSOCKET)
 """The field by which a request asks for a WebSocket (RFC 8441 4)."""
@@ -55,16 +56,17 @@ _DEFAULT_PORTS: Final = {b"http": b":80", b"https": b":443"}
 
 
 def request_head(headers: Iterable[Field], *, has_body: bool, websocket_key: bytes) -> bytes:
-    """Return the equivalent HTTP/1.1 head.
+    """Return the HTTP/1.1 head that is equivalent to the header list of an HTTP/2 request.
 
     Args:
         headers: the fields as they arrived, with the pseudo-header fields first.
         has_body: whether DATA frames follow.
-        websocket_key: the key for a WebSocket, which HTTP/2 opens without one (RFC 8441 5).
+        websocket_key: the Sec-WebSocket-Key to add if the request opens a WebSocket. HTTP/1.1
+            needs one, but HTTP/2 has none (RFC 8441 5).
 
     Raises:
         MalformedMessageError: the request violates a rule.
-        DownstreamError: 501 for CONNECT.
+        DownstreamError: 501 for a CONNECT that does not open a WebSocket.
     """
     pseudo: dict[bytes, bytes] = {}
     lines: list[bytes] = []
@@ -89,25 +91,31 @@ def request_head(headers: Iterable[Field], *, has_body: bool, websocket_key: byt
             lines.append(b"%b: %b\r\n" % (name, value))
         elif value != b"trailers":
             raise MalformedMessageError("TE has a value other than `trailers`")
+
     method = pseudo.get(b":method", b"")
     target = pseudo.get(b":path", b"")
     authority = pseudo.get(b":authority") or (hosts[0] if hosts else b"")
     if method == b"CONNECT":
         if pseudo.get(b":protocol") != WEBSOCKET:
             raise DownstreamError(501, "CONNECT is supported only for WebSockets")
-        method, has_body = b"GET", False
+        # The extended CONNECT of RFC 8441 becomes a GET with Upgrade. Its DATA frames are the
+        # WebSocket, not a body.
+        method = b"GET"
+        has_body = False
         if has_length:  # there is no body, and a backend must not wait for one
             lines = [line for line in lines if not line.startswith(b"content-length:")]
         lines.append(b"Connection: Upgrade\r\nUpgrade: websocket\r\n")
         lines.append(b"Sec-WebSocket-Key: %b\r\n" % websocket_key)
     elif b":protocol" in pseudo:
         raise MalformedMessageError(":protocol without CONNECT")
+
     scheme = pseudo.get(b":scheme")
     if _is_method(method) is None or _is_path(target) is None or scheme is None:
         raise MalformedMessageError("the method, the path or the scheme is missing, or malformed")
     if any(not _is_same_host(host, authority, scheme) for host in hosts):
         raise MalformedMessageError("Host and :authority differ")
-    if cookies:  # browsers send each one separately (RFC 9113 8.2.3)
+
+    if cookies:  # Browsers send each cookie in a field of its own (RFC 9113 8.2.3).
         lines.append(b"Cookie: %b\r\n" % b"; ".join(cookies))
     if has_body and not has_length:
         lines.append(b"Transfer-Encoding: chunked\r\n")
@@ -125,7 +133,7 @@ def _is_same_host(one: bytes, other: bytes, scheme: bytes) -> bool:
 
 
 def field_list(lines: bytes) -> list[Field]:
-    """Return valid HTTP/1.1 field `lines` as HTTP/2 fields, without those of the connection."""
+    """Convert valid HTTP/1.1 field `lines` to HTTP/2 fields; drop connection-specific ones."""
     fields = []
     for line in lines.split(b"\r\n")[:-1]:
         name, _, value = line.partition(b":")
@@ -150,7 +158,7 @@ def trailer_lines(headers: Sequence[Field]) -> bytes:
 # Towards backends --------------------------------------------------------------------------
 
 UNSTATED: Final = -1
-"""The length of a body that is sent in chunks."""
+"""The length that is reported for a body without Content-Length."""
 
 PHRASES: Final = {b"%d" % status: status.phrase.encode() for status in http.HTTPStatus}
 """The reason phrases, which HTTP/2 does not have, by status."""
@@ -181,13 +189,17 @@ def request_fields(head: bytes, *, scheme: bytes) -> tuple[list[Field], int]:
     pseudo = [(b":method", method), (b":scheme", scheme), (b":path", target)]
     if authority:
         pseudo.append((b":authority", authority))
-    # Trailers are forwarded to every client that supports them, and gRPC servers insist on the
-    # field.
+    # Always send `te: trailers`: gRPC servers insist on it, and the proxy forwards trailers to
+    # every client that supports them.
     return [*pseudo, *fields, (b"te", b"trailers")], length
 
 
 def response_lines(headers: Sequence[Field]) -> tuple[int, bytes, int]:
-    """Return the status of a response, its HTTP/1.1 head without the end, and the stated length.
+    """Translate the header list of a response to HTTP/1.1.
+
+    Returns:
+        The status; the head, without the empty line at its end; and the Content-Length, or
+        `UNSTATED`.
 
     Raises:
         MalformedMessageError: the response violates a rule.
@@ -203,5 +215,6 @@ def response_lines(headers: Sequence[Field]) -> tuple[int, bytes, int]:
             if not value.isdigit() or len(value) > LENGTH_DIGITS_MAX:
                 raise MalformedMessageError("Content-Length is not a number")
             length = int(value)
+    # Ordinary fields are validated and formatted in the same way as trailers.
     lines = trailer_lines(headers[1:])
     return int(status), b"HTTP/1.1 %b %b\r\n%b" % (status, PHRASES.get(status, b""), lines), length

@@ -16,7 +16,15 @@ T = TypeVar("T")
 
 
 class KeyType(NamedTuple):
-    """What a client has to offer for a certificate with such a key, in the numbers of IANA."""
+    """What a client has to offer in order to verify a certificate with this type of key.
+
+    The numbers are those of IANA's TLS registries.
+
+    Attributes:
+        schemes_1_3, schemes_1_2: the signature schemes for TLS 1.3 and 1.2; any one suffices.
+        ciphers_1_2: the cipher suites for TLS 1.2; any one suffices.
+        curve: the named group of an ECDSA key, which matters for TLS 1.2; otherwise None.
+    """
 
     schemes_1_3: frozenset[int]
     schemes_1_2: frozenset[int]
@@ -24,8 +32,10 @@ class KeyType(NamedTuple):
     curve: int | None = None
 
 
+# The ECDHE cipher suites with AES-128-GCM, AES-256-GCM and ChaCha20-Poly1305.
 _RSA_CIPHERS: Final = frozenset({0xC02F, 0xC030, 0xCCA8})
 _ECDSA_CIPHERS: Final = frozenset({0xC02B, 0xC02C, 0xCCA9})
+# The signature schemes with SHA-256, SHA-384 and SHA-512.
 _PSS: Final = frozenset({0x0804, 0x0805, 0x0806})
 _ECDSA: Final = frozenset({0x0403, 0x0503, 0x0603})
 
@@ -43,7 +53,11 @@ _TLS_1_3: Final = 0x0304
 
 
 class ClientOffer(NamedTuple):
-    """The parts of a ClientHello that matter here, as they were sent; empty if they were not."""
+    """The parts of a ClientHello that decide which certificates the client can verify.
+
+    `ciphers` are its cipher suites. `versions`, `schemes` and `curves` are the raw extensions
+    supported_versions, signature_algorithms and supported_groups, or empty if they were not sent.
+    """
 
     ciphers: bytes
     versions: bytes
@@ -53,18 +67,23 @@ class ClientOffer(NamedTuple):
     """The ciphers of TLS 1.2 that this machine allows; other offers are ignored."""
 
     def rank(self, key_type: str) -> float:
-        """Return the place of a key in the client's order of preference; infinite if unusable."""
-        needs = KEY_TYPES.get(key_type)
-        if needs is None:
+        """Return the client's preference for a key type: lower is better, infinite is unusable."""
+        required = KEY_TYPES.get(key_type)
+        if required is None:
             return math.inf
-        schemes = needs.schemes_1_3
+
+        # The slices skip the length at the start of each extension.
+        schemes = required.schemes_1_3
         if _TLS_1_3 not in _numbers(self.versions[1:]):
-            schemes = needs.schemes_1_2
-            lacks_curve = self.curves and needs.curve not in (None, *_numbers(self.curves[2:]))
-            if lacks_curve or (needs.ciphers_1_2 & self.allowed).isdisjoint(_numbers(self.ciphers)):
+            # In TLS 1.2, the key also has to suit the client's curves and cipher suites.
+            schemes = required.schemes_1_2
+            lacks_curve = self.curves and required.curve not in (None, *_numbers(self.curves[2:]))
+            if lacks_curve or (required.ciphers_1_2 & self.allowed).isdisjoint(
+                _numbers(self.ciphers)
+            ):
                 return math.inf
         offered = enumerate(_numbers(self.schemes[2:]))
-        return next((place for place, scheme in offered if scheme in schemes), math.inf)
+        return next((index for index, scheme in offered if scheme in schemes), math.inf)
 
 
 def _numbers(packed: bytes) -> tuple[int, ...]:
@@ -80,33 +99,36 @@ class Candidate(Generic[T]):
     names: frozenset[str]
     """The server names and patterns that it is for, in lower case."""
     key_type: str
-    """A name in `KEY_TYPES`, or any other."""
+    """A key of `KEY_TYPES`, or the name of a type that is not supported."""
     begins: float
     ends: float
-    """Its validity period, in seconds since 1970."""
+    """The end of the validity period. Like its start, it is in Unix seconds."""
     is_last_resort: bool = False
-    """Whether most clients refuse it at any time."""
+    """Whether most clients refuse the certificate even within its validity period."""
 
 
 def by_name(candidates: Sequence[Candidate[T]]) -> ServerNames[Sequence[Candidate[T]]]:
-    """Index `candidates`: a name has those with that very name first, then the wildcards."""
+    """Index `candidates` by server name; exact matches come before wildcard certificates."""
     return ServerNames(_for_each_name(candidates))
 
 
 def has_choice_of_keys(candidates: Sequence[Candidate[T]]) -> bool:
-    """Return whether a client's offer can make a difference to `choose`."""
+    """Return whether any name has several key types, so that the ClientHello affects `choose`."""
     groups = _for_each_name(candidates).values()
-    return any(each.key_type != group[0].key_type for group in groups for each in group)
+    return any(candidate.key_type != group[0].key_type for group in groups for candidate in group)
 
 
 def _for_each_name(candidates: Sequence[Candidate[T]]) -> dict[str, list[Candidate[T]]]:
-    own: dict[str, list[Candidate[T]]] = {}
+    listed_for: dict[str, list[Candidate[T]]] = {}
     for candidate in candidates:
         for name in candidate.names or ("",):
-            own.setdefault(name, []).append(candidate)
+            listed_for.setdefault(name, []).append(candidate)
+    # A plain name is also served by the certificates for the wildcard that covers it.
     return {
-        name: found if name.startswith("*.") else found + own.get(f"*.{name.partition('.')[2]}", [])
-        for name, found in own.items()
+        name: certificates
+        if name.startswith("*.")
+        else certificates + listed_for.get(f"*.{name.partition('.')[2]}", [])
+        for name, certificates in listed_for.items()
     }
 
 
@@ -115,20 +137,28 @@ def choose(
 ) -> Candidate[T]:
     """Return the first of `candidates` that the client can verify and that is valid `now`.
 
-    Among those with the same names the client's preference decides. If none is valid, the client
-    gets one all the same, so that it can tell its user why.
+    Among those with the same names, the client's preference decides. If none is valid, the client
+    gets one all the same, so that it can tell its user what is wrong.
 
     Args:
-        offer: None if it is unknown; then RSA is preferred, which all clients can verify.
+        offer: the client's ClientHello, or None if it is unknown. Then RSA is preferred, which all
+            clients can verify.
     """
     if len(candidates) == 1:
         return candidates[0]
     ranks = {
+        # Without an offer, RSA has the rank 0, and all other types 1.
         key_type: float(key_type != "rsa") if offer is None else offer.rank(key_type)
-        for key_type in {each.key_type for each in candidates}
+        for key_type in {candidate.key_type for candidate in candidates}
     }
-    usable = [each for each in candidates if ranks[each.key_type] < math.inf] or candidates
-    valid = [each for each in usable if each.begins <= now <= each.ends and not each.is_last_resort]
+    usable = [
+        candidate for candidate in candidates if ranks[candidate.key_type] < math.inf
+    ] or candidates
+    valid = [
+        candidate
+        for candidate in usable
+        if candidate.begins <= now <= candidate.ends and not candidate.is_last_resort
+    ]
     best = valid or usable
-    same_names = (each for each in best if each.names == best[0].names)
-    return min(same_names, key=lambda each: ranks[each.key_type])
+    same_names = (candidate for candidate in best if candidate.names == best[0].names)
+    return min(same_names, key=lambda candidate: ranks[candidate.key_type])

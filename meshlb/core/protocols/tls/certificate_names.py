@@ -1,8 +1,8 @@
-"""Reads the serial number and the names of a certificate (RFC 5280 4.1).
+"""A minimal DER parser for the serial number and the names of a certificate (RFC 5280 4.1).
 
 Old devices have certificates that OpenSSL accepts and `cryptography` refuses, such as those with an
-underscore in a PrintableString. So this reader follows only the lengths, and skips every field that
-it does not need. It returns all names or raises, and never a part of them. Verifies nothing.
+underscore in a PrintableString. So this parser follows only the lengths, and skips every field that
+it does not need. It returns all names or raises, and never a part of them. It verifies nothing.
 """
 
 from contextlib import suppress
@@ -10,9 +10,12 @@ from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 OID_BYTES_MAX: Final = 256
-"""The longest identifier, at five times the longest in use. The time to read one grows with the
-square of its length, and the log shows the names of strangers' certificates too."""
+"""The longest object identifier (OID), at five times the longest in use. The time to read one grows
+with the square of its length, and certificates of unauthenticated clients are read too, for the
+log.
+"""
 
+# The DER tags of OCTET STRING and OBJECT IDENTIFIER, and of two optional fields of a certificate.
 _OCTETS, _OID, _VERSION, _EXTENSIONS = 0x04, 0x06, 0xA0, 0xA3
 _NOT_TEXTS: Final = (0x03, 0x30)
 """The tags of a bit string and of a sequence, such as a `postalAddress`."""
@@ -20,11 +23,15 @@ _CONSTRUCTED: Final = 0x20
 _LONG_TAG: Final = 0x1F
 _LONG_LENGTH: Final = 0x80
 _WIDE_STRINGS: Final = {0x1C: "utf-32-be", 0x1E: "utf-16-be"}
+"""The encodings of UniversalString and BMPString, by tag."""
 _ALTERNATIVE_NAMES: Final = "2.5.29.17"
 _KINDS: Final = {0x81: "email", 0x82: "DNS", 0x86: "URI", 0x87: "IP"}
+"""The kinds of subject alternative names that are read, by tag."""
 
 DistinguishedName = list[list[tuple[str, str | bytes]]]
-"""The relative names, each with the OIDs and values of its attributes; bytes for `_NOT_TEXTS`."""
+"""The relative distinguished names (RDNs), each a list of (OID, value). A value is bytes if it is
+not a string; see `_NOT_TEXTS`.
+"""
 
 
 class CertificateNames(NamedTuple):
@@ -34,42 +41,45 @@ class CertificateNames(NamedTuple):
     issuer: DistinguishedName
     subject: DistinguishedName
     alternatives: list[tuple[str, str]]
-    """The kind and the text of each alternative name that is one of `_KINDS`."""
+    """The subject alternative names as (kind, text), for the kinds email, DNS, URI and IP."""
 
 
 def read_names(der: bytes) -> CertificateNames:
     """Return the names in a certificate; raise `ValueError` unless all of them can be read."""
     (certificate,) = _contents(der)
-    signed, _algorithm, _signature = _contents(certificate)
-    fields = _elements(signed)
-    serial, _, issuer, _validity, subject, *_ = (part for tag, part in fields if tag != _VERSION)
+    tbs_certificate, _algorithm, _signature = _contents(certificate)
+    fields = _elements(tbs_certificate)
+    serial, _, issuer, _validity, subject, *_ = (
+        content for tag, content in fields if tag != _VERSION
+    )
     return CertificateNames(
         int.from_bytes(serial, signed=True),
         _name(issuer),
         _name(subject),
-        [name for tag, part in fields if tag == _EXTENSIONS for name in _alternatives(part)],
+        [name for tag, content in fields if tag == _EXTENSIONS for name in _alternatives(content)],
     )
 
 
 def _elements(der: bytes) -> list[tuple[int, bytes]]:
-    """Return the tag and the content of each element in a series (X.690 8.1)."""
-    found = []
-    at = 0
-    while at < len(der):
-        tag, size_bytes = der[at : at + 2]
-        at += 2
+    """Return the tag and the content of each of the concatenated DER elements (X.690 8.1)."""
+    elements = []
+    offset = 0
+    while offset < len(der):
+        tag, size_bytes = der[offset : offset + 2]
+        offset += 2
         if tag & _LONG_TAG == _LONG_TAG or size_bytes == _LONG_LENGTH:
             raise ValueError("an element has a long tag or no length")
         if size_bytes > _LONG_LENGTH:
-            begin = at
-            at = at + size_bytes - _LONG_LENGTH
-            size_bytes = int.from_bytes(der[begin:at])
-        begin = at
-        at = at + size_bytes
-        if at > len(der):
+            # In the long form, the low bits say how many bytes the length has.
+            begin = offset
+            offset = offset + size_bytes - _LONG_LENGTH
+            size_bytes = int.from_bytes(der[begin:offset])
+        begin = offset
+        offset = offset + size_bytes
+        if offset > len(der):
             raise ValueError("an element is cut short")
-        found.append((tag, der[begin:at]))
-    return found
+        elements.append((tag, der[begin:offset]))
+    return elements
 
 
 def _contents(der: bytes) -> list[bytes]:
@@ -77,7 +87,7 @@ def _contents(der: bytes) -> list[bytes]:
 
 
 def _name(der: bytes) -> DistinguishedName:
-    return [list(map(_attribute, _contents(relative))) for relative in _contents(der)]
+    return [list(map(_attribute, _contents(rdn))) for rdn in _contents(der)]
 
 
 def _attribute(der: bytes) -> tuple[str, str | bytes]:
@@ -86,6 +96,7 @@ def _attribute(der: bytes) -> tuple[str, str | bytes]:
 
 
 def _text(tag: int, value: bytes) -> str:
+    """Decode a DER string; bytes that are not valid UTF-8 are read as Latin-1."""
     if tag & _CONSTRUCTED:
         raise ValueError("a name is in pieces")
     if tag in _WIDE_STRINGS:
@@ -96,6 +107,7 @@ def _text(tag: int, value: bytes) -> str:
 
 
 def _dotted(tag: int, oid: bytes) -> str:
+    """Return an OID in dotted form, such as `2.5.4.3` (X.690 8.19)."""
     if len(oid) > OID_BYTES_MAX:
         raise ValueError("an identifier is too long")
     numbers = []
@@ -107,20 +119,26 @@ def _dotted(tag: int, oid: bytes) -> str:
             number = 0
     if tag != _OID or not numbers:
         raise ValueError("an identifier is missing")
+    # The first two components are packed into one number, as 40 * first + second.
     first = min(numbers[0] // 40, 2)
     return ".".join(map(str, (first, numbers[0] - 40 * first, *numbers[1:])))
 
 
 def _alternatives(der: bytes) -> list[tuple[str, str]]:
-    (extensions,), found = _contents(der), []
+    """Return the subject alternative names in the extensions of a certificate."""
+    (extensions,) = _contents(der)
+    name_elements = []
     for extension in _contents(extensions):
-        oid, *_, (tag, value) = _elements(extension)
+        oid, *_, (tag, value) = _elements(extension)  # The flag `critical` may be in between.
         if _dotted(*oid) == _ALTERNATIVE_NAMES:
             if tag != _OCTETS:
                 raise ValueError("the alternative names are in pieces")
             (names,) = _contents(value)
-            found += [each for each in _elements(names) if each[0] & ~_CONSTRUCTED in _KINDS]
-    return [_alternative(*each) for each in found]
+            # A name in constructed form is included, so that it is refused instead of overlooked.
+            name_elements += [
+                element for element in _elements(names) if (element[0] & ~_CONSTRUCTED) in _KINDS
+            ]
+    return [_alternative(*element) for element in name_elements]
 
 
 def _alternative(tag: int, value: bytes) -> tuple[str, str]:

@@ -1,6 +1,6 @@
 """Normalises and checks the patterns by which a route's `certificate` matches client certificates.
 
-A fingerprint may be pasted as `SHA256:AB:CD:...`, while `client_identity` has only the digits. A
+A fingerprint may be pasted as `SHA256:AB:CD:...`, while a `ClientIdentity` has only the digits. A
 pattern that can never match is an error: a route that denies it would let everybody pass.
 """
 
@@ -9,37 +9,45 @@ from typing import Final
 from urllib.parse import quote
 
 _DIGITS: Final = {"fingerprint": 64, "sha1": 40}
+"""The number of hexadecimal digits in each kind of fingerprint."""
 
 _around_digits = re.compile(r"(?i)\A(?:[\w -]+=|sha-?(?:1|256):)? *(?:0x)?|[: ]|(?<=\w)-")
+"""Matches what tools print around hexadecimal digits: a label, `0x`, and separators."""
 _not_ascii = re.compile(r"[^ -~]+")
 _escapes_or_backslash = re.compile(
     r"(?i)((?:\\[89a-f][0-9a-f]){2,}|\\(?:[01][0-9a-f]|20|5c|7f)"
-    r"|\\[0-9a-f]{0,2}(?=\*)|(?<=\*)\\[89ab][0-9a-f])|\\"  # A star may stand for a part of one.
+    r"|\\[0-9a-f]{0,2}(?=\*)|(?<=\*)\\[89ab][0-9a-f])|\\"  # A star may hide part of an escape.
 )
+"""Matches a hexadecimal escape that is to be kept, as group 1, or else a literal backslash."""
 _is_in_other_form = re.compile(
     r"(?i)\A(?:/|subject=|issuer=|[^=*]*\Z)|(?<!\\), \w+ ?=|(?:\A|[,*])(?:CN|OU?|C) = "
     r"|(?:\A|(?<!\\),)(?:E|S|email)="
 ).search
+"""Finds signs of a name that is not in the form of RFC 4514, such as `/CN=ann` or `CN = ann`."""
 _is_alternative_name = re.compile(r"(?i)(?:DNS|IP|email|URI):|[a-z]*\*").match
 
 
 def as_matched(name: str, pattern: str) -> str:
-    """Return `pattern` as `ClientIdentity` spells the field `name`, such as "serial"."""
+    """Return `pattern` spelt as `ClientIdentity` spells the field `name`, such as "serial"."""
     if name in _DIGITS or name == "serial":
         digits = _around_digits.sub("", pattern)
         if name == "serial" and digits.isalnum():
+            # A serial number has an even number of digits, and no further leading zeros.
             digits = digits.lstrip("0") or "0"
             return "0" * (len(digits) % 2) + digits
         return digits
+
+    # Alternative names are percent-encoded; other fields have a backslash and two digits for each
+    # byte that is not printable ASCII.
     if name == "names":
-        return _not_ascii.sub(lambda found: quote(found[0]), pattern)
-    if name == "common_name":  # As in `CORP\ann`.
-        pattern = _escapes_or_backslash.sub(lambda found: found[1] or r"\5C", pattern)
-    return _not_ascii.sub(lambda found: quote(found[0]).replace("%", "\\"), pattern)
+        return _not_ascii.sub(lambda match: quote(match[0]), pattern)
+    if name == "common_name":  # Escape a literal backslash, as in `CORP\ann`.
+        pattern = _escapes_or_backslash.sub(lambda match: match[1] or r"\5C", pattern)
+    return _not_ascii.sub(lambda match: quote(match[0]).replace("%", "\\"), pattern)
 
 
 def expected_of_pattern(name: str, pattern: str) -> str:
-    """Return what to write instead of a pattern that cannot match; empty if it can."""
+    """Return a description of what to write instead of a pattern that cannot match, or ""."""
     text = as_matched(name, pattern)
     is_hex = re.fullmatch(r"-?[0-9A-Fa-f*]+", text)
     if name in _DIGITS and not (is_hex and ("*" in text or len(text) == _DIGITS[name])):
@@ -65,8 +73,9 @@ def expected_of_expression(name: str, expression: str) -> str:
         escaped = "%C3%B6" if name == "names" else r"\\C3\\B6"
         return f"only ASCII, with the bytes of other characters escaped: {escaped} for ö"
     if name in _DIGITS or name == "serial":
-        other, case = ("[a-f]", "upper") if name == "serial" else ("[A-F]", "lower")
+        wrong_case_digit, case = ("[a-f]", "upper") if name == "serial" else ("[A-F]", "lower")
+        # Look only at literal text: remove escapes, character classes and the openings of groups.
         literal = re.sub(r"\\.|\[.*?\]+|\(\?P?<\w+>|\(\?\w*:", "", expression)
-        if ":" in literal or ("(?i" not in expression and re.search(other, literal)):
+        if ":" in literal or ("(?i" not in expression and re.search(wrong_case_digit, literal)):
             return f"hexadecimal digits in {case} case, without colons"
     return ""

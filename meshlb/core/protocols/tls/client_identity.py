@@ -1,8 +1,8 @@
 """Turns a client certificate into strings for headers, routes and sticky rules.
 
 A subject becomes `CN=ann,O=Shop`, for example; formats follow nginx where it has one. Each string
-is printable ASCII, so nothing in a certificate can end a header field. They depend on the
-certificate alone, and are therefore the same at every node, and after a resumption.
+is printable ASCII, so nothing in a certificate can end a header field. The strings depend on the
+certificate alone, and are therefore the same at every node, and after a TLS session is resumed.
 """
 
 import hashlib
@@ -15,7 +15,7 @@ from urllib.parse import quote
 from meshlb.core.protocols.tls.certificate_names import DistinguishedName, read_names
 
 IDENTITIES_MAX: Final = 4_096
-"""The most certificates whose texts are cached for their next connection, at about 4 KiB each.
+"""The maximum number of certificates whose `ClientIdentity` is cached, at about 4 KiB each.
 
 Beyond that, the least recently used one is forgotten.
 """
@@ -46,17 +46,27 @@ _ATTRIBUTES: Final = {
 """OpenSSL's names for attributes; others are written as numbers."""
 
 _SAFE_IN_NAMES: Final = ":/?#[]@!$&()*+="
+"""The characters that are not percent-encoded in subject alternative names."""
 
 _special_in_name = re.compile(r'[\\"+,;<>]|\A[# ]| \Z')
 """Matches the characters of a value that get a backslash (RFC 4514 2.4)."""
 
 _unsafe_in_name = re.compile(rb"[^ -~]| \Z")
 _unsafe_in_value = re.compile(rb"[^ -~]|\\|\A | \Z")
-"""Match the bytes that a header field cannot have, or would lose at its ends."""
+"""Both patterns match the bytes that a header field cannot have, or would lose at its ends."""
 
 
 class ClientIdentity(NamedTuple):
-    """A certificate's fields as strings; see `set_request`. The C code reads them by index."""
+    """The fields of a client certificate, as strings. The C code reads them by index.
+
+    They are the values of placeholders such as `{cert_subject}` in the option `set_request`.
+
+    Attributes:
+        verify: `SUCCESS`; `NONE` without a certificate; `FAILED` if its names cannot be read.
+        names: the subject alternative names, such as `DNS:a.example,IP:10.0.0.1`.
+        fingerprint, sha1: the SHA-256 and SHA-1 hashes of the certificate, in hexadecimal.
+        pem, base64: the whole certificate, as percent-encoded PEM and as DER in base64.
+    """
 
     verify: bytes = b"NONE"
     subject: bytes = b""
@@ -73,19 +83,20 @@ class ClientIdentity(NamedTuple):
 NO_IDENTITY: Final = ClientIdentity()
 
 MATCHED: Final = ClientIdentity._fields[: ClientIdentity._fields.index("pem")]
-"""The texts that routes can match."""
+"""The names of the fields that routes can match: all but the whole certificate."""
 
 
 class TlsClient(bytes):
-    """The address of a client that was asked for a certificate, with what it has presented.
+    """The address of a client that was asked for a certificate, along with that certificate.
 
-    It is passed wherever the address is, so other clients cost nothing more. It compares equal to
-    the bare address, so a cache keyed by address must not return one: it might carry another
-    client's certificate.
+    It is a subclass of bytes, and is passed wherever the address is, so other clients cost nothing
+    more. It compares equal to the bare address, so a cache keyed by address must not return one: it
+    might carry another client's certificate.
 
     Attributes:
-        certificate: its verified certificate in DER; empty if it has presented none.
-        server_name: the name by which its CAs were chosen; empty if all names have the same.
+        certificate: the client's verified certificate in DER; empty if it has presented none.
+        server_name: the SNI name that has selected the CAs for the verification; empty if all names
+            have the same CAs.
     """
 
     certificate: bytes
@@ -100,17 +111,17 @@ class TlsClient(bytes):
         return client
 
     def at(self, address: bytes) -> "TlsClient":
-        """Return a client of the same connection, for which a trusted proxy states `address`."""
+        """Return a copy with the client `address` that a trusted proxy has reported."""
         return self.of(address, self.certificate, self.server_name)
 
     @cached_property
     def identity(self) -> ClientIdentity:
-        """The texts of its certificate."""
+        """The fields of the client's certificate."""
         return read_identity(self.certificate) if self.certificate else NO_IDENTITY
 
 
 def identity_of(client: bytes) -> ClientIdentity:
-    """Return the texts of the certificate of `client`, which is an address or a `TlsClient`."""
+    """Return the certificate fields of `client`, which is a bare address or a `TlsClient`."""
     return client.identity if type(client) is TlsClient else NO_IDENTITY
 
 
@@ -126,46 +137,49 @@ def server_name_of(client: bytes) -> bytes:
 
 def first_certificate(chain: bytes) -> bytes:
     """Return the first certificate of a chain of concatenated DER certificates."""
+    # The byte after the tag is the length, or 0x80 plus the number of bytes that the length has.
     length_bytes = chain[1] - 0x80 if chain[1:] and chain[1] > 0x80 else 0
     length = chain[2 : 2 + length_bytes] if length_bytes else chain[1:2]
     return chain[: 2 + length_bytes + int.from_bytes(length)]
 
 
 def has_readable_names(der: bytes) -> bool:
-    """Return whether routes can judge a certificate. If not, its client must not be admitted."""
+    """Return whether routes can match on a certificate. If not, its client must be refused."""
     return read_identity(der).verify == b"SUCCESS"
 
 
 @lru_cache(IDENTITIES_MAX)
 def read_identity(der: bytes) -> ClientIdentity:
-    """Return the texts of a certificate."""
+    """Return the fields of a certificate in DER."""
     encoded = b64encode(der)
-    lines = b"".join(encoded[at : at + 64] + b"\n" for at in range(0, len(encoded), 64))
+    lines = b"".join(encoded[offset : offset + 64] + b"\n" for offset in range(0, len(encoded), 64))
     pem = b"-----BEGIN CERTIFICATE-----\n%b-----END CERTIFICATE-----\n" % lines
     try:
-        content = _content_of(der)
+        parsed_fields = _content_of(der)
     except ValueError:
-        content = {"verify": b"FAILED"}
+        parsed_fields = {"verify": b"FAILED"}
     return ClientIdentity(
         fingerprint=hashlib.sha256(der).hexdigest().encode(),
         sha1=hashlib.sha1(der, usedforsecurity=False).hexdigest().encode(),
         pem=quote(pem, safe="").encode(),
         base64=encoded,
-        **content,
+        **parsed_fields,
     )
 
 
 def _content_of(der: bytes) -> dict[str, bytes]:
-    """Return the texts that need a parser; raises the same as `read_names`."""
-    serial, issuer, subject, alternatives = read_names(der)
+    """Return the fields of `ClientIdentity` that need parsing; raise `ValueError` if that fails."""
+    serial, issuer, subject, alt_names = read_names(der)
     digits = b"%X" % abs(serial)
-    common_name = dict(each for relative in subject for each in relative).get(_COMMON_NAME, "")
+    common_name = dict(attribute for rdn in subject for attribute in rdn).get(_COMMON_NAME, "")
     if isinstance(common_name, bytes):
         raise ValueError("the common name is not a text")
-    names = (f"{kind}:{quote(name, safe=_SAFE_IN_NAMES)}" for kind, name in alternatives)
+    names = (f"{kind}:{quote(name, safe=_SAFE_IN_NAMES)}" for kind, name in alt_names)
+    sign = b"-" if serial < 0 else b""
+    padding = b"0" if len(digits) % 2 else b""
     return {
         "verify": b"SUCCESS",
-        "serial": b"-" * (serial < 0) + b"0" * (len(digits) % 2) + digits,
+        "serial": sign + padding + digits,
         "issuer": _name_text(issuer),
         "subject": _name_text(subject),
         "common_name": _unsafe_in_value.sub(_in_hex, common_name.encode()),
@@ -183,11 +197,12 @@ def _attribute_text(attribute: tuple[str, str | bytes]) -> str:
 
 def _name_text(name: DistinguishedName) -> bytes:
     """Return a name by RFC 4514, which lets any byte be written as a backslash and two digits."""
-    text = ",".join("+".join(map(_attribute_text, each)) for each in name[::-1] if each).encode()
+    text = ",".join("+".join(map(_attribute_text, rdn)) for rdn in name[::-1] if rdn).encode()
     if text.endswith(b"\\ "):
+        # A header field would lose a final space, so write it as `\20` instead, in the next step.
         text = text[:-2] + b" "
     return _unsafe_in_name.sub(_in_hex, text)
 
 
-def _in_hex(found: re.Match[bytes]) -> bytes:
-    return b"\\%02X" % found[0][0]
+def _in_hex(match: re.Match[bytes]) -> bytes:
+    return b"\\%02X" % match[0][0]

@@ -1,15 +1,17 @@
-"""The parts of TLS that need no handshake: server names, and the keys of session tickets.
+"""The parts of TLS that need no handshake: server names (SNI), and the keys of session tickets.
 
-* *ClientHello*: as much of its grammar as is needed to read the server name (RFC 8446 4.1.2 and
-  5.1, RFC 6066 3). The bytes may arrive in any pieces, and the message in any number of records.
-  Bytes that are not a ClientHello raise an error; a ClientHello, with or without a name, is left to
-  the server to judge.
-* *Server names*: which pattern matches which name. By RFC 6125, names are compared without regard
-  to case, and `*.` stands for exactly one label.
-* *Ticket keys*: every node derives them from the cluster's secrets. So if a client returns to
-  another node, that node can open its ticket, although the two nodes exchanged nothing. Keys change
-  over time: a ticket is sealed with the key of the current period, and can be opened for as long as
-  its session may be resumed.
+`ClientHelloReader` parses as much of a ClientHello as is needed to read the server name (RFC 8446
+4.1.2 and 5.1, RFC 6066 3). The bytes may arrive in any pieces, and the message in several records.
+Bytes that are not a ClientHello raise an error; a ClientHello, with or without a name, is left to
+the server to judge.
+
+`ServerNames` finds the pattern that matches a name. By RFC 6125, names are compared without regard
+to case, and `*.` stands for exactly one label.
+
+`TicketKeys` derives the keys of session tickets from the cluster's secrets. So if a client returns
+to another node, that node can decrypt its ticket, although the two nodes exchanged nothing. Keys
+change over time: a ticket is encrypted with the key of the current period, and can be decrypted for
+as long as its session may be resumed.
 """
 
 import re
@@ -99,7 +101,7 @@ class ClientHelloReader:
         return False
 
     def _read_record(self) -> bool:
-        """Move the content of one record to the message, and return whether that was complete."""
+        """Append the content of the next record to the message; return False if it is partial."""
         begin = self._position
         header = self.received[begin : begin + _RECORD_HEADER_BYTES]
         # Report errors as soon as the first bytes show them.
@@ -112,11 +114,11 @@ class ClientHelloReader:
         size = int.from_bytes(header[3:], "big")
         if not 0 < size <= _RECORD_BYTES_MAX:
             raise ClientHelloError("a TLS record has an invalid size")
-        content = begin + _RECORD_HEADER_BYTES
-        if len(self.received) < content + size:
+        content_start = begin + _RECORD_HEADER_BYTES
+        if len(self.received) < content_start + size:
             return False
-        self._message += self.received[content : content + size]
-        self._position = content + size
+        self._message += self.received[content_start : content_start + size]
+        self._position = content_start + size
         return True
 
     def _is_complete(self) -> bool:
@@ -134,7 +136,7 @@ class ClientHelloReader:
 
 
 class _Vectors:
-    """Reads the vectors of a message, each of which is a length followed by that many bytes."""
+    """Reads the fields of a TLS message. A vector is a length followed by that many bytes."""
 
     def __init__(self, message: bytes) -> None:
         self._message = message
@@ -148,9 +150,9 @@ class _Vectors:
         end = self._position + size
         if end > len(self._message):
             raise ClientHelloError("a length field exceeds the ClientHello")
-        taken = self._message[self._position : end]
+        field_bytes = self._message[self._position : end]
         self._position = end
-        return taken
+        return field_bytes
 
     def number(self, size: int) -> int:
         return int.from_bytes(self.read(size), "big")
@@ -165,20 +167,20 @@ def _server_name(hello: bytes) -> str | None:
     fields.vector(1)  # session id
     fields.vector(2)  # cipher suites
     fields.vector(1)  # compression methods
-    if not fields:
+    if not fields:  # Extensions are optional.
         return None
     extensions = _Vectors(fields.vector(2))
     if fields:
         raise ClientHelloError("extra bytes after the extensions")
     name: str | None = None
-    seen = False
+    has_name_extension = False
     while extensions:
-        kind = extensions.number(2)
+        extension_type = extensions.number(2)
         content = extensions.vector(2)
-        if kind == _SERVER_NAME:
-            if seen:
+        if extension_type == _SERVER_NAME:
+            if has_name_extension:
                 raise ClientHelloError("two lists of server names")
-            seen = True
+            has_name_extension = True
             name = _host_name(content)
     return name
 
@@ -186,38 +188,41 @@ def _server_name(hello: bytes) -> str | None:
 def offers_ticket(record: bytes) -> bool:
     """Return whether the ClientHello that begins with `record` asks to resume a session.
 
-    This is a cheap hint for the order of handshakes: it checks nothing, and accepts any bytes.
+    This is only a cheap hint for scheduling handshakes: it validates nothing, and accepts any
+    bytes.
     """
-    at = _RECORD_HEADER_BYTES + _MESSAGE_HEADER_BYTES + _VERSION_AND_RANDOM_BYTES
+    offset = _RECORD_HEADER_BYTES + _MESSAGE_HEADER_BYTES + _VERSION_AND_RANDOM_BYTES
     try:
-        at += 1 + record[at]  # session id
-        at += 2 + (record[at] << 8 | record[at + 1])  # cipher suites
-        at += 1 + record[at] + 2  # compression methods, and the length of the extensions
+        offset += 1 + record[offset]  # session id
+        offset += 2 + (record[offset] << 8 | record[offset + 1])  # cipher suites
+        offset += 1 + record[offset] + 2  # compression methods, and the length of the extensions
         for _ in range(EXTENSIONS_MAX):
-            kind, size = _EXTENSION_HEADER.unpack_from(record, at)
-            if size and kind in (_SESSION_TICKET, _PRE_SHARED_KEY):
+            extension_type, size = _EXTENSION_HEADER.unpack_from(record, offset)
+            # An empty session_ticket extension only asks for a new ticket.
+            if size and extension_type in (_SESSION_TICKET, _PRE_SHARED_KEY):
                 return True
-            at += 4 + size
+            offset += 4 + size
     except (IndexError, struct.error):
         pass
     return False
 
 
 def _host_name(content: bytes) -> str | None:
+    """Return the name in a server_name extension; None if it has no valid DNS name."""
     extension = _Vectors(content)
     names = _Vectors(extension.vector(2))
     if extension or not names:
         raise ClientHelloError("a malformed list of server names")
-    found: str | None = None
+    host_name: str | None = None
     while names:
-        kind = names.number(1)
+        name_type = names.number(1)
         name = names.vector(2)
-        if kind != _HOST_NAME:
+        if name_type != _HOST_NAME:
             continue
-        if found is not None:
+        if host_name is not None:
             raise ClientHelloError("two server names")
-        found = name.decode("latin-1").lower().removesuffix(".")
-    return found if found is not None and is_dns_name(found) else None
+        host_name = name.decode("latin-1").lower().removesuffix(".")
+    return host_name if host_name is not None and is_dns_name(host_name) else None
 
 
 # Server names ------------------------------------------------------------------------------
@@ -243,7 +248,7 @@ def is_dns_name(name: str) -> bool:
 
 
 class ServerNames(Generic[T]):
-    """The targets by server name; the most specific pattern wins."""
+    """Maps server names to values by exact and wildcard patterns; an exact match wins."""
 
     __slots__ = ("_exact", "_wildcards")
 
@@ -270,16 +275,18 @@ class ServerNames(Generic[T]):
 
 
 TICKET_PERIOD_S: Final = 3_600
-"""How long one key seals tickets."""
+"""How long one key is used to encrypt new tickets."""
 
 TICKET_LIFETIME_S: Final = 2 * TICKET_PERIOD_S
 """How long a session may be resumed; clients are told this limit."""
 
 PERIODS_BEHIND: Final = TICKET_LIFETIME_S // TICKET_PERIOD_S + 1
+"""The number of earlier periods whose keys still decrypt tickets. They cover the lifetime of a
+session, and clocks that differ.
+"""
 
 PERIODS_AHEAD: Final = 1
-"""The numbers of earlier and later periods whose keys also open tickets. They cover the lifetime of
-a session, and clocks that differ."""
+"""The number of later periods whose keys already decrypt tickets, for clocks that differ."""
 
 TICKET_NAME_BYTES: Final = 16
 
@@ -312,9 +319,9 @@ class TicketKeys:
         """Create the keys of a listener.
 
         Args:
-            secrets: at least one secret. The first one encrypts (*seals*) tickets, and all that are
-                as long as the first decrypt (*open*) them. Secrets of another length are only for
-                cookies: if they opened tickets, a thief could forge tickets with them.
+            secrets: at least one secret. The first one encrypts tickets, and all that are as long
+                as the first decrypt them. Secrets of another length are only for cookies: if they
+                decrypted tickets, anybody who stole one could forge tickets with it.
             purpose: identifies the listener, because what one listener has verified about a client,
                 such as its certificate, must not be accepted by another one.
         """
@@ -325,21 +332,22 @@ class TicketKeys:
         self._sealing = TicketKey(b"", b"", b"")
 
     def replace_secrets(self, secrets: Sequence[bytes]) -> None:
-        """Seal and open with these secrets from now on; see `__init__`."""
+        """Derive the keys from these secrets from now on; see `__init__`."""
         self._secrets = tuple(secrets)
         self._period = -1
 
     def sealing(self, now: float) -> TicketKey:
-        """Return the key that seals at `now`, in seconds of wall-clock time."""
+        """Return the key that encrypts new tickets at `now`, in seconds of wall-clock time."""
         self._catch_up(now)
         return self._sealing
 
     def opening(self, name: bytes, now: float) -> TicketKey | None:
-        """Return the key called `name`, or None if it may not open tickets any more."""
+        """Return the key called `name` to decrypt a ticket; None if it is unknown or expired."""
         self._catch_up(now)
         return self._keys.get(name)
 
     def _catch_up(self, now: float) -> None:
+        """Derive the keys for the period of `now`, unless that has been done."""
         period = int(now) // TICKET_PERIOD_S
         if period == self._period:
             return
@@ -349,8 +357,8 @@ class TicketKeys:
             key.name: key
             for secret in self._secrets
             if len(secret) == len(self._secrets[0])
-            for each in range(period - PERIODS_BEHIND, period + PERIODS_AHEAD + 1)
-            for key in (self._key(secret, each),)
+            for key_period in range(period - PERIODS_BEHIND, period + PERIODS_AHEAD + 1)
+            for key in (self._key(secret, key_period),)
         }
 
     def _key(self, secret: bytes, period: int) -> TicketKey:
