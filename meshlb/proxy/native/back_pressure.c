@@ -3,15 +3,20 @@
 #include "python_objects.h"
 #include "sockets.h"
 
+/* Changes the events of the backend's socket for a stall. Returns 0, or -1 with an exception set.
+ */
 static int
 watch_stalled_backend(FastPath *self, Exchange *exchange)
 {
     exchange->stall.has_changed_backend = 1;
-    if (!exchange->is_answering)
+    if (!exchange->is_answering) /* The backend is the slow side: wait until it accepts more. */
         return watch_for(self, exchange->upstream_fd, READABLE | EPOLLOUT);
-    /* See `Upstream.pause`. Whatever follows a complete response is out of turn. */
+
+    /* The client is the slow side. Do not reuse the backend connection if the backend has stated an
+     * idle time-out, which may run during the pause (see `Upstream.pause`). Nor if the response is
+     * complete, because whatever follows it is unsolicited. */
     exchange->response.closes |= exchange->response.idle_s || exchange->response.rest.is_over;
-    /* A hang-up is always reported, and this makes that happen only once. */
+    /* Stop reading. Epoll always reports a hang-up, but with EPOLLONESHOT it does so only once. */
     return watch_for(self, exchange->upstream_fd, EPOLLONESHOT);
 }
 
@@ -19,16 +24,20 @@ int
 stall(FastPath *self, Exchange *exchange, Span unsent)
 {
     assert(unsent.size && is_sent(exchange) && !is_stalled(exchange));
-    /* A connection that many streams share cannot pause. */
+    /* Stalling pauses the connection that the bytes come from, which is impossible if HTTP/2
+     * streams share it. A response that has to be buffered is also left to Python.
+     */
     int may_stall = !exchange->backend.stream.id &&
                     (exchange->is_answering ? !exchange->is_buffered : !exchange->stream.id);
-    char *kept = may_stall ? PyMem_Malloc(unsent.size) : NULL;
-    if (kept == NULL)
+    char *copy = may_stall ? PyMem_Malloc(unsent.size) : NULL;
+    if (copy == NULL)
         return resume_python_with(self, exchange, unsent);
-    memcpy(kept, unsent.at, unsent.size);
-    exchange->stall = (Stall){.memory = kept, .unsent = {kept, unsent.size}};
+    memcpy(copy, unsent.at, unsent.size);
+    exchange->stall = (Stall){.memory = copy, .unsent = {copy, unsent.size}};
     self->stalled_exchanges++;
-    /* A window often opens before the backend sends more, so its socket is left alone so far. */
+    /* The flow-control window of an HTTP/2 client often opens before the backend sends more. So the
+     * backend's socket is paused only at its next event.
+     */
     if (exchange->stream.id)
         return 0;
     return watch_stalled_client(self, exchange) < 0 ? -1 : watch_stalled_backend(self, exchange);
@@ -37,18 +46,24 @@ stall(FastPath *self, Exchange *exchange, Span unsent)
 int
 take_stalled_event(FastPath *self, Exchange *exchange, int fd, uint32_t mask)
 {
-    int is_of_backend = fd == exchange->upstream_fd;
-    if (exchange->is_answering && is_of_backend)
-        return !exchange->stall.has_changed_backend && watch_stalled_backend(self, exchange) < 0
-                   ? -1
-                   : 1;
+    int is_backend_event = fd == exchange->upstream_fd;
+    if (exchange->is_answering && is_backend_event) {
+        /* The client has yet to accept the previous read, so pause the backend. */
+        if (!exchange->stall.has_changed_backend && watch_stalled_backend(self, exchange) < 0)
+            return -1;
+        return 1;
+    }
+
     Span *unsent = &exchange->stall.unsent;
     PyObject *receiver = exchange->is_answering ? exchange->connection : exchange->upstream;
     ssize_t sent = mask == EPOLLOUT ? send_to(receiver, *unsent) : 0;
     if (is_early(sent))
         return 1;
-    if (sent <= 0) /* Python gets the event in the next batch, if it still watches for it. */
+    /* Python handles a failed send, and any event other than "writable". It gets the event in the
+     * next batch, if it still watches for it. */
+    if (sent <= 0)
         return resume_python(self, exchange) < 0 ? -1 : 1;
+
     exchange->progress_at = self->now_s;
     note_progress(self, receiver);
     *unsent = without_first(*unsent, sent);

@@ -1,17 +1,19 @@
-/* Lets an exchange wait for a client or a backend that takes its bytes slowly.
+/* Back-pressure: lets an exchange wait for a client or a backend that accepts bytes slowly.
  *
- * A stalled exchange keeps the rest of one read, and does not read on. Meanwhile its sockets are
- * watched for other events than their `ReactorStream` has asked for, which `end_stall` undoes.
- * For the results of functions, see `exchange.h`.
+ * A stalled exchange keeps the unsent part of one read, and reads no more until that is sent.
+ * Meanwhile its sockets are watched for other events than their Python `ReactorStream` has asked
+ * for; `end_stall` undoes that.
  */
 
 #pragma once
 
 #include "in_flight.h"
 
-/* Keeps `unsent` for the backend of `exchange`, or for its client once the response has begun; or
- * lets Python continue with it. -1 with an exception. */
+/* Stalls `exchange`: keeps a copy of `unsent` for its backend or, once the response has started,
+ * for its client. If it cannot stall, Python continues it. Returns 0, or -1 with an exception set.
+ */
 int stall(FastPath *self, Exchange *exchange, Span unsent);
 
-/* Handles an event of one of the sockets of a stalled exchange. */
+/* Handles an event of either socket of a stalled exchange. Returns 1, or -1 with an exception set.
+ */
 int take_stalled_event(FastPath *self, Exchange *exchange, int fd, uint32_t mask);

@@ -13,7 +13,10 @@ pause_for_claim(FastPath *self, Exchange *exchange)
     return call(self, exchange->upstream, "watch_reading", Py_False);
 }
 
-/* For the results of this function and the next, see `exchange.h`. */
+/* Sends a request to the backend of `session`, on which the cluster has just agreed. Returns 1 if
+ * that is done, 0 if Python has to do it (as when the backend is full), or -1 with an exception
+ * set.
+ */
 static int
 send_held_request(FastPath *self, Exchange *exchange, PyObject *session)
 {
@@ -23,6 +26,9 @@ send_held_request(FastPath *self, Exchange *exchange, PyObject *session)
     return PyErr_Occurred() ? -1 : 0;
 }
 
+/* Forwards the `received` start of a response, which has waited for the cluster to agree on the
+ * session that it begins. The result is that of `send_held_request`.
+ */
 static int
 send_held_response(FastPath *self, Exchange *exchange, Span received)
 {
@@ -30,6 +36,7 @@ send_held_response(FastPath *self, Exchange *exchange, Span received)
     if (exchange->is_paused_for_claim &&
         call(self, exchange->upstream, "watch_reading", Py_True) < 0)
         return -1;
+    /* Put the bytes back into the read buffer, and parse them as if they had just arrived. */
     Writer in = input_writer(self);
     append(&in, received);
     if (!in.has_overflowed && read_piece(self, exchange, received.size, &piece))
@@ -37,6 +44,7 @@ send_held_response(FastPath *self, Exchange *exchange, Span received)
     return PyErr_Occurred() ? -1 : 0;
 }
 
+/* Returns the client's exchange that waits for `claim`, or NULL if there is none. */
 static Exchange *
 find_claiming(FastPath *self, int client_fd, PyObject *claim)
 {
@@ -53,10 +61,12 @@ continue_after_claim(FastPath *self, int client_fd, PyObject *claim, PyObject *r
     if (exchange == NULL)
         return 0; /* The client has gone. */
     if (result != Py_None) {
-        double earlier_s = exchange->pin_s;
+        double earlier_pin_s = exchange->pin_s;
         exchange->pin_s += self->now_s - exchange->claimed_at;
         Py_CLEAR(exchange->claim);
-        /* No event's handler keeps them alive, and an object may replace the client's struct. */
+        /* Keep both connections alive. No event's handler does so here, and a Python object may
+         * replace the client's struct.
+         */
         PyObject *client = Py_NewRef(exchange->connection),
                  *upstream = Py_XNewRef(exchange->upstream);
         int done = PyBytes_Check(result) ? send_held_response(self, exchange, span_of(result))
@@ -64,9 +74,11 @@ continue_after_claim(FastPath *self, int client_fd, PyObject *claim, PyObject *r
         Py_DECREF(client);
         Py_XDECREF(upstream);
         if (done)
-            return Py_MIN(done, 0);
+            return done < 0 ? -1 : 0;
+
+        /* C cannot continue, so restore the wait, which Python takes over with the exchange. */
         exchange->claim = Py_NewRef(claim);
-        exchange->pin_s = earlier_s;
+        exchange->pin_s = earlier_pin_s;
     }
     return resume_python(self, exchange);
 }

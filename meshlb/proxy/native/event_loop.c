@@ -1,3 +1,8 @@
+/* The C event loop. It waits in epoll, and looks up the handler that Python's reactor has
+ * registered for each descriptor. If it knows the handler's class, it tries to handle the event
+ * itself; otherwise it calls the handler. The events of one call of epoll are a batch.
+ */
+
 #include "event_loop.h"
 
 #include "back_pressure.h"
@@ -33,20 +38,21 @@
 static int
 FastPath_init(FastPath *self, PyObject *args, PyObject *kwargs)
 {
-    static char *names[] = {"reactor",        "clock",       "epoll",       "handlers", "changed",
-                            "clock_offset_s", "after_batch", "ready_tasks", NULL};
-    PyObject *reactor, *clock, *handlers, *changed, *offset, *after_batch, *ready_tasks;
+    static char *keywords[] = {"reactor",     "clock",       "epoll",
+                               "handlers",    "changed",     "clock_offset_s",
+                               "after_batch", "ready_tasks", NULL};
+    PyObject *reactor, *clock, *handlers, *changed, *clock_offset, *after_batch, *ready_tasks;
     int epoll_fd;
-    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "$OOiO!O!OO!O!:FastPath", names, &reactor,
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "$OOiO!O!OO!O!:FastPath", keywords, &reactor,
                                      &clock, &epoll_fd, &PyDict_Type, &handlers, &PyDict_Type,
-                                     &changed, &offset, &PyList_Type, &after_batch, &PySet_Type,
-                                     &ready_tasks))
+                                     &changed, &clock_offset, &PyList_Type, &after_batch,
+                                     &PySet_Type, &ready_tasks))
         return -1;
     if (self->handlers != NULL) {
         PyErr_SetString(PyExc_RuntimeError, "already initialised");
         return -1;
     }
-    self->clock_offset_s = offset == Py_None ? Py_NAN : PyFloat_AsDouble(offset);
+    self->clock_offset_s = clock_offset == Py_None ? Py_NAN : PyFloat_AsDouble(clock_offset);
     self->epoll_fd = epoll_fd;
     PyObject *batch = get_attribute(reactor, "batch");
     if (batch == NULL)
@@ -78,6 +84,7 @@ FastPath_traverse(FastPath *self, visitproc visit, void *arg)
     Py_VISIT(self->ready_tasks);
     Py_VISIT(self->failed);
     Py_VISIT(self->writers);
+    /* An exchange may also be in its backend connection's list. Visit it only in its client's. */
     for (size_t fd = 0; fd < self->room; fd++) {
         for (Exchange *exchange = self->exchanges[fd];
              exchange != NULL && (size_t)exchange->client_fd == fd; exchange = exchange->next) {
@@ -129,12 +136,17 @@ FastPath_dealloc(FastPath *self)
     Py_TYPE(self)->tp_free((PyObject *)self);
 }
 
-/* Reads from the backend of an exchange. For the result, see `exchange.h`. */
+/* Reads from the backend of `exchange`, and forwards that piece of the response. Returns 1 if the
+ * event is handled, 0 if Python's handler has to get it, or -1 with an exception set.
+ */
 static int
 receive_response(FastPath *self, Exchange *exchange)
 {
-    if (exchange->batch == self->batch) /* The bytes had arrived before the request was sent. */
+    /* An event of the batch in which the request was sent is older than that request, so it cannot
+     * be the response. */
+    if (exchange->batch == self->batch)
         return resume_python(self, exchange);
+
     PyObject *upstream = exchange->upstream; /* The handler of the event keeps it alive. */
     ssize_t size = receive_from(upstream, self->in);
     if (is_early(size))
@@ -146,59 +158,74 @@ receive_response(FastPath *self, Exchange *exchange)
         Py_XDECREF(error);
         return failed ? -1 : 1;
     }
+
     Piece piece;
     int done = 0;
     if (exchange->opens_websocket)
         done = switch_to_websocket(self, exchange, size);
     else if (read_piece(self, exchange, size, &piece))
         done = (exchange->stream.id ? deliver_by_http2 : deliver_by_http1)(self, exchange, &piece);
-    else
+    else /* The response may begin a session, and be held until the cluster has agreed on that. */
         done = exchange->claim != NULL;
     if (done)
         return done;
+
+    /* C cannot forward these bytes, so Python gets them together with the exchange. */
     int failed = PyErr_Occurred() || resume_python(self, exchange) < 0 ||
                  call_with_bytes(self, upstream, "received", (Span){self->in, size}) < 0;
     return failed ? -1 : 1;
 }
 
-/* Handles an event of an `Http2Connection`. For the result, see `exchange.h`. */
+/* Handles an event of a client's `Http2Connection`. The result is that of `receive_response`. */
 static int
 take_http2_event(FastPath *self, int fd, uint32_t mask, PyObject *connection)
 {
     if (mask & ~(uint32_t)(EPOLLIN | EPOLLOUT))
-        return 0;
+        return 0; /* Python handles errors and hang-ups. */
     if (mask & EPOLLOUT &&
         (call(self, connection, "flush", NULL) < 0 || continue_stalled_streams(self, fd) < 0))
         return -1;
     if (!(mask & EPOLLIN) || GET(stream, closed, connection) != Py_False)
         return 1;
     int done = receive_frames(self, fd, connection);
-    /* `on_event` would flush again, which the stalled streams would not learn of. */
-    return done ? done : call(self, connection, "_read", NULL) < 0 ? -1 : 1;
+    if (done)
+        return done;
+    /* Python has to read. Its usual handler, `on_event`, would also flush again, and the stalled
+     * streams would not learn of that. */
+    return call(self, connection, "_read", NULL) < 0 ? -1 : 1;
 }
 
-/* Handles an event in place of `handler`. For the result, see `exchange.h`. */
+/* Tries to handle an event in C, in place of `handler`; the class of the handler's object says what
+ * the socket is. Returns 1 if the event is handled, 0 if it is left to Python, or -1 with an
+ * exception set.
+ */
 static int
 take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
 {
     PyObject *owner = PyMethod_Check(handler) ? PyMethod_GET_SELF(handler) : handler;
-    PyObject *kind = (PyObject *)Py_TYPE(owner);
-    if (kind == (PyObject *)&Native_Type ||
-        (kind == (PyObject *)&HttpClient_Type &&
+    PyObject *owner_class = (PyObject *)Py_TYPE(owner);
+
+    /* A client that exists only as a C struct has a callback of its own. The events of its HTTP/1.1
+     * exchanges are handled further down. */
+    if (owner_class == (PyObject *)&Native_Type ||
+        (owner_class == (PyObject *)&HttpClient_Type &&
          (exchange_at(self, fd) == NULL || speaks_http2(owner))))
         return ((Native *)owner)->kind->on_event(self, (Native *)owner, fd, mask) < 0 ? -1 : 1;
-    if (kind == UdpPlan_class)
+    if (owner_class == UdpPlan_class)
         return receive_datagrams(self, owner);
-    if (kind == Acceptor_class)
+    if (owner_class == Acceptor_class)
         return accept_alone(self, fd, owner);
-    if (kind == http2_class)
+    if (owner_class == http2_class)
         return take_http2_event(self, fd, mask, owner);
-    if (kind == shared_class)
+    if (owner_class == shared_class) /* An HTTP/2 connection to a backend. */
         return mask == EPOLLIN ? receive_backend_frames(self, fd, owner) : 0;
+
+    /* The socket may be the client's or the backend's in an exchange that C carries. */
     Exchange *exchange = exchange_at(self, fd);
     if (exchange != NULL && !is_sent(exchange) && fd == exchange->upstream_fd)
         return take_writable(self, exchange, mask);
-    /* Python must not read behind a held response either. An error is reported again. */
+    /* While a response is held until the cluster agrees on its session, neither C nor Python may
+     * read more of it. If the event also has an error, epoll reports that again. */
     if (exchange != NULL && exchange->claim != NULL && fd == exchange->upstream_fd &&
         mask & EPOLLIN)
         return pause_for_claim(self, exchange) < 0 ? -1 : 1;
@@ -207,22 +234,28 @@ take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
     if (exchange != NULL) {
         if (fd == exchange->upstream_fd && exchange->claim == NULL)
             mask &= ~(uint32_t)EPOLLHUP; /* A Unix socket reports that with its last bytes. */
+        /* C reads the whole request, and then the response. Any other event, such as an early
+         * response or a hang-up, is left to Python. */
         int awaited_fd = exchange->rest.is_over ? exchange->upstream_fd : exchange->client_fd;
         if (fd != awaited_fd || mask != EPOLLIN)
             return resume_python(self, exchange);
         return exchange->rest.is_over ? receive_response(self, exchange)
                                       : receive_body(self, exchange);
     }
+
+    /* Without an exchange, C handles only plain reads. */
     if (mask != EPOLLIN)
         return 0;
-    if (kind == connection_class)
+    if (owner_class == connection_class) /* An HTTP/1.1 client. */
         return receive_request(self, fd, owner);
-    if (kind == pipe_class)
+    if (owner_class == pipe_class) /* The tunnel of a WebSocket over HTTP/2. */
         return read_pipe(self, fd, owner);
-    return kind == tunnel_end_class ? relay_read(self, owner) : 0;
+    return owner_class == tunnel_end_class ? relay_read(self, owner) : 0;
 }
 
-/* Sends the frames that this batch has brought for HTTP/2 peers; -1 with an exception. */
+/* Sends the frames that this batch has produced for HTTP/2 peers. Returns 0, or -1 with an
+ * exception set; `self->failed` then tells the reactor which connection to abort.
+ */
 static int
 send_all_frames(FastPath *self)
 {
@@ -238,49 +271,61 @@ send_all_frames(FastPath *self)
     return 0;
 }
 
-/* Returns the event mask without the events that are no longer watched; see `net.reactor`. */
+/* Returns `mask` without the events for which `fd` has not been watched all through this batch. An
+ * earlier handler of the batch may have changed them; see `net.reactor`.
+ */
 static uint32_t
 still_watched(FastPath *self, PyObject *fd, uint32_t mask)
 {
     if (!PyDict_GET_SIZE(self->changed))
         return mask;
-    PyObject *left = PyDict_GetItemWithError(self->changed, fd);
-    return left == NULL ? mask : mask & (uint32_t)PyLong_AsLong(left);
+    PyObject *watched_mask = PyDict_GetItemWithError(self->changed, fd);
+    return watched_mask == NULL ? mask : mask & (uint32_t)PyLong_AsLong(watched_mask);
 }
 
+/* Handles one epoll event in C, or else calls its Python handler. Returns 0, or -1 with an
+ * exception set; `self->failed` then tells the reactor which handler to abort.
+ */
 static int
 handle_event(FastPath *self, struct epoll_event *event)
 {
-    int result = -1, number = event->data.fd;
-    uint32_t ready = event->events;
-    if (ready & (EPOLLRDHUP | EPOLLERR | EPOLLHUP)) {
+    int result = -1, fd_number = event->data.fd;
+    uint32_t reported_mask = event->events;
+    if (reported_mask & (EPOLLRDHUP | EPOLLERR | EPOLLHUP)) {
+        /* Closing is expensive, so only a few connections may end in one batch. Epoll reports the
+         * others again. */
         if (self->ends == ENDS_MAX)
             return 0;
         self->ends++;
-        if (ready & EPOLLIN) /* The handler finds the end after the data before it. */
-            ready &= ~(uint32_t)EPOLLRDHUP;
+        /* A handler that reads will reach the end of the stream itself. */
+        if (reported_mask & EPOLLIN)
+            reported_mask &= ~(uint32_t)EPOLLRDHUP;
     }
-    PyObject *fd = PyLong_FromLong(number);
+
+    PyObject *fd = PyLong_FromLong(fd_number);
     if (fd == NULL)
         return -1;
     PyObject *handler = PyDict_GetItemWithError(self->handlers, fd);
-    uint32_t mask = handler == NULL ? 0 : still_watched(self, fd, ready);
-    if (!mask) {
+    uint32_t mask = handler == NULL ? 0 : still_watched(self, fd, reported_mask);
+    if (!mask) { /* The socket has been closed or its events changed, earlier in this batch. */
         Py_DECREF(fd);
         return 0;
     }
+
     Py_INCREF(handler);
-    int taken = take_event(self, number, mask, handler);
-    /* The successor of a struct gets the event in the next batch. */
-    if (taken || Py_IS_TYPE(handler, &HttpClient_Type))
-        result = taken < 0 ? -1 : 0;
+    int handled = take_event(self, fd_number, mask, handler);
+    /* An `HttpClient` struct is not called like a Python handler. If C has left its event to
+     * Python, the object that replaces the struct gets that event in the next batch. */
+    if (handled || Py_IS_TYPE(handler, &HttpClient_Type))
+        result = handled < 0 ? -1 : 0;
     else {
-        PyObject *events = PyLong_FromUnsignedLong(mask);
-        PyObject *done =
-            events == NULL || sync_reactor(self) < 0 ? NULL : PyObject_CallOneArg(handler, events);
-        Py_XDECREF(events);
-        Py_XDECREF(done);
-        result = done == NULL ? -1 : 0;
+        PyObject *mask_object = PyLong_FromUnsignedLong(mask);
+        PyObject *returned = mask_object == NULL || sync_reactor(self) < 0
+                                 ? NULL
+                                 : PyObject_CallOneArg(handler, mask_object);
+        Py_XDECREF(mask_object);
+        Py_XDECREF(returned);
+        result = returned == NULL ? -1 : 0;
     }
     if (result < 0)
         Py_XSETREF(self->failed, PyTuple_Pack(2, fd, handler));
@@ -289,7 +334,9 @@ handle_event(FastPath *self, struct epoll_event *event)
     return result;
 }
 
-/* Returns trio's time; NaN if a test has replaced its clock. */
+/* Returns the time on trio's clock, computed from the kernel's; NaN if a test has replaced trio's
+ * clock.
+ */
 static double
 kernel_time_s(FastPath *self)
 {
@@ -299,7 +346,7 @@ kernel_time_s(FastPath *self)
     return self->clock_offset_s + (now.tv_sec * 1e9 + now.tv_nsec) / 1e9;
 }
 
-/* Returns trio's time, without a call of Python unless a test has replaced its clock. */
+/* Returns trio's time as a Python float. It calls Python only if a test has replaced the clock. */
 static PyObject *
 read_clock(FastPath *self)
 {
@@ -307,18 +354,21 @@ read_clock(FastPath *self)
     return isnan(now_s) ? PyObject_CallNoArgs(self->clock) : PyFloat_FromDouble(now_s);
 }
 
-/* Begins the next batch with what is ready within `timeout_ms`; -1 with an exception. */
+/* Waits up to `timeout_ms` for events, and begins the next batch with them. Returns 0, or -1 with
+ * an exception set.
+ */
 static int
 poll_ready(FastPath *self, int timeout_ms)
 {
     assert(self->next == self->ready);
     if (PyDict_GET_SIZE(self->changed))
         PyDict_Clear(self->changed);
+    /* Release the GIL only if epoll may block. */
     PyThreadState *thread = timeout_ms ? PyEval_SaveThread() : NULL;
-    int ready = epoll_wait(self->epoll_fd, self->events, BATCH_EVENTS_MAX, timeout_ms);
+    int ready_count = epoll_wait(self->epoll_fd, self->events, BATCH_EVENTS_MAX, timeout_ms);
     if (thread != NULL)
         PyEval_RestoreThread(thread);
-    if (ready < 0 && errno != EINTR) {
+    if (ready_count < 0 && errno != EINTR) {
         PyErr_SetFromErrno(PyExc_OSError);
         return -1;
     }
@@ -327,14 +377,16 @@ poll_ready(FastPath *self, int timeout_ms)
         return -1;
     Py_SETREF(self->now, now);
     self->now_s = PyFloat_AsDouble(now);
-    self->ready = ready < 0 ? 0 : ready;
+    self->ready = ready_count < 0 ? 0 : ready_count;
     self->next = self->ends = 0;
     self->batch++;
     self->is_synced = 0;
     return 0;
 }
 
-/* Returns the time-out for a wait from `now_s` to `until`, which the reactor keeps finite. */
+/* Returns the epoll time-out for a wait from `now_s` to `until`, rounded up. The reactor keeps
+ * `until` finite.
+ */
 static int
 milliseconds_until(double until, double now_s)
 {
@@ -343,28 +395,37 @@ milliseconds_until(double until, double now_s)
 
 PyDoc_STRVAR(serve_doc, "serve(until) -> int\n\nSee `net.reactor.FastPath`.");
 
+/* Handles batches of events until Python has work to do, or until the given time. Returns the
+ * number of events in the last batch.
+ */
 static PyObject *
-FastPath_serve(FastPath *self, PyObject *time)
+FastPath_serve(FastPath *self, PyObject *until_object)
 {
-    double until = PyFloat_AsDouble(time);
+    double until = PyFloat_AsDouble(until_object);
     if (PyErr_Occurred())
         return NULL;
-    self->has_other_work = until == -Py_HUGE_VAL;
+    self->has_other_work = until == -Py_HUGE_VAL; /* That is how the reactor says "do not wait". */
+
+    /* If a handler has raised in the previous call, the rest of its batch comes first. */
     if (self->next == self->ready) {
         int may_wait = until > self->now_s && !PyList_GET_SIZE(self->writers);
         if (poll_ready(self, may_wait ? milliseconds_until(until, kernel_time_s(self)) : 0) < 0)
             return NULL;
     }
+
     for (;;) {
         while (self->next < self->ready)
             if (handle_event(self, &self->events[self->next++]) < 0)
                 return NULL;
         if (send_all_frames(self) < 0)
             return NULL;
+        /* Return if Python code may have used the reactor in this batch, or is waiting to run. */
         if (self->is_synced || PyList_GET_SIZE(self->after_batch) ||
             PySet_GET_SIZE(self->ready_tasks))
             break;
-        /* An empty batch may be due to a signal, and a full one may have left trio's event out. */
+        /* Also return after an empty batch, which may be due to a signal, and after a full one,
+         * which may have left out the event of trio's own descriptor.
+         */
         if (!self->ready || self->ready == BATCH_EVENTS_MAX || self->now_s >= until)
             break;
         if (poll_ready(self, milliseconds_until(until, kernel_time_s(self))) < 0)
@@ -379,9 +440,9 @@ PyDoc_STRVAR(leave_doc, "leave(fd) -> None\n\n"
                         "Have Python go on with what is under way here on the connection `fd`.");
 
 static PyObject *
-FastPath_leave(FastPath *self, PyObject *number)
+FastPath_leave(FastPath *self, PyObject *fd_object)
 {
-    long fd = PyLong_AsLong(number);
+    long fd = PyLong_AsLong(fd_object);
     if (fd == -1 && PyErr_Occurred())
         return NULL;
     if (resume_python_with_all(self, fd) < 0)
@@ -389,7 +450,9 @@ FastPath_leave(FastPath *self, PyObject *number)
     Py_RETURN_NONE;
 }
 
-/* Continues with the exchange whose `queue_entry` has ended; this is its `QueuedRequest.on_end`. */
+/* Continues an exchange whose wait in its backend's queue has ended. This is the `on_end` callback
+ * of its `QueuedRequest`.
+ */
 static PyObject *
 FastPath_after_queue(FastPath *self, PyObject *queue_entry)
 {
@@ -397,6 +460,9 @@ FastPath_after_queue(FastPath *self, PyObject *queue_entry)
     if (exchange == NULL)
         return PyErr_Format(PyExc_ValueError, "expected an exchange's queue entry, found %R",
                             queue_entry);
+    /* If the backend has free capacity now, send the request. Python handles the other results,
+     * such as a time-out.
+     */
     int done = AS(QueuedRequest, queue_entry)->result == ROOM_OBJECT
                    ? send_waiting_request(self, exchange)
                    : 0;
@@ -405,7 +471,9 @@ FastPath_after_queue(FastPath *self, PyObject *queue_entry)
     Py_RETURN_NONE;
 }
 
-/* Implements `AfterClaim`. */
+/* Continues an exchange once the cluster has agreed on the backend of its session. This is the
+ * `AfterClaim` callback of `exchange/claims_in_c.py`.
+ */
 static PyObject *
 FastPath_after_claim(FastPath *self, PyObject *args)
 {

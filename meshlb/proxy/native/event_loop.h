@@ -1,4 +1,6 @@
-/* The type `FastPath`, which takes the events of a reactor; see `net/reactor.py`. */
+/* The Python type `FastPath`: the C event loop, which waits in epoll on behalf of a reactor and
+ * dispatches its events. `net/reactor.py` describes its methods.
+ */
 
 #pragma once
 

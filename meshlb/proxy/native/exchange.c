@@ -6,6 +6,7 @@
 int
 may_add_to_backlog(PyObject *connection)
 {
+    /* A client that is only a C struct has no backlog. */
     PyObject *backlog = struct_in(&connection) != NULL ? Py_None : GET(stream, backlog, connection);
     return backlog == Py_None || ((PyObject *)Py_TYPE(connection) == http2_class &&
                                   PyByteArray_GET_SIZE(backlog) < UNREAD_BYTES_MAX / 2);
@@ -16,6 +17,9 @@ find_client(Client *client, int fd, PyObject *connection, PyObject *context, PyO
             PyObject *secure)
 {
     *client = (Client){fd, connection, context, address, secure == Py_True};
+    /* Python reads the requests of a forward proxy, and of a listener that is draining, or is
+     * parking its connections so that they can move to another process.
+     */
     return cache_of(context)->takes_plans && !clients_of(context)->draining &&
            !clients_of(context)->parking &&
            (struct_in(&connection) != NULL ||
@@ -34,12 +38,14 @@ begin_request(FastPath *self, Exchange *reserved, const Client *client, PyObject
     exchange->is_head = request->is_head;
     exchange->opens_websocket = request->opens_websocket;
     exchange->connection = client->connection;
-    struct_in(&exchange->connection); /* A step of the plan may have needed its successor. */
+    /* While the request was routed, a Python object may have replaced the client's struct. If so,
+     * this points `connection` at that object. */
+    struct_in(&exchange->connection);
     Py_INCREF(exchange->connection);
     exchange->context = Py_NewRef(client->context);
     exchange->session = Py_NewRef(session);
     exchange->facts = copy_facts(outgoing->facts);
-    exchange->facts.head.at = exchange->head;
+    exchange->facts.head.at = exchange->head; /* The original is in a buffer that is reused. */
     return exchange;
 }
 

@@ -1,7 +1,11 @@
-/* The parts of an exchange that are the same for HTTP/1.1 and HTTP/2.
+/* The parts of an exchange (a request and its response) that HTTP/1.1 and HTTP/2 share.
  *
- * Functions that may leave their work to Python return 1 if they have done it, 0 if nothing has
- * been forwarded and Python has to, and -1 with an exception.
+ * Functions that may leave their work to Python, here and in the files that refer to this one,
+ * return one of three results:
+ *
+ *     1   C has done the work.
+ *     0   Nothing has been forwarded, and Python has to do the work.
+ *     -1  An exception is set.
  */
 
 #pragma once
@@ -11,48 +15,61 @@
 #include "plan/facts.h"
 #include "span.h"
 
-/* The client that has sent a request. */
+/* The client that has sent a request. The references are borrowed. */
 typedef struct {
     int fd;
-    PyObject *connection, *context, *address;
+    PyObject *connection; /* A Python connection object, or an `HttpClient` struct. */
+    PyObject *context;    /* The `ListenerContext` of its listener. */
+    PyObject *address;    /* Its IP address, as bytes. */
     int is_secure;
 } Client;
 
-/* Returns whether a client has no backlog, or speaks HTTP/2 and has one far below its limit. */
+/* Returns whether C may send more to a client. That is so if Python has no backlog of unsent bytes
+ * for it, or if it speaks HTTP/2 and its backlog is below half of the limit.
+ */
 int may_add_to_backlog(PyObject *connection);
 
-/* Fills `client`; 0 if the listener has no use for the fast path now, or not with this client. */
+/* Fills in `client`, and returns whether C may serve its requests now. It may not, for example,
+ * while the listener drains.
+ */
 int find_client(Client *client, int fd, PyObject *connection, PyObject *context, PyObject *address,
                 PyObject *secure);
 
 /* A request on its way to a backend. */
 typedef struct {
     Request request;
-    Span head;          /* As the client has sent it, or its translation. */
-    Span unsent;        /* What the backend is to get, and in the end what it has not taken. */
-    Exchange *exchange; /* Set once the request waits, or the backend has taken some of it. */
+    Span head;   /* The head as the client has sent it; for HTTP/2, translated to HTTP/1.1. */
+    Span unsent; /* The bytes for the backend; after sending, those that it has not accepted. */
+    Exchange *exchange; /* Set once the request waits, or the backend has accepted some of it. */
     const Facts *facts;
-    int may_await_body;  /* The caller can keep a head until its body begins. */
-    int must_await_body; /* Otherwise the request is for Python. */
-    int awaits_body;     /* Set if it has to, because the body has the session key. */
-    size_t
-        answer_body_bytes; /* If this node answers, `unsent` is the response, with such a body. */
+
+    /* The session key of a SOAP request may be in a body that has not begun to arrive. */
+    int may_await_body;  /* The caller is able to keep the head until the body begins. */
+    int must_await_body; /* A request that need not wait for its body is left to Python. */
+    int awaits_body;     /* Set if the caller has to keep the head, and wait for the body. */
+
+    /* If this node responds itself, `unsent` is that response, and this is the size of its body. */
+    size_t answer_body_bytes;
 } Outgoing;
 
-/* Begins the exchange of `outgoing` in `reserved`, the result of `reserve_exchange`. */
+/* Starts the exchange of `outgoing`, without a backend connection, and returns it. `reserved` is
+ * the result of `reserve_exchange`.
+ */
 Exchange *begin_request(FastPath *self, Exchange *reserved, const Client *client, PyObject *session,
                         Outgoing *outgoing);
 
-/* Gives `outgoing` the reference to `upstream`, after `reserve_exchange`. If it has waited in a
- * queue, it has an exchange already, and `reserved` is recycled. */
+/* Starts the exchange of `outgoing` on the backend connection `upstream`, whose reference this
+ * steals. `reserved` is the result of `reserve_exchange`. A request that has waited in a queue has
+ * an exchange already; then `reserved` is recycled.
+ */
 void begin_exchange(FastPath *self, Exchange *reserved, const Client *client, PyObject *session,
                     PyObject *upstream, int upstream_fd, Outgoing *outgoing);
 
-/* What one read has brought of a response. */
+/* The part of a response that one read has brought. */
 typedef struct {
-    Span head; /* In `out`, as a client of HTTP/1.1 gets it; empty after the first piece. */
+    Span head; /* The head for an HTTP/1.1 client, in `self->out`; empty after the first piece. */
     Span body;
-    Span trailers; /* The header block that ends the response for a client of HTTP/2; or empty. */
-    Rest before, rest; /* What was to come of the body before this piece, and what is after it. */
-    PyObject *counts;  /* The `Latest` of the backend. */
+    Span trailers;     /* The header block that ends the response for an HTTP/2 client; or empty. */
+    Rest before, rest; /* How much of the body was to come before this piece, and is after it. */
+    PyObject *counts;  /* The backend's request counters, a `Latest`. */
 } Piece;

@@ -11,7 +11,10 @@
 #include "span.h"
 #include "tls.h"
 
-/* Notes that a request has begun, or has been answered; a struct has no `phase`. */
+/* Puts a client's connection into `phase`: FAST when a request begins, or HEAD (waiting for the
+ * next request head) after a response. A client that is only a C struct has no phase, and just
+ * notes that it has had a response.
+ */
 static void
 enter_phase(FastPath *self, PyObject *connection, PyObject *phase)
 {
@@ -28,7 +31,9 @@ enter_phase(FastPath *self, PyObject *connection, PyObject *phase)
     }
 }
 
-/* Sends the client a whole `response` of this node's own. */
+/* Sends the client a complete `response` that this node has made itself. If `is_last`, the
+ * connection ends after it. Returns 1, or -1 with an exception set.
+ */
 static int
 answer_by_http1(FastPath *self, const Client *client, Span response, int is_last)
 {
@@ -48,7 +53,7 @@ pass_read_to_python(FastPath *self, PyObject *connection, ssize_t size)
     return result < 0 ? -1 : 1;
 }
 
-/* Does as `find_client`, unless Python has to read the next request of `connection`. */
+/* Fills in `client`, and returns whether C may read the next request of `connection`. */
 static int
 find_http1_client(Client *client, int fd, PyObject *connection)
 {
@@ -56,17 +61,22 @@ find_http1_client(Client *client, int fd, PyObject *connection)
     if (native != NULL)
         return find_client(client, fd, connection, native->opening->context, native->address,
                            boolean(native->is_secure));
-    PyObject *in_python = GET(connection, exchange, connection);
+
+    /* A Python connection has to be open and between two requests, with no unparsed bytes, and
+     * without a backend connection that is reserved for this client. */
+    PyObject *python_exchange = GET(connection, exchange, connection);
     return find_client(client, fd, connection, GET(connection, _context, connection),
                        GET(connection, client, connection), GET(connection, secure, connection)) &&
            GET(connection, phase, connection) == HEAD_OBJECT &&
            !PyBytes_GET_SIZE(GET(connection, _buffer, connection)) &&
            GET(connection, _ended, connection) == Py_False &&
            GET(stream, closed, connection) == Py_False &&
-           (in_python == NULL || GET(exchange, kept, in_python) == Py_None);
+           (python_exchange == NULL || GET(exchange, kept, python_exchange) == Py_None);
 }
 
-/* Keeps the `head` of a request that `awaits_body`. Many SOAP clients send the two apart. */
+/* Keeps the `head` of a request until its body arrives, because the body has the session key. Many
+ * SOAP clients send the two separately. Returns 1, or -1 with an exception set.
+ */
 static int
 keep_head(FastPath *self, HttpClient *client, Span head)
 {
@@ -75,8 +85,12 @@ keep_head(FastPath *self, HttpClient *client, Span head)
     return client->kept_head == NULL ? -1 : 1;
 }
 
-/* Keeps a head whose client waits for `100 Continue` before a body with the session key, as .NET
- * does, and asks for that body; see `_hold_for_soap_header`. */
+/* Handles a request whose client waits for `100 Continue` before it sends a body with the session
+ * key, as .NET does. Keeps the head, and sends that interim response, as `_hold_for_soap_header`
+ * does in Python.
+ *
+ * Returns 1 if that is done, 0 if `message` is not such a request, or -1 with an exception set.
+ */
 static int
 invite_body(FastPath *self, const Client *client, HttpClient *native, Span message)
 {
@@ -84,6 +98,7 @@ invite_body(FastPath *self, const Client *client, HttpClient *native, Span messa
     Span head = without_expectation(message, self->translated);
     if (head.at == NULL || !read_outgoing(self, client, head, &outgoing))
         return 0;
+    /* With both flags set, `forward_request` only finds out whether the route needs the body. */
     outgoing.may_await_body = outgoing.must_await_body = 1;
     int done = forward_request(self, client, &outgoing);
     if (!outgoing.awaits_body)
@@ -94,7 +109,9 @@ invite_body(FastPath *self, const Client *client, HttpClient *native, Span messa
     return unsent.size && call_with_bytes(self, client->connection, "send", unsent) < 0 ? -1 : 1;
 }
 
-/* Puts the kept head in front of the `*size` bytes that have been read; 0: for Python. */
+/* Inserts the head from `keep_head` in front of the `*size` bytes that have been read, and adds its
+ * length to `*size`. Returns 1, or 0 if the read has brought nothing or the result does not fit.
+ */
 static int
 rejoin_head(FastPath *self, HttpClient *client, ssize_t *size)
 {
@@ -116,36 +133,43 @@ receive_request(FastPath *self, int fd, PyObject *connection)
     Client client;
     if (!find_http1_client(&client, fd, connection))
         return 0;
-    HttpClient *native = struct_in(&connection);
+
+    HttpClient *native = struct_in(&connection); /* NULL if the client is a Python object. */
     ssize_t size = receive_from(connection, self->in);
     if (is_early(size))
         return 1;
     if (native != NULL && native->kept_head != NULL && !rejoin_head(self, native, &size))
         return pass_read_to_python(self, connection, size);
-    if (size <= 0 && native != NULL)
+    if (size <= 0 && native != NULL) /* The client has gone; after an error, close with a reset. */
         return close_http_client(self, native, size < 0) < 0 ? -1 : 1;
-    Outgoing outgoing;
+    /* Python handles the end of its own connections, and bytes that follow the last response. */
     if (size <= 0 || (native != NULL && native->stage == IS_PARTING))
         return pass_read_to_python(self, connection, size);
+
+    Outgoing outgoing;
     if (!read_outgoing(self, &client, (Span){self->in, size}, &outgoing)) {
-        int invited =
+        /* The parser has declined the request, perhaps only because of `Expect: 100-continue`. */
+        int continue_result =
             native == NULL ? 0 : invite_body(self, &client, native, (Span){self->in, size});
-        return invited ? invited : pass_read_to_python(self, connection, size);
+        return continue_result ? continue_result : pass_read_to_python(self, connection, size);
     }
     if (native != NULL && note_request(self, native) < 0)
         return -1;
-    outgoing.may_await_body = native != NULL;
+
+    outgoing.may_await_body = native != NULL; /* Only a struct has a `kept_head`. */
     int done = forward_request(self, &client, &outgoing);
     if (native != NULL && outgoing.awaits_body)
         return keep_head(self, native, outgoing.head);
-    if (done > 0 && outgoing.exchange == NULL)
+    if (done > 0 && outgoing.exchange == NULL) /* This node responds in place of a backend. */
         return answer_by_http1(self, &client, outgoing.unsent, outgoing.request.is_last);
     if (done <= 0)
         return done < 0 ? -1 : pass_read_to_python(self, connection, size);
+
     enter_phase(self, connection, FAST_OBJECT);
-    return outgoing.unsent.size && resume_python_with(self, outgoing.exchange, outgoing.unsent) < 0
-               ? -1
-               : 1;
+    /* If the backend has accepted only a part of the request, Python sends the rest. */
+    if (outgoing.unsent.size && resume_python_with(self, outgoing.exchange, outgoing.unsent) < 0)
+        return -1;
+    return 1;
 }
 
 int
@@ -156,6 +180,7 @@ receive_body(FastPath *self, Exchange *exchange)
     ssize_t size = receive_from(connection, self->in);
     if (is_early(size))
         return 1;
+    /* Python handles a client that has gone, a body beyond the limit, and unusual framing. */
     if (size <= 0 || !takes_body(exchange, size) ||
         !read_body(&exchange->rest, self->in, self->in + size, NULL))
         return resume_python(self, exchange) < 0 ? -1 : pass_read_to_python(self, connection, size);
@@ -167,33 +192,42 @@ int
 deliver_by_http1(FastPath *self, Exchange *exchange, const Piece *piece)
 {
     assert(exchange->stream.id == 0);
+    /* An HTTP/1.0 client gets the body without chunked framing. For an HTTP/1.1 client, a body that
+     * ends when the backend closes is framed as chunks. */
     int accepts_chunked = !exchange->facts.is_http10;
-    Span chunk =
+    Span to_send =
         accepts_chunked ? piece->body : content_of(piece->body, piece->before, self->translated);
     int needs_framing = piece->before.is_until_close && accepts_chunked;
-    if (chunk.at != NULL && (needs_framing || piece->head.size)) {
+    if (to_send.at != NULL && (needs_framing || piece->head.size)) {
         Writer out = writer_of(self->out);
-        advance(&out, piece->head.size);
+        advance(&out, piece->head.size); /* The head is already at the start of that buffer. */
         if (needs_framing)
-            write_chunk(&out, chunk, piece->rest.is_over);
+            write_chunk(&out, to_send, piece->rest.is_over);
         else
-            append(&out, chunk);
-        chunk = written(&out);
+            append(&out, to_send);
+        to_send = written(&out);
     }
-    if (chunk.at == NULL)
-        return 0;
-    Span unsent = chunk.size ? send_some(exchange->connection, chunk) : chunk;
-    note_piece(self, exchange, piece, chunk.size - piece->head.size);
+    if (to_send.at == NULL)
+        return 0; /* The bytes do not fit into their buffer. */
+
+    Span unsent = to_send.size ? send_some(exchange->connection, to_send) : to_send;
+    note_piece(self, exchange, piece, to_send.size - piece->head.size);
     if (!piece->rest.is_over)
         return unsent.size && stall(self, exchange, unsent) < 0 ? -1 : 1;
+
+    /* The response is complete. `end_exchange` releases `exchange`, so copy what is needed later.
+     */
     PyObject *connection = Py_NewRef(exchange->connection);
-    int is_last = exchange->is_last, may_send_more = exchange->body_bytes > 0;
-    /* If the end of the connection may be that of the body, TLS has to send its close_notify. */
-    may_send_more |= !accepts_chunked && records_of(connection) != NULL;
+    int is_last = exchange->is_last;
+    /* A client that has sent a body may send more, so its connection lingers before it closes. So
+     * does an HTTP/1.0 client with TLS: closing may be what ends its body, which takes a
+     * close_notify. */
+    int needs_linger = exchange->body_bytes > 0;
+    needs_linger |= !accepts_chunked && records_of(connection) != NULL;
     enter_phase(self, connection, HEAD_OBJECT);
     int failed = end_exchange(self, exchange, piece->counts) < 0 ||
                  (unsent.size && call_with_bytes(self, connection, "send_rest", unsent) < 0) ||
-                 (is_last && end_after_response(self, connection, may_send_more) < 0);
+                 (is_last && end_after_response(self, connection, needs_linger) < 0);
     Py_DECREF(connection);
     return failed ? -1 : 1;
 }

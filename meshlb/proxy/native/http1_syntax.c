@@ -1,16 +1,22 @@
+/* Parses and rewrites ordinary HTTP/1.1 messages; `http1_syntax.h` describes the public functions.
+ *
+ * Nothing is rejected here. A message that is invalid, or merely unusual, is left to the Python
+ * parser, and most functions say so by returning 0.
+ */
+
 #include "http1_syntax.h"
 
 #include <stdio.h>
 
 HeadLimits heads;
 
-/* The most digits of a length; longer ones are for Python. */
+/* The most digits of a Content-Length; a longer one is left to Python. */
 #define LENGTH_DIGITS 15
 static_assert(LENGTH_DIGITS <= 18, "a length must fit into a long long");
-/* The most cookies of a request that identify sessions: each pool of a host has one or two. */
+/* The most load-balancer cookies in a request; each pool of a host has one or two. */
 #define COOKIES_MAX 16
 
-/* The size of the shortest request line with an empty line. */
+/* The size of the shortest request: `GET / HTTP/1.1` and an empty line. */
 #define REQUEST_BYTES_MIN 18
 
 uint8_t kinds[256];
@@ -22,30 +28,32 @@ fill_kinds(void)
         int is_digit = c >= '0' && c <= '9';
         int is_letter = (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z');
         int is_hex = is_digit || (c >= 'a' && c <= 'f') || (c >= 'A' && c <= 'F');
-        uint8_t kind = 0;
+        uint8_t classes = 0;
         if (is_digit || is_letter || (c && c < 128 && strchr("!#$%&'*+-.^_`|~", c)))
-            kind |= is_digit || is_letter ? TOKEN : TOKEN | SIGN;
-        if (kind & TOKEN && !(c >= 'A' && c <= 'Z'))
-            kind |= LOWER;
-        if (c >= 0x20 && c != 0x7f) /* Heads with a tab are rare, and for Python. */
-            kind |= VALUE;
-        if (c == '!' || c == '"' || (c >= '$' && c <= '~'))
-            kind |= TARGET;
+            classes |= is_digit || is_letter ? TOKEN : TOKEN | SIGN;
+        if (classes & TOKEN && !(c >= 'A' && c <= 'Z'))
+            classes |= LOWER;
+        if (c >= 0x20 && c != 0x7f) /* A head with a tab is rare, and is left to Python. */
+            classes |= VALUE;
+        if (c == '!' || c == '"' || (c >= '$' && c <= '~')) /* Visible ASCII, except for '#'. */
+            classes |= TARGET;
         if (is_digit || is_letter || c == '.' || c == '-' || c == '_')
-            kind |= HOST;
-        kinds[c] = kind | (is_digit ? DIGIT : 0) | (is_hex ? HEX : 0);
+            classes |= HOST;
+        kinds[c] = classes | (is_digit ? DIGIT : 0) | (is_hex ? HEX : 0);
     }
 }
 
 inline const char *
 skip_value(const char *p, const char *end)
 {
+    /* Test eight bytes at a time. `ones` has 1 in each byte, and so `ones * n` has n. The
+     * expression `(x - ones * n) & ~x & ones * 0x80` is non-zero if a byte of x is less than n. */
     const uint64_t ones = UINT64_MAX / 0xff;
     for (uint64_t word; end - p >= 8; p += 8) {
         memcpy(&word, p, 8);
-        uint64_t is_delete = word ^ ones * 0x7f; /* It has a zero byte for each DEL. */
-        if ((((word - ones * 0x20) & ~word) | ((is_delete - ones) & ~is_delete)) & ones * 0x80)
-            break;
+        uint64_t del_as_zero = word ^ ones * 0x7f; /* This has a zero byte for each DEL. */
+        if ((((word - ones * 0x20) & ~word) | ((del_as_zero - ones) & ~del_as_zero)) & ones * 0x80)
+            break; /* One of the eight is a control character or DEL. */
     }
     while (p < end && is_kind(*p, VALUE))
         p++;
@@ -73,17 +81,20 @@ is_named(Span name, const char *lower, size_t size)
 {
     if (name.size != size)
         return 0;
+    /* Setting the bit 0x20 makes a letter lower-case, and changes neither a digit nor a hyphen. */
     for (size_t i = 0; i < size; i++)
         if ((name.at[i] | 0x20) != lower[i])
             return 0;
     return 1;
 }
 
-/* Reads the field line at `*at`; 1, and `*at` behind it; 0 at the empty line; -1: for Python. */
+/* Parses the field line at `*cursor`. Returns 1 and moves past the line; 0 at the empty line that
+ * ends the head; or -1 to leave the message to Python.
+ */
 static inline int
-read_line(const char **at, const char *end, Span *name, Span *value)
+read_line(const char **cursor, const char *end, Span *name, Span *value)
 {
-    const char *p = *at;
+    const char *p = *cursor;
     if (end - p >= 2 && p[0] == '\r')
         return p[1] == '\n' ? 0 : -1;
     name->at = p;
@@ -98,7 +109,7 @@ read_line(const char **at, const char *end, Span *name, Span *value)
     value->size = p - value->at;
     if (end - p < 2 || p[0] != '\r' || p[1] != '\n')
         return -1;
-    *at = p + 2;
+    *cursor = p + 2;
     return 1;
 }
 
@@ -106,7 +117,7 @@ inline int
 next_field(Span *lines, Field *field)
 {
     if (lines->size <= 2)
-        return 0;
+        return 0; /* At most the CRLF of the empty line is left. */
     const char *end = memchr(lines->at, '\r', lines->size),
                *colon = memchr(lines->at, ':', lines->size);
     *field =
@@ -123,7 +134,9 @@ write_content_length(Writer *to, unsigned long long length)
     APPEND(to, "\r\n");
 }
 
-/* Takes the next item, which may be empty, of the comma-separated `list`; 0 at its end. */
+/* Moves the next item of the comma-separated `*list` into `*item`, which may be empty. Returns 1,
+ * or 0 if no item is left.
+ */
 static inline int
 next_item(Span *list, Span *item)
 {
@@ -136,9 +149,12 @@ next_item(Span *list, Span *item)
     return 1;
 }
 
+/* The options of a Connection field, as bit flags. */
 enum { CLOSES = 1, KEEPS_ALIVE = 2, UPGRADES = 4 };
 
-/* Notes in `options` what Connection says; -1: for Python, as it may name a field. */
+/* Adds the options in the Connection `value` to `*options`, and returns 0. Returns -1 for an
+ * unknown option: it may name a field that has to be removed, which is left to Python.
+ */
 static int
 read_options(Span value, int *options)
 {
@@ -155,7 +171,8 @@ read_options(Span value, int *options)
     return 0;
 }
 
-/* Returns whether a login of this kind belongs to its connection. */
+/* Returns whether `scheme` authenticates the whole connection instead of one request, as NTLM does.
+ */
 static int
 logs_in(Span scheme)
 {
@@ -163,151 +180,178 @@ logs_in(Span scheme)
            BEGINS(scheme, "ntlm");
 }
 
-/* Reads on in a chunked body. 1: it has ended; 0: more is to come; -1: for Python, as there are
- * extensions, trailers, something behind the end, or a part of a line. */
+/* Parses the bytes of a chunked body from `p` to `end`, and writes their content to `content`
+ * unless that is NULL. `*left_bytes` is what remains of the current chunk, including its CRLF.
+ *
+ * Returns 1 if the body has ended, or 0 if more is to come. Returns -1 to leave the bytes to
+ * Python, if they have chunk extensions, trailers, an incomplete line, or anything after the body.
+ */
 static int
 read_chunks(size_t *left_bytes, const char *p, const char *end, Writer *content)
 {
     for (;;) {
-        if (*left_bytes > 2) {
-            size_t taken = *left_bytes - 2;
-            if (taken > (size_t)(end - p))
-                taken = end - p;
+        if (*left_bytes > 2) { /* The data of a chunk. */
+            size_t data_bytes = *left_bytes - 2;
+            if (data_bytes > (size_t)(end - p))
+                data_bytes = end - p;
             if (content != NULL)
-                append(content, (Span){p, taken});
-            p += taken;
-            *left_bytes -= taken;
+                append(content, (Span){p, data_bytes});
+            p += data_bytes;
+            *left_bytes -= data_bytes;
         }
         if (p == end)
             return 0;
-        if (*left_bytes) {
+        if (*left_bytes) { /* The CRLF after the data. */
             if (end - p < 2 || p[0] != '\r' || p[1] != '\n')
                 return -1;
             p += 2;
             *left_bytes = 0;
             continue;
         }
+
+        /* The size line of the next chunk, with up to seven hex digits. */
         size_t size = 0;
         const char *digits = p;
         while (p < end && is_kind(*p, HEX) && p - digits < 7) {
-            size = size << 4 | ((*p & 15) + (*p > '9' ? 9 : 0));
+            size = size << 4 | ((*p & 15) + (*p > '9' ? 9 : 0)); /* 'a' and 'A' give 1 + 9. */
             p++;
         }
         if (p == digits || end - p < 2 || p[0] != '\r' || p[1] != '\n')
             return -1;
         p += 2;
-        if (!size)
+        if (!size) /* The last chunk; exactly one empty line has to follow. */
             return end - p == 2 && p[0] == '\r' && p[1] == '\n' ? 1 : -1;
         *left_bytes = size + 2;
     }
 }
 
 int
-read_body(Rest *rest, const char *p, const char *end, Writer *content)
+read_body(Rest *state, const char *p, const char *end, Writer *content)
 {
-    size_t left_bytes = rest->left_bytes;
+    size_t left_bytes = state->left_bytes;
     int is_over;
-    if (rest->is_until_close)
-        return 1;
-    if (rest->is_chunked)
+    if (state->is_until_close)
+        return 1; /* There is no framing to follow. */
+    if (state->is_chunked)
         is_over = read_chunks(&left_bytes, p, end, content);
     else if ((size_t)(end - p) > left_bytes)
-        return 0;
-    else
-        is_over = !(left_bytes -= end - p);
+        return 0; /* Something follows the body, such as a pipelined request. */
+    else {
+        left_bytes -= end - p;
+        is_over = left_bytes == 0;
+    }
     if (is_over < 0 || (content != NULL && content->has_overflowed))
         return 0;
-    rest->left_bytes = left_bytes;
-    rest->is_over = is_over;
+    state->left_bytes = left_bytes;
+    state->is_over = is_over;
     return 1;
 }
 
-/* Returns whether a cookie is called `name+POOL`, because another pool has the cookie called
- * `name`. */
+/* Returns whether `cookie_name` has the form `name+POOL`. A pool's cookie gets such
+ * a suffix if another pool has the cookie called `name`.
+ */
 static inline int
-has_pool_suffix(Span key, Span name)
+has_pool_suffix(Span cookie_name, Span name)
 {
-    return key.size > name.size && key.at[name.size] == '+' && begins_with(key, name);
+    return cookie_name.size > name.size && cookie_name.at[name.size] == '+' &&
+           begins_with(cookie_name, name);
 }
 
-/* Returns the place of a cookie in the order of `RequestHead.lb_cookies`; -1 if it is not one of
- * them. For `names`, see `decisions.packed_names`; for `is_shared`, `request.SHARED_MARK`. */
+/* Returns the rank of the load-balancer cookie called `cookie_name`, or -1 if that is some other
+ * cookie. The ranks give the order of Python's `RequestHead.lb_cookies`: for each of `names`, first
+ * the exact name, and then that name with a pool's suffix.
+ *
+ * `names` has each name twice as a NUL-terminated string, with and without a prefix such as
+ * `__Host-` (see `decisions.packed_names`). A final `=` (`request.SHARED_MARK`) says that the
+ * application may use the name too; an exact match then sets `*is_shared`.
+ */
 static int
-place_of(Span key, Span names, int *is_shared)
+place_of(Span cookie_name, Span names, int *is_shared)
 {
-    for (int place = 0; names.size; place += 2) {
-        Span whole = {names.at, strlen(names.at)};
-        Span plain = {whole.at + whole.size + 1, strlen(whole.at + whole.size + 1)};
-        names = without_first(names, whole.size + plain.size + 2);
-        int has_mark = plain.size && plain.at[plain.size - 1] == '=';
-        whole.size -= has_mark;
-        plain.size -= has_mark;
-        if (equals(key, whole)) {
-            *is_shared = has_mark;
-            return place;
+    for (int rank = 0; names.size; rank += 2) {
+        Span full_name = {names.at, strlen(names.at)};
+        Span unprefixed = {full_name.at + full_name.size + 1,
+                           strlen(full_name.at + full_name.size + 1)};
+        names = without_first(names, full_name.size + unprefixed.size + 2);
+        int has_shared_mark = unprefixed.size && unprefixed.at[unprefixed.size - 1] == '=';
+        full_name.size -= has_shared_mark;
+        unprefixed.size -= has_shared_mark;
+        if (equals(cookie_name, full_name)) {
+            *is_shared = has_shared_mark;
+            return rank;
         }
-        if (has_pool_suffix(key, whole) || has_pool_suffix(key, plain))
-            return place + 1;
+        if (has_pool_suffix(cookie_name, full_name) || has_pool_suffix(cookie_name, unprefixed))
+            return rank + 1;
     }
     return -1;
 }
 
-/* The load-balancer cookies of a request, in their order. */
+/* The load-balancer cookies of a request, sorted by the rank that `place_of` gives them. */
 typedef struct {
     struct {
         Span value;
-        int place;
-    } at[COOKIES_MAX];
+        int rank;
+    } items[COOKIES_MAX];
     int count;
 } Taken;
 
-/* Writes a Cookie field without the load-balancer cookies, and notes those; 0: for Python. */
+/* Writes one Cookie field without the load-balancer cookies, and adds those to `found`. A cookie
+ * whose name the application shares is forwarded as well. Returns 1, or 0 to leave the request to
+ * Python.
+ */
 static int
-write_cookie(Span field, Span names, Writer *out, Taken *taken)
+write_cookie(Span field, Span names, Writer *out, Taken *found)
 {
     const char *p = field.at, *end = field.at + field.size;
-    char *begin = out->end;
-    int others = 0, ours = 0;
+    char *line_start = out->end;
+    int forwarded_count = 0, lb_count = 0;
     APPEND(out, "Cookie: ");
     for (;;) {
-        const char *stop = memchr(p, ';', end - p);
-        if (stop == NULL)
-            stop = end;
-        Span pair = without_blanks((Span){p, stop - p});
-        const char *sign = memchr(pair.at, '=', pair.size);
-        if (sign == NULL)
-            sign = pair.at + pair.size;
-        Span name = without_blanks((Span){pair.at, sign - pair.at});
-        int is_shared = 0, place = place_of(name, names, &is_shared), is_ours = place >= 0;
-        if (is_ours) {
-            const char *value = sign + (sign < pair.at + pair.size);
-            if (taken->count == COOKIES_MAX)
+        const char *pair_end = memchr(p, ';', end - p);
+        if (pair_end == NULL)
+            pair_end = end;
+        Span pair = without_blanks((Span){p, pair_end - p});
+        const char *equals_sign = memchr(pair.at, '=', pair.size);
+        if (equals_sign == NULL)
+            equals_sign = pair.at + pair.size;
+        Span name = without_blanks((Span){pair.at, equals_sign - pair.at});
+
+        int is_shared = 0;
+        int rank = place_of(name, names, &is_shared);
+        int is_lb_cookie = rank >= 0;
+        if (is_lb_cookie) {
+            const char *value = equals_sign < pair.at + pair.size ? equals_sign + 1 : equals_sign;
+            if (found->count == COOKIES_MAX)
                 return 0;
-            int at = taken->count++;
-            for (; at && taken->at[at - 1].place > place; at--)
-                taken->at[at] = taken->at[at - 1];
-            taken->at[at].value = without_blanks((Span){value, pair.at + pair.size - value});
-            taken->at[at].place = place;
+            /* Insert it in the order of ranks. */
+            int slot = found->count++;
+            for (; slot && found->items[slot - 1].rank > rank; slot--)
+                found->items[slot] = found->items[slot - 1];
+            found->items[slot].value = without_blanks((Span){value, pair.at + pair.size - value});
+            found->items[slot].rank = rank;
         }
-        ours += is_ours;
-        if (!is_ours || is_shared) {
-            if (others++)
+        lb_count += is_lb_cookie;
+        if (!is_lb_cookie || is_shared) {
+            if (forwarded_count++)
                 APPEND(out, "; ");
             append(out, pair);
         }
-        if (stop == end)
+        if (pair_end == end)
             break;
-        p = stop + 1;
+        p = pair_end + 1;
     }
+
     if (out->has_overflowed)
         return 0;
-    if (!others) {
-        out->end = begin;
+    if (!forwarded_count) { /* No cookie is left, so take the field back. */
+        out->end = line_start;
         return 1;
     }
-    Span kept = without_first(written_since(out, begin), TEXT("Cookie: ").size);
-    if (!ours && !equals(without_blanks(field), kept))
-        return 0; /* Where nothing is taken out, the field goes on as it came. */
+    /* A field without load-balancer cookies has to be forwarded unchanged. If the loop has changed
+     * its spacing, leave the request to Python. */
+    Span rewritten = without_first(written_since(out, line_start), TEXT("Cookie: ").size);
+    if (!lb_count && !equals(without_blanks(field), rewritten))
+        return 0;
     APPEND(out, "\r\n");
     return !out->has_overflowed;
 }
@@ -315,41 +359,45 @@ write_cookie(Span field, Span names, Writer *out, Taken *taken)
 int
 write_cookies(Request *request, Span names, Writer *out)
 {
-    Writer session = writer_of(request->key);
-    Taken taken = {.count = 0};
+    Writer joined = writer_of(request->key);
+    Taken found = {.count = 0};
     for (int i = 0; i < request->cookie_count; i++)
-        if (!write_cookie(request->cookies[i], names, out, &taken))
+        if (!write_cookie(request->cookies[i], names, out, &found))
             return 0;
-    for (int i = 0; i < taken.count; i++) {
-        Span value = taken.at[i].value;
-        if (written(&session).size + value.size + 1 > (size_t)heads.session_bytes_max)
+
+    for (int i = 0; i < found.count; i++) {
+        Span value = found.items[i].value;
+        if (written(&joined).size + value.size + 1 > (size_t)heads.session_bytes_max)
             return 0;
         if (i)
-            append_byte(&session, ';');
-        append(&session, value);
+            append_byte(&joined, ';');
+        append(&joined, value);
     }
-    request->lb_cookies = written(&session);
-    return !session.has_overflowed;
+    request->lb_cookies = written(&joined);
+    return !joined.has_overflowed;
 }
 
-/* Returns the length of the method at `p`, with the blank behind it; 0: for Python. There are at
- * least REQUEST_BYTES_MIN bytes. */
+/* Returns the length of the method at `p`, including the space after it, or 0 to leave the request
+ * to Python. `p` must have at least REQUEST_BYTES_MIN bytes.
+ */
 static size_t
 read_method(const char *p, int *is_idempotent)
 {
     static const struct {
         const char *name;
         int is_idempotent;
-    } usual[] = {{"GET ", 1},    {"POST ", 0}, {"PUT ", 1},    {"PATCH ", 0},
-                 {"DELETE ", 1}, {"HEAD ", 1}, {"OPTIONS ", 1}};
-    for (size_t i = 0; i < sizeof(usual) / sizeof(*usual); i++) {
-        size_t size = strlen(usual[i].name);
-        if (!memcmp(p, usual[i].name, size)) {
-            *is_idempotent = usual[i].is_idempotent;
+    } common_methods[] = {{"GET ", 1},    {"POST ", 0}, {"PUT ", 1},    {"PATCH ", 0},
+                          {"DELETE ", 1}, {"HEAD ", 1}, {"OPTIONS ", 1}};
+    for (size_t i = 0; i < sizeof(common_methods) / sizeof(*common_methods); i++) {
+        size_t size = strlen(common_methods[i].name);
+        if (!memcmp(p, common_methods[i].name, size)) {
+            *is_idempotent = common_methods[i].is_idempotent;
             return size;
         }
     }
-    Span name = {p, 0}; /* WebDAV alone has dozens. */
+
+    /* Accept any other method in capitals, except CONNECT and TRACE. WebDAV alone has dozens. */
+    Span name = {p, 0};
     while (name.size < REQUEST_BYTES_MIN - 2 && p[name.size] >= 'A' && p[name.size] <= 'Z')
         name.size++;
     *is_idempotent = 0;
@@ -372,8 +420,11 @@ read_length(Span value)
     return length;
 }
 
-/* Returns whether an application may take the field for another one that Python looks at; see
- * `hyphenated` of `core.protocols.http.fields`. */
+/* Returns whether an application may mistake the field for Content-Length, Transfer-Encoding or an
+ * X-Forwarded field, because it has other punctuation in place of a hyphen. CGI, for example, does
+ * not tell `Content_Length` from `Content-Length`; see `hyphenated` in
+ * `core.protocols.http.fields`.
+ */
 static int
 is_disguised(Span name)
 {
@@ -388,7 +439,9 @@ is_disguised(Span name)
     return 0;
 }
 
-/* Returns whether `name` matches `PROXY_FIELDS` of `core.protocols.http.fields`. */
+/* Returns whether the field is meant only for the hop between a client and its proxy. Python has
+ * the same list in `PROXY_FIELDS` of `core.protocols.http.fields`.
+ */
 static int
 is_between_proxies(Span name)
 {
@@ -402,7 +455,9 @@ int
 read_request(const char *chunk, size_t size, Writer *out, Request *request)
 {
     const char *p = chunk, *end = chunk + size;
-    long long length = -1;
+    long long length = -1; /* The Content-Length; -1 if there is none. */
+
+    /* The request line. It is forwarded as HTTP/1.1, even if the client speaks HTTP/1.0. */
     if (size < REQUEST_BYTES_MIN)
         return 0;
     p += read_method(p, &request->is_repeatable);
@@ -417,37 +472,43 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
     append(out, (Span){chunk, p - chunk});
     APPEND(out, " HTTP/1.1\r\n");
     p += 11;
+
+    /* The fields. In this loop, `continue` drops a line (Cookie, TE and the framing are written
+     * anew later), `break` goes on to forward it, and `return 0` leaves the request to Python. */
     request->host.at = NULL;
     request->drops_upgrade = request->opens_websocket = request->cookie_count = 0;
-    int is_chunked = 0, versions = 0, is_version_13 = 0;
-    int lines = 0, found, takes_trailers = 0, options = 0;
+    int is_chunked = 0, websocket_version_count = 0, is_version_13 = 0;
+    int line_count = 0, line_result, accepts_trailers = 0, connection_options = 0;
     Span name, value, item;
-    for (const char *line = p; (found = read_line(&p, end, &name, &value)) == 1; line = p) {
-        if (++lines > heads.fields_max || is_disguised(name))
+    for (const char *line = p; (line_result = read_line(&p, end, &name, &value)) == 1; line = p) {
+        if (++line_count > heads.fields_max || is_disguised(name))
             return 0;
         switch (name.size) {
         case 2:
             if (NAMED(name, "te")) {
                 while (next_item(&value, &item))
-                    takes_trailers |= NAMED(item, "trailers");
+                    accepts_trailers |= NAMED(item, "trailers");
                 continue;
             }
             break;
         case 4:
             if (NAMED(name, "host")) {
+                /* Accept a single Host field, with a plain name and perhaps a port of up to five
+                 * digits.
+                 */
                 Span host = {value.at, value.size};
                 while (host.size && is_blank(host.at[0]))
                     host.at++, host.size--;
-                const char *q = host.at, *stop = host.at + host.size;
-                while (q < stop && is_kind(*q, HOST))
+                const char *q = host.at, *host_end = host.at + host.size;
+                while (q < host_end && is_kind(*q, HOST))
                     q++;
                 if (q == host.at || request->host.at != NULL)
                     return 0;
-                if (q < stop && *q == ':')
-                    for (q++; q < stop && q - host.at < 300 && is_kind(*q, DIGIT); q++)
-                        if (stop - q > 5)
+                if (q < host_end && *q == ':')
+                    for (q++; q < host_end && q - host.at < 300 && is_kind(*q, DIGIT); q++)
+                        if (host_end - q > 5)
                             return 0;
-                if (q != stop)
+                if (q != host_end)
                     return 0;
                 request->host = host;
             }
@@ -467,7 +528,7 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
                 if (NAMED(without_blanks(value), "websocket"))
                     request->opens_websocket = 1;
                 else if (NAMED(without_blanks(value), "h2c"))
-                    request->drops_upgrade = 1; /* Java and .NET ask; see `requested_upgrade`. */
+                    request->drops_upgrade = 1; /* Java and .NET ask; h2c would bypass the proxy. */
                 else
                     return 0;
                 continue;
@@ -481,7 +542,7 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
             if (NAMED(name, "keep-alive"))
                 continue;
             if (NAMED(name, "connection")) {
-                if (read_options(value, &options) < 0)
+                if (read_options(value, &connection_options) < 0)
                     return 0;
                 continue;
             }
@@ -513,42 +574,53 @@ read_request(const char *chunk, size_t size, Writer *out, Request *request)
             break;
         case 21:
             if (NAMED(name, "sec-websocket-version")) {
-                versions++;
+                websocket_version_count++;
                 is_version_13 = equals(without_blanks(value), (Span){"13", 2});
             }
             break;
         }
+        /* Drop what the client claims about forwarding; the proxy writes such fields itself. */
         if ((BEGINS(name, "x-forwarded-") && name.size > 12) || is_between_proxies(name))
             continue;
-        if (NAMED(name, "proxy"))
+        if (NAMED(name, "proxy")) /* A CGI program would get it as HTTP_PROXY. */
             return 0;
         append(out, (Span){line, p - line});
     }
-    if (found < 0 || request->host.at == NULL || (is_chunked && length >= 0))
+
+    /* Leave a request to Python if it is malformed, has no Host, or has two kinds of framing. */
+    if (line_result < 0 || request->host.at == NULL || (is_chunked && length >= 0))
         return 0;
-    if (request->opens_websocket &&
-        (memcmp(chunk, "GET ", 4) || !(options & UPGRADES) || versions != 1 || !is_version_13 ||
-         request->drops_upgrade || is_chunked || length > 0))
+    /* C handles only the standard WebSocket handshake: a GET of version 13, without a body. */
+    if (request->opens_websocket && (memcmp(chunk, "GET ", 4) || !(connection_options & UPGRADES) ||
+                                     websocket_version_count != 1 || !is_version_13 ||
+                                     request->drops_upgrade || is_chunked || length > 0))
         return 0;
-    if (request->is_http10 &&
-        (is_chunked || options & KEEPS_ALIVE || request->opens_websocket || request->drops_upgrade))
+    /* With HTTP/1.0, C handles neither chunks, nor keep-alive, nor upgrades. */
+    if (request->is_http10 && (is_chunked || connection_options & KEEPS_ALIVE ||
+                               request->opens_websocket || request->drops_upgrade))
         return 0;
-    request->is_last = options & CLOSES || request->is_http10;
+
+    /* The body, which begins after the CRLF of the empty line at `p`. */
+    request->is_last = connection_options & CLOSES || request->is_http10;
     request->body = (Span){p + 2, end - p - 2};
     request->rest = (Rest){.is_chunked = is_chunked, .left_bytes = length < 0 ? 0 : (size_t)length};
     if (!read_body(&request->rest, p + 2, end, NULL))
         return 0;
+
+    /* Write the framing and TE in their canonical form. */
     if (is_chunked)
         APPEND(out, "Transfer-Encoding: chunked\r\n");
     else if (length >= 0)
         write_content_length(out, length);
-    if (takes_trailers)
+    if (accepts_trailers)
         APPEND(out, "TE: trailers\r\nConnection: TE\r\n");
     request->is_repeatable &= length <= 0 && !is_chunked;
     return !out->has_overflowed;
 }
 
-/* Reads `timeout=N`, and perhaps `, max=M` behind it; 0 for anything else. */
+/* Returns N from a Keep-Alive value of the form `timeout=N` or `timeout=N, max=M`. Returns 0 for
+ * any other form, and for `max=0`, after which the backend accepts no further request.
+ */
 static int
 read_idle(Span value)
 {
@@ -572,23 +644,24 @@ read_idle(Span value)
     return idle_s;
 }
 
-/* Writes the field Date for a time in Unix seconds, as `core.protocols.http.response.date_line`. */
+/* Writes a Date line for a time in Unix seconds, like `core.protocols.http.response.date_line`. */
 static void
 write_date(Writer *to, time_t at_s)
 {
     static const char days[] = "SunMonTueWedThuFriSat",
                       months[] = "JanFebMarAprMayJunJulAugSepOctNovDec";
     static char line[64];
-    static time_t line_at_s = -1;
+    static time_t cached_at_s = -1;
     static size_t size;
-    if (at_s != line_at_s) {
-        struct tm at;
-        gmtime_r(&at_s, &at);
+    /* The line is formatted only once for each second. */
+    if (at_s != cached_at_s) {
+        struct tm utc;
+        gmtime_r(&at_s, &utc);
         size = snprintf(line, sizeof(line), "Date: %.3s, %02d %.3s %04d %02d:%02d:%02d GMT\r\n",
-                        days + 3 * at.tm_wday, at.tm_mday, months + 3 * at.tm_mon,
-                        at.tm_year + 1900, at.tm_hour, at.tm_min, at.tm_sec);
+                        days + 3 * utc.tm_wday, utc.tm_mday, months + 3 * utc.tm_mon,
+                        utc.tm_year + 1900, utc.tm_hour, utc.tm_min, utc.tm_sec);
         size = Py_MIN(size, sizeof(line));
-        line_at_s = at_s;
+        cached_at_s = at_s;
     }
     append(to, (Span){line, size});
 }
@@ -601,7 +674,9 @@ is_for_proxy(Span name)
            is_between_proxies(name);
 }
 
-/* Returns whether a challenge may ask for a login of the connection. */
+/* Returns whether a WWW-Authenticate value may ask for authentication of the whole connection. It
+ * may list several challenges, so this looks for such a scheme at every position.
+ */
 static int
 may_log_in(Span value)
 {
@@ -611,12 +686,13 @@ may_log_in(Span value)
     return 0;
 }
 
-/* Writes the status line at `*at`, as that of HTTP/1.1, and moves `*at` behind it; 0: for Python.
+/* Parses the status line at `*cursor`, writes it as HTTP/1.1, and moves past it. Returns 1, or 0
+ * to leave the response to Python.
  */
 static int
-write_status(const char **at, const char *end, Writer *out, int *status)
+write_status(const char **cursor, const char *end, Writer *out, int *status)
 {
-    const char *p = *at;
+    const char *p = *cursor;
     if (end - p < 17 || memcmp(p, "HTTP/1.", 7) || (p[7] != '0' && p[7] != '1') || p[8] != ' ')
         return 0;
     for (int i = 9; i < 12; i++)
@@ -631,11 +707,11 @@ write_status(const char **at, const char *end, Writer *out, int *status)
         while (p < end && is_kind(*p, VALUE))
             p++;
     else
-        append_byte(out, ' '); /* Some servers leave it out with the reason. */
+        append_byte(out, ' '); /* Some servers omit this space if they send no reason phrase. */
     if (end - p < 2 || p[0] != '\r' || p[1] != '\n')
         return 0;
-    *at = p + 2;
-    append(out, (Span){reason, *at - reason});
+    *cursor = p + 2;
+    append(out, (Span){reason, *cursor - reason});
     return !out->has_overflowed;
 }
 
@@ -645,38 +721,47 @@ static_assert(ENDING_ROOM >= sizeof(NO_CACHE_LINE "Date: Thu, 01 Jan 1970 00:00:
               "the lines that end a head must fit, with the framing of a chunk");
 
 Span
-without_replacing(Span own, Span value)
+without_replacing(Span proxy_lines, Span backend_cookie)
 {
-    const char *end = memchr(own.at, '\n', own.size), *sign = memchr(own.at, '=', own.size);
-    if (end == NULL || sign == NULL || end + 1 == own.at + own.size)
-        return own;
-    Span name = without_first((Span){own.at, sign + 1 - own.at}, sizeof("Set-Cookie: ") - 1);
-    return begins_with(value, name) ? without_first(own, end + 1 - own.at) : own;
+    const char *first_line_end = memchr(proxy_lines.at, '\n', proxy_lines.size),
+               *equals_sign = memchr(proxy_lines.at, '=', proxy_lines.size);
+    if (first_line_end == NULL || equals_sign == NULL ||
+        first_line_end + 1 == proxy_lines.at + proxy_lines.size)
+        return proxy_lines; /* Without a second line, nothing is dropped. */
+    /* The name of the first line's cookie, including its `=`. */
+    Span name = without_first((Span){proxy_lines.at, equals_sign + 1 - proxy_lines.at},
+                              sizeof("Set-Cookie: ") - 1);
+    return begins_with(backend_cookie, name)
+               ? without_first(proxy_lines, first_line_end + 1 - proxy_lines.at)
+               : proxy_lines;
 }
 
-/* Writes `cookie_lines` behind the field `lines` of a response, with the line that keeps caches
- * from giving the cookie to others where one is needed; see `ResponseHead.guard`. */
+/* Writes the proxy's `cookie_lines` after the field `lines` of a response. If a shared cache might
+ * store the response, it adds a Cache-Control line that keeps the cache from giving the cookie to
+ * other clients, as `ResponseHead.guard` does.
+ */
 static void
 write_cookie_lines(Writer *to, Span lines, Span cookie_lines)
 {
-    int may_be_stored = 0, is_private = 0;
+    int may_be_cached = 0, is_private = 0;
     Field field;
     while (next_field(&lines, &field)) {
         if (NAMED(field.name, "set-cookie"))
             cookie_lines = without_replacing(cookie_lines, without_blanks(field.value));
         if (NAMED(field.name, "expires") || NAMED(field.name, "last-modified"))
-            may_be_stored = 1;
+            may_be_cached = 1;
         if (!NAMED(field.name, "cache-control"))
             continue;
-        may_be_stored = 1;
-        for (Span word; next_item(&field.value, &word);) {
-            const char *sign = memchr(word.at, '=', word.size);
-            word.size = sign == NULL ? word.size : (size_t)(sign - word.at);
-            is_private |= NAMED(word, "private") || NAMED(word, "no-store");
+        may_be_cached = 1;
+        for (Span directive; next_item(&field.value, &directive);) {
+            const char *equals_sign = memchr(directive.at, '=', directive.size);
+            directive.size =
+                equals_sign == NULL ? directive.size : (size_t)(equals_sign - directive.at);
+            is_private |= NAMED(directive, "private") || NAMED(directive, "no-store");
         }
     }
     append(to, cookie_lines);
-    if (may_be_stored && !is_private)
+    if (may_be_cached && !is_private)
         APPEND(to, NO_CACHE_LINE);
 }
 
@@ -693,17 +778,22 @@ int
 read_response(const char *chunk, size_t size, int has_body, Writer *out, Response *response)
 {
     const char *p = chunk, *end = chunk + size;
-    int status, lines = 0, found, is_chunked = 0, options = 0, kinds_count = 0;
+    int status, line_count = 0, line_result;
+    int is_chunked = 0, connection_options = 0, content_type_count = 0;
+    /* Python handles interim responses, and a 426, whose Upgrade field has to be forwarded. */
     if (!write_status(&p, end, out, &status) || status < 200 || status == 426)
-        return 0; /* The Upgrade field of a 426 has to be forwarded. */
+        return 0;
     response->status = status;
     response->idle_s = response->is_dated = response->is_coded = 0;
     response->kind = (Span){"", 0};
     response->may_begin_login = (status >= 301 && status <= 303) || status == 307 || status == 308;
-    long long length = -1;
+
+    /* The fields. In this loop, `continue` drops a line (the framing is written anew later),
+     * `break` goes on to forward it, and `return 0` leaves the response to Python. */
+    long long length = -1; /* The Content-Length; -1 if there is none. */
     Span name, value;
-    for (const char *line = p; (found = read_line(&p, end, &name, &value)) == 1; line = p) {
-        if (++lines > heads.fields_max)
+    for (const char *line = p; (line_result = read_line(&p, end, &name, &value)) == 1; line = p) {
+        if (++line_count > heads.fields_max)
             return 0;
         switch (name.size) {
         case 4:
@@ -711,11 +801,14 @@ read_response(const char *chunk, size_t size, int has_body, Writer *out, Respons
             break;
         case 10:
             if (NAMED(name, "connection")) {
-                if (read_options(value, &options) < 0)
+                if (read_options(value, &connection_options) < 0)
                     return 0;
                 continue;
             }
             if (NAMED(name, "keep-alive")) {
+                /* Python handles a second Keep-Alive field, an unusual one, and a time-out that
+                 * leaves no time to reuse the connection.
+                 */
                 int idle_s = response->idle_s ? 0 : read_idle(value);
                 if (idle_s < 2)
                     return 0;
@@ -726,7 +819,7 @@ read_response(const char *chunk, size_t size, int has_body, Writer *out, Respons
                 response->may_begin_login = 1;
             break;
         case 12:
-            if (NAMED(name, "content-type") && !kinds_count++)
+            if (NAMED(name, "content-type") && !content_type_count++)
                 response->kind = without_blanks(value);
             break;
         case 14:
@@ -757,23 +850,29 @@ read_response(const char *chunk, size_t size, int has_body, Writer *out, Respons
         if (!is_for_proxy(name))
             append(out, (Span){line, p - line});
     }
-    if (found < 0 || (is_chunked && length >= 0))
+
+    /* Leave a response to Python if it is malformed, or has two kinds of framing. */
+    if (line_result < 0 || (is_chunked && length >= 0))
         return 0;
+
+    /* The body, which begins after the CRLF of the empty line. */
     p += 2;
     if (status == 204 || status == 304) {
         if (is_chunked || (status == 204 && length > 0))
-            return 0;
+            return 0; /* These statuses have no body, yet the fields announce one. */
         has_body = 0;
     }
     response->rest = (Rest){.is_chunked = has_body && is_chunked,
                             .left_bytes = has_body && length >= 0 ? (size_t)length : 0,
                             .is_until_close = has_body && !is_chunked && length < 0};
-    response->closes = options & CLOSES || response->rest.is_until_close;
-    if (chunk[7] == '0') /* HTTP/1.0. */
-        response->closes |= !(options & KEEPS_ALIVE) || response->rest.is_chunked;
+    response->closes = connection_options & CLOSES || response->rest.is_until_close;
+    if (chunk[7] == '0') /* An HTTP/1.0 connection is reused only with keep-alive and no chunks. */
+        response->closes |= !(connection_options & KEEPS_ALIVE) || response->rest.is_chunked;
     response->body_bytes = end - p;
     if (!read_body(&response->rest, p, end, NULL))
         return 0;
+
+    /* Write the framing. A body that ends when the backend closes is forwarded in chunks. */
     if (is_chunked || response->rest.is_until_close)
         APPEND(out, "Transfer-Encoding: chunked\r\n");
     else if (length >= 0 && status != 204)
@@ -785,13 +884,16 @@ int
 read_switch(const char *chunk, size_t size, Writer *out, Switch *accepted)
 {
     const char *p = chunk, *end = chunk + size;
-    int status, lines = 0, found, options = 0;
+    int status, line_count = 0, line_result, connection_options = 0;
     if (!write_status(&p, end, out, &status) || status != 101)
         return 0;
     accepted->protocol = (Span){NULL, 0};
     Span name, value;
-    for (const char *line = p; (found = read_line(&p, end, &name, &value)) == 1; line = p) {
-        if (++lines > heads.fields_max)
+    /* Connection and Upgrade are not copied here, because `end_switch` writes them. The framing and
+     * the other hop-by-hop fields are dropped.
+     */
+    for (const char *line = p; (line_result = read_line(&p, end, &name, &value)) == 1; line = p) {
+        if (++line_count > heads.fields_max)
             return 0;
         if (NAMED(name, "upgrade")) {
             if (accepted->protocol.at != NULL || !NAMED(without_blanks(value), "websocket"))
@@ -799,14 +901,14 @@ read_switch(const char *chunk, size_t size, Writer *out, Switch *accepted)
             accepted->protocol = without_blanks(value);
         }
         else if (NAMED(name, "connection")) {
-            if (read_options(value, &options) < 0)
+            if (read_options(value, &connection_options) < 0)
                 return 0;
         }
         else if (!is_for_proxy(name) && !NAMED(name, "keep-alive") &&
                  !NAMED(name, "content-length") && !NAMED(name, "transfer-encoding"))
             append(out, (Span){line, p - line});
     }
-    if (found < 0 || accepted->protocol.at == NULL)
+    if (line_result < 0 || accepted->protocol.at == NULL)
         return 0;
     accepted->early = (Span){p + 2, end - p - 2};
     return !out->has_overflowed;

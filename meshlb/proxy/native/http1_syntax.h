@@ -1,7 +1,9 @@
-/* Reads ordinary requests and responses of HTTP/1.1, and writes what is forwarded of them.
+/* Parses ordinary HTTP/1.1 requests and responses, and writes the form in which they are forwarded.
  *
- * This file knows bytes alone, and nothing of Python. It reads a part of the grammar of
- * `core.protocols`, and writes what that would write; everything else it leaves "for Python".
+ * This file handles only bytes, and calls no Python code. It accepts a subset of the grammar of
+ * `core.protocols`, and writes the same output as that does. It rejects nothing: a message outside
+ * the subset is left to Python, which the functions report by returning 0 unless they say
+ * otherwise.
  */
 
 #pragma once
@@ -11,118 +13,151 @@
 
 #include <time.h>
 
-/* Limits that Python defines; `import_constants` fetches them. */
+/* The limits on a message head, which Python defines; `import_constants` fetches them. */
 typedef struct {
-    long fields_max;
-    long session_bytes_max;
+    long fields_max;        /* The most field lines. */
+    long session_bytes_max; /* The largest total size of the load-balancer cookies' values. */
 } HeadLimits;
 
 extern HeadLimits heads;
 
-/* The most Cookie fields of a request; HTTP/1.1 has one, but some proxies and libraries write
- * several. */
+/* The most Cookie fields in a request. HTTP/1.1 allows one, but some proxies and libraries send
+ * several.
+ */
 #define COOKIE_FIELDS_MAX 8
-/* Room for what `write_own_lines` and `end_head` add to a head, apart from the cookies. */
+/* The space for the lines that `write_own_lines` and `end_head` add to a response head, apart from
+ * the cookies.
+ */
 #define ENDING_ROOM 128
 
-/* The kinds of bytes. LOWER is a byte of a token that is not a capital letter. */
-enum { TOKEN = 1, VALUE = 2, TARGET = 4, HOST = 8, DIGIT = 16, HEX = 32, SIGN = 64, LOWER = 128 };
+/* The character classes, as bit flags. */
+enum {
+    TOKEN = 1,  /* Allowed in a token, such as a field name. */
+    VALUE = 2,  /* Allowed in a field value; a tab is not included. */
+    TARGET = 4, /* Allowed in a request target. */
+    HOST = 8,   /* Allowed in a plain host name. */
+    DIGIT = 16,
+    HEX = 32,
+    SIGN = 64,  /* Allowed in a token, but neither a letter nor a digit. */
+    LOWER = 128 /* Allowed in a token, and not a capital letter. */
+};
 
+/* The character classes of each byte value. */
 extern uint8_t kinds[256];
 
 /* Fills `kinds`. Call this before any other function of this file. */
 void fill_kinds(void);
 
 static inline int
-is_kind(char c, uint8_t kind)
+is_kind(char c, uint8_t classes)
 {
-    return kinds[(uint8_t)c] & kind;
+    return kinds[(uint8_t)c] & classes;
 }
 
-/* Returns the first byte from `p` on that is not of the kind VALUE. It looks at eight bytes at a
- * time. */
+/* Returns a pointer to the first byte from `p` on that is not allowed in a field value, or `end`.
+ */
 const char *skip_value(const char *p, const char *end);
 
 /* Returns `text` without the spaces and tabs around it. */
 Span without_blanks(Span text);
 
-/* Returns whether `name` is `lower`, in whatever case; `lower` has letters and hyphens only. */
+/* Returns whether the token `name` equals `lower`, ignoring case. `lower` has `size` bytes, which
+ * are lower-case letters, digits or hyphens.
+ */
 int is_named(Span name, const char *lower, size_t size);
 
+/* Whether `name` equals a lower-case literal, or begins with one, ignoring case. */
 #define NAMED(name, text) is_named(name, text, sizeof(text) - 1)
 #define BEGINS(name, text) \
-    ((name).size >= sizeof(text) - 1 && is_named((Span){(name).at, sizeof(text) - 1}, text, sizeof(text) - 1))
+    ((name).size >= sizeof(text) - 1 && \
+     is_named((Span){(name).at, sizeof(text) - 1}, text, sizeof(text) - 1))
 
 typedef struct {
     Span name, value;
 } Field;
 
-/* Returns the field lines of a head that is known to be valid, with the empty line behind them. */
+/* Returns the field lines of a head that is known to be valid, including the final empty line. */
 static inline Span
 field_lines(Span head)
 {
     return without_first(head, (const char *)memchr(head.at, '\n', head.size) + 1 - head.at);
 }
 
-/* Takes the next of some valid `lines`; 0 at their end. */
+/* Moves the first of `*lines`, which must be valid, into `*field`. Returns 1, or 0 at their end. */
 int next_field(Span *lines, Field *field);
 
-/* Writes the line of Content-Length. */
+/* Writes a Content-Length line. */
 void write_content_length(Writer *to, unsigned long long length);
 
-/* What is still to come of a body. */
+/* How a message body is framed, and how much of it is still to come. */
 typedef struct {
-    int is_chunked, is_over;
-    size_t left_bytes;  /* Of the body, or of the current chunk with its CRLF; 0 between chunks. */
-    int is_until_close; /* It is a response that ends with the backend's connection. */
+    int is_chunked;
+    int is_over; /* All of the body has arrived. */
+    /* The bytes that are left of the body, or of the current chunk with its CRLF. It is 0 between
+     * two chunks. */
+    size_t left_bytes;
+    int is_until_close; /* It is a response body that ends when the backend closes. */
 } Rest;
 
+/* Returns whether the size of the body is known in advance. */
 static inline int
-has_length(Rest rest)
+has_length(Rest state)
 {
-    return !rest.is_chunked && !rest.is_until_close;
+    return !state.is_chunked && !state.is_until_close;
 }
 
-/* Reads on in a body; 0: for Python, and then `rest` is as it was. The content of chunks is written
- * to `content`, unless that is NULL. */
-int read_body(Rest *rest, const char *p, const char *end, Writer *content);
+/* Advances `*state` over the body bytes from `p` to `end`, and writes the content of chunks to
+ * `content` unless that is NULL. Returns 1, or 0 if Python has to read the bytes; then `*state` is
+ * unchanged.
+ */
+int read_body(Rest *state, const char *p, const char *end, Writer *content);
 
+/* A parsed request. The load-balancer cookies are those that this proxy sets for sticky sessions.
+ */
 typedef struct {
     Span host;
     Span cookies[COOKIE_FIELDS_MAX]; /* The values of its Cookie fields. */
     int cookie_count;
-    Span lb_cookies; /* The values of the load-balancer cookies, with a semicolon between them. */
-    Span body;       /* As much of it as has come. */
-    Rest rest;       /* What is to come of the body. */
-    int is_repeatable;
-    int drops_upgrade; /* The backend does not get its Upgrade field. */
+    Span lb_cookies;   /* The values of the load-balancer cookies, separated by semicolons. */
+    Span body;         /* The part of the body that has come with the head. */
+    Rest rest;         /* How much of the body is still to come. */
+    int is_repeatable; /* It is idempotent and has no body, so it may be sent again. */
+    int drops_upgrade; /* It asks for h2c, and that Upgrade field is not forwarded. */
     int opens_websocket;
-    int is_last;   /* It is the last request on its connection. */
-    int is_http10; /* Its client knows no chunks. nginx asks its backends so by default. */
-    int is_head;   /* Its response has no body. */
-    Buffer key;    /* Room for `lb_cookies`: `session_bytes_max`. */
+    int is_last;   /* The client's connection ends after this request. */
+    int is_http10; /* Its client knows no chunks. By default, nginx uses HTTP/1.0 to backends. */
+    int is_head;   /* Its method is HEAD, so the response has no body. */
+    Buffer key;    /* The memory for `lb_cookies`, of `session_bytes_max` bytes. */
 } Request;
 
-/* Writes the Cookie fields of `request`, and notes its `lb_cookies`; 0: for Python. */
+/* Writes the Cookie fields of `request` without the load-balancer cookies, whose values it collects
+ * in `request->lb_cookies`. `names` has the names of those cookies, packed by
+ * `decisions.packed_names`. Returns 1, or 0 to leave the request to Python.
+ */
 int write_cookies(Request *request, Span names, Writer *out);
 
-/* Reads a length that Content-Length states; -1: for Python. */
+/* Returns the number in a Content-Length value, or -1 to leave the message to Python. */
 long long read_length(Span value);
 
-/* Reads `chunk`, a request with nothing behind it, whose body may go on. Writes its head to `out`
- * as `RequestHead.line` and `forward` have it, up to what `write_cookies` adds; 0: for Python. */
+/* Parses `chunk`, which has the complete head of a request and perhaps the start of its body, but
+ * nothing after that request. Returns 1, or 0 to leave the request to Python.
+ *
+ * It writes the request line and the fields for the backend to `out`, as Python's
+ * `RequestHead.line` and `forward` have them. The Cookie fields are left for `write_cookies`.
+ */
 int read_request(const char *chunk, size_t size, Writer *out, Request *request);
 
+/* A parsed response. */
 typedef struct {
     int status;
-    int idle_s; /* What Keep-Alive states; 0: nothing. */
-    int may_begin_login;
-    int is_dated;
-    int is_coded;      /* As Content-Encoding says. */
-    int is_events;     /* Server-Sent Events; unlike `kind`, this outlasts the head. */
-    Span kind;         /* The first Content-Type. */
-    int closes;        /* The backend closes its connection. */
-    size_t body_bytes; /* How many have arrived. */
+    int idle_s;          /* The time-out in its Keep-Alive field; 0 if there is none. */
+    int may_begin_login; /* It is a redirect, or sets a cookie. */
+    int is_dated;        /* It has a Date field. */
+    int is_coded;        /* It has a Content-Encoding field. */
+    int is_events;       /* It is a stream of Server-Sent Events. */
+    Span kind;           /* Its first Content-Type; valid only while the head is being handled. */
+    int closes;          /* The backend's connection cannot be reused after it. */
+    size_t body_bytes;   /* How much of the body has arrived. */
     Rest rest;
 } Response;
 
@@ -133,14 +168,21 @@ is_whole(const Response *response)
     return response->rest.is_over && has_length(response->rest);
 }
 
-/* Does as `cookie.without_replacing`, for the `value` of one of the backend's Set-Cookie fields. */
-Span without_replacing(Span own, Span value);
+/* Returns the proxy's Set-Cookie lines, `proxy_lines`, without the one that would replace a cookie
+ * of the backend; `backend_cookie` is the value of one of the backend's Set-Cookie fields.
+ *
+ * As in `cookie.without_replacing`, only the first line can be dropped, and only if another one
+ * follows.
+ */
+Span without_replacing(Span proxy_lines, Span backend_cookie);
 
-/* Writes what this node adds behind the field `lines` of `response`, at the Unix time `at_s`. */
+/* Writes the lines that this proxy adds after the field `lines` of `response`: its `cookie_lines`,
+ * with a Cache-Control line if they need one, and a missing Date for the Unix time `at_s`.
+ */
 void write_own_lines(Writer *to, Span lines, Span cookie_lines, const Response *response,
                      time_t at_s);
 
-/* Writes the end of a response's head. `is_last`: the connection ends after the response. */
+/* Writes the end of a response head. `is_last` says that the connection ends after the response. */
 static inline void
 end_head(Writer *to, int is_last)
 {
@@ -149,23 +191,29 @@ end_head(Writer *to, int is_last)
     APPEND(to, "\r\n");
 }
 
-/* Reads `chunk`, a whole head of a response and what has come of its body. Writes the head to `out`
- * as `ResponseHead.line` and `forward` have it; 0: for Python. `has_body`:
- * the request was not HEAD. The head of a body without a length is that of `in_chunks`. */
+/* Parses `chunk`, which has the complete head of a response and perhaps the start of its body.
+ * `has_body` is false if the request's method was HEAD. Returns 1, or 0 to leave the response to
+ * Python.
+ *
+ * It writes the status line and the fields for the client to `out`, as Python's `ResponseHead.line`
+ * and `forward` have them. A body that ends when the backend closes is announced as chunked, as in
+ * `in_chunks`.
+ */
 int read_response(const char *chunk, size_t size, int has_body, Writer *out, Response *response);
 
 /* The lines that ask a backend for a WebSocket; see `RequestHead.upgrade_forward`. */
 #define WEBSOCKET_LINES "Connection: Upgrade\r\nUpgrade: websocket\r\n"
 
-/* A response that accepts a WebSocket. */
+/* A 101 response that accepts a WebSocket. */
 typedef struct {
-    Span protocol; /* As the backend spells it. */
-    Span early;    /* The frames behind the head. */
+    Span protocol; /* The value of Upgrade, as the backend spells it. */
+    Span early;    /* The WebSocket frames that have come with the head. */
 } Switch;
 
-/* Does as `read_response`, for a 101 that accepts a WebSocket. */
+/* Works like `read_response`, for a 101 that accepts a WebSocket. */
 int read_switch(const char *chunk, size_t size, Writer *out, Switch *accepted);
 
-/* Writes the end of the head of `accepted`, and its frames; see `switch_protocols` of
- * `Http1Connection`. */
+/* Writes the last lines of the head of `accepted`, and the frames that have come with it. Python
+ * does this in `Http1Connection.switch_protocols`.
+ */
 void end_switch(Writer *to, const Switch *accepted);

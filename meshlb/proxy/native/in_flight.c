@@ -1,9 +1,11 @@
-/* Tracks the exchanges of the fast path, and hands them over to Python; see `in_flight.h`.
+/* Tracks the exchanges (requests with their responses) that C carries, and hands them off to
+ * Python. The public functions are described in `in_flight.h`.
  *
  * `self->exchanges` is indexed by descriptor, and holds the heads of two kinds of list, newest
  * first. A client's list is doubly linked by `next` and `previous`; a backend connection's list is
  * singly linked by `sibling`. An exchange is in its client's list, and once it has an `upstream`
- * also in that one's. Released exchanges go to the free list `self->unused`, linked by `next`.
+ * also in that connection's list. Released exchanges go to the free list `self->unused`, which is
+ * linked by `next`.
  */
 
 #include "in_flight.h"
@@ -30,12 +32,12 @@ make_buffers(FastPath *self)
 void
 free_buffers(FastPath *self)
 {
-    void *all[] = {self->frames.at,          self->out.at,     self->translated.at,
-                   self->strings.at,         self->key.at,     self->backend_frames.at,
-                   self->backend_strings.at, self->content.at, self->events,
-                   self->datagrams};
-    for (size_t i = 0; i < Py_ARRAY_LENGTH(all); i++)
-        PyMem_Free(all[i]);
+    void *allocations[] = {self->frames.at,          self->out.at,     self->translated.at,
+                           self->strings.at,         self->key.at,     self->backend_frames.at,
+                           self->backend_strings.at, self->content.at, self->events,
+                           self->datagrams};
+    for (size_t i = 0; i < Py_ARRAY_LENGTH(allocations); i++)
+        PyMem_Free(allocations[i]);
     free_scratch(&self->scratch);
 }
 
@@ -46,13 +48,13 @@ make_room(FastPath *self, int fd)
 {
     if ((size_t)fd < self->room)
         return 0;
-    size_t room = (size_t)fd * 2 + 64;
-    Exchange **exchanges = PyMem_Realloc(self->exchanges, room * sizeof(*exchanges));
+    size_t capacity = (size_t)fd * 2 + 64;
+    Exchange **exchanges = PyMem_Realloc(self->exchanges, capacity * sizeof(*exchanges));
     if (exchanges == NULL)
         return -1;
-    memset(exchanges + self->room, 0, (room - self->room) * sizeof(*exchanges));
+    memset(exchanges + self->room, 0, (capacity - self->room) * sizeof(*exchanges));
     self->exchanges = exchanges;
-    self->room = room;
+    self->room = capacity;
     return 0;
 }
 
@@ -99,7 +101,8 @@ Exchange *
 new_exchange(FastPath *self, Exchange *exchange, int client_fd)
 {
     assert((size_t)client_fd < self->room);
-    Exchange *earlier = self->exchanges[client_fd];
+    Exchange *older = self->exchanges[client_fd];
+    /* Reset all fields, except for the copy of the head that `reserve_exchange` has made. */
     *exchange = (Exchange){.asked_at = self->now_s,
                            .progress_at = self->now_s,
                            .client_fd = client_fd,
@@ -107,9 +110,9 @@ new_exchange(FastPath *self, Exchange *exchange, int client_fd)
                            .head = exchange->head,
                            .head_bytes = exchange->head_bytes,
                            .room_bytes = exchange->room_bytes,
-                           .next = earlier};
-    if (earlier != NULL)
-        earlier->previous = exchange;
+                           .next = older};
+    if (older != NULL)
+        older->previous = exchange;
     return self->exchanges[client_fd] = exchange;
 }
 
@@ -125,6 +128,7 @@ attach_upstream(FastPath *self, Exchange *exchange, PyObject *upstream, int upst
     self->exchanges[upstream_fd] = exchange;
 }
 
+/* Frees the bytes of the stall, but leaves the events of the sockets as they are. */
 static void
 forget_stall(FastPath *self, Exchange *exchange)
 {
@@ -150,7 +154,8 @@ watch_stalled_client(FastPath *self, const Exchange *exchange)
 {
     assert(is_stalled(exchange));
     if (exchange->stream.id)
-        return 0;
+        return 0; /* The other streams of an HTTP/2 client still need its socket. */
+    /* For a response, wait until the client accepts more. For an upload, stop reading. */
     return watch_for(self, exchange->client_fd,
                      exchange->is_answering ? READABLE | EPOLLOUT : EPOLLRDHUP);
 }
@@ -162,6 +167,7 @@ end_stall(FastPath *self, Exchange *exchange)
     forget_stall(self, exchange);
     if (has_changed_backend && watch_for(self, exchange->upstream_fd, READABLE) < 0)
         return -1;
+    /* The stall has not changed the socket of an HTTP/2 client. */
     return exchange->stream.id ? 0 : watch_for(self, exchange->client_fd, READABLE);
 }
 
@@ -171,16 +177,21 @@ release_exchange(FastPath *self, Exchange *exchange)
     assert(exchange->connection != NULL);
     assert(exchange == (exchange->previous == NULL ? self->exchanges[exchange->client_fd]
                                                    : exchange->previous->next));
+
+    /* Unlink it from the list of its backend connection, and then from that of its client. */
     if (exchange->upstream != NULL) {
         Exchange **link = &self->exchanges[exchange->upstream_fd];
         while (*link != exchange)
             link = &(*link)->sibling;
         *link = exchange->sibling;
     }
-    *(exchange->previous == NULL ? &self->exchanges[exchange->client_fd]
-                                 : &exchange->previous->next) = exchange->next;
+    if (exchange->previous == NULL)
+        self->exchanges[exchange->client_fd] = exchange->next;
+    else
+        exchange->previous->next = exchange->next;
     if (exchange->next != NULL)
         exchange->next->previous = exchange->previous;
+
     Py_CLEAR(exchange->connection);
     Py_CLEAR(exchange->context);
     Py_CLEAR(exchange->upstream);
@@ -235,7 +246,9 @@ idle_s_max(const Response *response)
     return response->idle_s ? response->idle_s - IDLE_MARGIN_S : Py_HUGE_VAL;
 }
 
-/* Returns a new reference to `FastPathExchange.kept_body`; NULL with an exception. */
+/* Returns a new reference to the request body that Python may have to send, or send again; that is
+ * None if none was kept. Returns NULL with an exception set on failure.
+ */
 static PyObject *
 kept_body_of(const Exchange *exchange)
 {
@@ -244,15 +257,18 @@ kept_body_of(const Exchange *exchange)
                : PyByteArray_FromStringAndSize(held_body(exchange).at, exchange->body_bytes);
 }
 
-/* Returns `exchange` as a `FastPathExchange`; NULL with an exception. */
+/* Returns the state of `exchange` as a Python `FastPathExchange`, or NULL with an exception set.
+ * The arguments below follow the order of the fields in that named tuple, and in
+ * `FastPathResponse`.
+ */
 static PyObject *
 describe_exchange(const Exchange *exchange, Span unsent)
 {
     const Response *response = &exchange->response;
     const Facts *facts = &exchange->facts;
-    PyObject *begun = Py_NewRef(Py_None);
+    PyObject *response_state = Py_NewRef(Py_None);
     if (exchange->is_answering)
-        Py_SETREF(begun,
+        Py_SETREF(response_state,
                   PyObject_CallFunction(FastPathResponse_OBJECT, "idnOndOOOO", response->status,
                                         exchange->answered_at, (Py_ssize_t)response->body_bytes,
                                         boolean(response->rest.is_chunked),
@@ -260,7 +276,7 @@ describe_exchange(const Exchange *exchange, Span unsent)
                                         boolean(!response->closes), boolean(response->is_events),
                                         boolean(response->rest.is_until_close),
                                         boolean(response->rest.is_over)));
-    return begun == NULL
+    return response_state == NULL
                ? NULL
                : PyObject_CallFunction(
                      FastPathExchange_OBJECT, "y#nOOny#OOdkNNOOOy#y#ddy#OdOOOO", exchange->head,
@@ -268,18 +284,19 @@ describe_exchange(const Exchange *exchange, Span unsent)
                      boolean(!exchange->rest.is_over), boolean(exchange->rest.is_chunked),
                      (Py_ssize_t)exchange->rest.left_bytes, unsent.at, (Py_ssize_t)unsent.size,
                      or_none(exchange->upstream), exchange->session, exchange->asked_at,
-                     exchange->batch, begun, kept_body_of(exchange), boolean(is_sent(exchange)),
-                     or_none(exchange->waiting.queue_entry), facts->route, facts->request_id,
-                     (Py_ssize_t)facts->request_id_bytes, user_of(facts).at,
-                     (Py_ssize_t)user_of(facts).size, exchange->queue_s, exchange->connect_s,
-                     facts->trace.own, (Py_ssize_t)facts->trace.own_bytes, or_none(exchange->claim),
-                     exchange->pin_s, boolean(exchange->awaits_first_event),
-                     boolean(exchange->is_overdue), boolean(is_stalled(exchange)),
-                     or_none(exchange->compressor));
+                     exchange->batch, response_state, kept_body_of(exchange),
+                     boolean(is_sent(exchange)), or_none(exchange->waiting.queue_entry),
+                     facts->route, facts->request_id, (Py_ssize_t)facts->request_id_bytes,
+                     user_of(facts).at, (Py_ssize_t)user_of(facts).size, exchange->queue_s,
+                     exchange->connect_s, facts->trace.own, (Py_ssize_t)facts->trace.own_bytes,
+                     or_none(exchange->claim), exchange->pin_s,
+                     boolean(exchange->awaits_first_event), boolean(exchange->is_overdue),
+                     boolean(is_stalled(exchange)), or_none(exchange->compressor));
 }
 
-/* Hands the state of the backend's HTTP/2 stream, if there is one, back to the `Http2Upstream` of
- * `exchange`; -1 with an exception. */
+/* If the backend speaks HTTP/2, hands the state of the stream back to the `Http2Upstream` of
+ * `exchange`. Returns 0, or -1 with an exception set.
+ */
 static int
 return_backend_stream(const Exchange *exchange)
 {
@@ -287,14 +304,14 @@ return_backend_stream(const Exchange *exchange)
     const Stream *stream = &backend->stream;
     if (!stream->id)
         return 0;
-    PyObject *begun = PyObject_CallFunction(
+    PyObject *stream_state = PyObject_CallFunction(
         FastPathStream_OBJECT, "kllllOOnOOOn", (unsigned long)stream->id, stream->send_window,
         stream->receive_window, stream->window_bytes, stream->unacknowledged_bytes,
         boolean(backend->unsent.is_over), boolean(backend->unsent.is_chunked),
         (Py_ssize_t)backend->unsent.left_bytes, boolean(exchange->is_head),
         boolean(backend->wants_trailers), or_none(backend->last_piece),
         (Py_ssize_t)backend->last_content_bytes);
-    return succeeded(call_method(exchange->upstream, "take_back", "(N)", begun));
+    return succeeded(call_method(exchange->upstream, "take_back", "(N)", stream_state));
 }
 
 int
@@ -318,9 +335,9 @@ make_upstream(FastPath *self, Exchange *exchange)
     }
     /* `attach_upstream` notes the current epoll batch as the one in which the request was sent.
      * Keep the real one, or a response in this batch would seem to predate its request. */
-    unsigned long sent_in = exchange->batch;
+    unsigned long original_batch = exchange->batch;
     attach_upstream(self, exchange, upstream, exchange->bare.fd);
-    exchange->batch = sent_in;
+    exchange->batch = original_batch;
     return 0;
 }
 
@@ -331,19 +348,24 @@ resume_python_with(FastPath *self, Exchange *exchange, Span unsent)
         return -1;
     const Stream *stream = &exchange->stream;
     PyObject *connection = Py_NewRef(exchange->connection);
-    PyObject *begun =
+
+    /* Build the arguments of `resume_exchange`: the `FastPathExchange` and, for an HTTP/2 client,
+     * the state of its stream. NULL means that a step has failed. */
+    PyObject *arguments =
         return_backend_stream(exchange) < 0 ? NULL : describe_exchange(exchange, unsent);
-    if (begun != NULL && stream->id)
-        begun = Py_BuildValue("(Nklllld)", begun, (unsigned long)stream->id, stream->send_window,
-                              stream->receive_window, stream->window_bytes,
-                              stream->unacknowledged_bytes, exchange->progress_at);
-    else if (begun != NULL)
-        begun = Py_BuildValue("(N)", begun);
-    if (begun != NULL && is_stalled(exchange) && end_stall(self, exchange) < 0)
-        Py_CLEAR(begun);
+    if (arguments != NULL && stream->id)
+        arguments = Py_BuildValue("(Nklllld)", arguments, (unsigned long)stream->id,
+                                  stream->send_window, stream->receive_window, stream->window_bytes,
+                                  stream->unacknowledged_bytes, exchange->progress_at);
+    else if (arguments != NULL)
+        arguments = Py_BuildValue("(N)", arguments);
+
+    /* A stall has changed the sockets' events without Python's knowledge, so undo that. */
+    if (arguments != NULL && is_stalled(exchange) && end_stall(self, exchange) < 0)
+        Py_CLEAR(arguments);
     release_exchange(self, exchange);
-    int result = begun == NULL ? -1 : call(self, connection, "resume_exchange", begun);
-    Py_XDECREF(begun);
+    int result = arguments == NULL ? -1 : call(self, connection, "resume_exchange", arguments);
+    Py_XDECREF(arguments);
     Py_DECREF(connection);
     return result;
 }

@@ -1,7 +1,7 @@
-/* The state of the fast path in one reactor, and the exchanges that it has in flight.
+/* The state of the C fast path in one reactor (event loop), and its exchanges in flight.
  *
- * Python has no object for such an exchange. Before it looks at a connection's requests, it takes
- * them over: see `resume_python`.
+ * An exchange is one request and its response. While C carries it, Python has no object for it.
+ * Before Python looks at the requests of a connection, C hands them off: see `resume_python`.
  */
 
 #pragma once
@@ -13,171 +13,216 @@
 
 #include <sys/epoll.h>
 
-/* The stream of an HTTP/2 request; see `core.protocols.http2.session.StreamState`. */
+/* The id and the flow-control state of an HTTP/2 stream. The fields are those of
+ * `core.protocols.http2.session.StreamState`.
+ */
 typedef struct {
-    uint32_t id; /* 0: the client speaks HTTP/1.1. */
+    uint32_t id; /* 0 if the peer speaks HTTP/1.1. */
     long send_window, receive_window, window_bytes, unacknowledged_bytes;
 } Stream;
 
-/* The stream of a request at a backend that speaks HTTP/2. */
+/* The stream that carries a request to an HTTP/2 backend. */
 typedef struct {
-    Stream stream; /* Its `id` is 0 if the backend speaks HTTP/1.1. */
-    Rest unsent;   /* What the backend has yet to get of the body. */
-    int wants_trailers;
-    PyObject *kept_body;       /* The body so far, for another attempt; or NULL. */
-    PyObject *last_piece;      /* The text that completes the response, while the stream goes on. */
-    size_t last_content_bytes; /* How much of that is content. */
+    Stream stream;       /* Its `id` is 0 if the backend speaks HTTP/1.1. */
+    Rest unsent;         /* How much of the request body the backend has yet to get. */
+    int wants_trailers;  /* The request has `TE: trailers`. */
+    PyObject *kept_body; /* The request body so far, in case of a retry; or NULL. */
+    /* The bytes that complete the response, as HTTP/1.1; or NULL. They are held back while the
+     * backend has not ended the stream. */
+    PyObject *last_piece;
+    size_t last_content_bytes; /* The size of the body content in `last_piece`. */
 } BackendStream;
 
-/* A request that waits for room at its backend, or for its connection. */
+/* A request that is not sent yet. It waits for the cluster to agree on its backend, in the queue of
+ * a full backend, or for a new connection to open. */
 typedef struct {
-    Span held; /* What the backend is to get, with the body last; `at` is NULL once it is sent. */
-    PyObject *queue_entry; /* The `QueuedRequest` while it waits for room, and has no `upstream`. */
-    int is_repeatable;     /* As in its `Request`. */
+    Span held; /* The head and the body so far, in memory of its own; `at` is NULL once sent. */
+    PyObject *queue_entry; /* Its `QueuedRequest` while it is queued, and has no `upstream`. */
+    int is_repeatable;     /* It is idempotent and has no body, so it may be sent again. */
 } Waiting;
 
-/* The bytes that a slow client or backend has yet to take; see `back_pressure.h`. */
+/* The bytes that a slow client or backend has yet to accept; see `back_pressure.h`. */
 typedef struct {
-    char *memory; /* NULL unless the exchange is stalled. */
+    char *memory; /* The allocation that `unsent` points into; NULL unless there is a stall. */
     Span unsent;
     int has_changed_backend; /* The backend's socket is watched for other events than usual. */
 } Stall;
 
-/* A backend's connection without an `upstream`; see `backend/bare_connections.h`. */
+/* A socket that C has opened to a backend for a WebSocket, and for which Python has no `Upstream`
+ * object; see `backend/bare_connections.h`. */
 typedef struct {
-    TunnelPlan *plan; /* A `WebSocketPlan`; NULL: the exchange has no such connection. */
+    TunnelPlan *plan; /* A `WebSocketPlan`; NULL if the exchange has no such connection. */
     int fd;
 } BareConnection;
 
+/* One request and its response. It owns references to its Python objects. Fields that end in `_at`
+ * are times on the reactor's clock, in seconds. */
 typedef struct Exchange {
-    PyObject *connection, *context, *upstream, *session;
-    Facts facts;
-    Stream stream;
+    PyObject *connection; /* The client's connection: a Python object, or an `HttpClient`. */
+    PyObject *context;    /* The `ListenerContext` of the client's listener. */
+    PyObject *upstream;   /* The backend connection; NULL while there is no object for one. */
+    PyObject *session;    /* The routing decision: a `KnownSession`, which is a named tuple. */
+    Facts facts;          /* The properties of the request that its route's steps may read. */
+    Stream stream;        /* The client's HTTP/2 stream. */
     BackendStream backend;
     Waiting waiting;
     BareConnection bare;
-    PyObject *claim;          /* The `AwaitedClaim` of its request or its response; or NULL. */
-    double claimed_at, pin_s; /* When that began, and how long earlier ones have taken. */
-    int has_learned;          /* The session that its response begins has been claimed. */
-    int is_paused_for_claim;
-    int awaits_first_event; /* That event may issue a session id. */
-    double asked_at, answered_at;
-    double received_at;        /* As `RequestState.received_at`. */
-    double queue_s, connect_s; /* The waits that are over. */
-    double progress_at;        /* When a piece of the request last arrived, or a stall eased. */
-    double renew_at;           /* By when its session has to be renewed. */
-    unsigned long batch;
-    int client_fd, upstream_fd; /* The latter is -1 without an `upstream`. */
-    int is_last;                /* It is the last request on its connection. */
+
+    /* A claim is a request to the cluster to agree on the backend of a new session. */
+    PyObject *claim;   /* The `AwaitedClaim` for which the request or response waits; or NULL. */
+    double claimed_at; /* When that wait began. */
+    double pin_s;      /* The time spent on earlier claims. */
+    int has_learned;   /* The session that the response begins has been claimed. */
+    int is_paused_for_claim; /* The backend is not read until the claim ends. */
+    int awaits_first_event;  /* The response is an event stream that may yet issue a session id. */
+
+    double asked_at;           /* When the request arrived. */
+    double answered_at;        /* When the head of the response was forwarded. */
+    double received_at;        /* When the latest piece of the request body arrived. */
+    double queue_s, connect_s; /* The finished waits in the backend's queue, and for connecting. */
+    double progress_at;  /* When a piece of the request last arrived, or stalled bytes were sent. */
+    double renew_at;     /* By when its session has to be renewed in the stick table. */
+    unsigned long batch; /* The number of the epoll batch in which the request was sent. */
+
+    int client_fd;
+    int upstream_fd; /* -1 without an `upstream`. */
+    int is_last;     /* The client's connection ends after this exchange. */
     int is_head, opens_websocket;
     int is_answering; /* The head of the response has gone to the client. */
     int is_overdue;   /* It has been counted as a request that keeps its client waiting. */
-    int has_lasted;   /* A check of its time-outs has found it at a backend. */
-    int is_buffered;  /* Python reads the response ahead of a slow client. */
+    int has_lasted;   /* A time-out check has turned on TCP keepalive at the backend connection. */
+    int is_buffered;  /* If the client is slow, Python takes over and buffers the response. */
     Stall stall;
+
     PyObject *compressor; /* The `CompressedResponse` of a body in several pieces; or NULL. */
     Response response;
-    size_t body_bytes; /* How much of the request's body has arrived. */
-    Rest rest;         /* What is still to come of the request's body. */
-    char *head;        /* The head of the request, as HTTP/1.1. */
-    size_t head_bytes, room_bytes;
-    struct Exchange *next,
-        *previous;            /* The other exchanges of the client; or the next unused one. */
-    struct Exchange *sibling; /* The next earlier exchange on the backend's connection. */
+    size_t body_bytes; /* How much of the request body has arrived. */
+    Rest rest;         /* How much of the request body is still to come. */
+    char *head;        /* A copy of the request head, as HTTP/1.1. */
+    size_t head_bytes; /* The size of that head. */
+    size_t room_bytes; /* The size of the allocation at `head`, which later exchanges reuse. */
+
+    /* The other exchanges of the same client. In the free list, `next` is the next free one. */
+    struct Exchange *next, *previous;
+    struct Exchange *sibling; /* The next older exchange on the same backend connection. */
 } Exchange;
 
+/* The C event loop of one reactor. A batch is the events that one call of epoll reports. */
 typedef struct {
     PyObject_HEAD
     int epoll_fd;
-    PyObject *reactor, *clock, *handlers, *changed;
-    PyObject *now, *nothing, *no_bytes, *failed;
-    PyObject *writers; /* The HTTP/2 connections to which frames have been added in this batch. */
-    double now_s;
-    PyObject *after_batch, *ready_tasks; /* The work that waits for `serve` to return. */
-    double clock_offset_s; /* See `direct_poll.clock_offset_s`; NaN stands for None. */
-    unsigned long batch;
-    int is_synced;      /* The reactor knows the batch and its time: a handler has been called. */
-    int has_other_work; /* Tasks, or work that takes turns, wait for the end of this batch. */
-    int ready, next, ends;
-    /* By descriptor: the latest exchange of a client's, or of a backend's. */
+    PyObject *reactor;
+    PyObject *clock;    /* The function that returns trio's time. */
+    PyObject *handlers; /* The reactor's dict from each descriptor to its event handler. */
+    PyObject *changed;  /* The reactor's dict of the event masks that changed in this batch. */
+    PyObject *now;      /* `now_s` as a Python float. */
+    PyObject *nothing;  /* The Python constant 0.0. */
+    PyObject *no_bytes; /* The Python constant b"". */
+    PyObject *failed;   /* The descriptor and the handler for which `serve` last raised; or None. */
+    PyObject *writers;  /* A list of the HTTP/2 connections with frames to send after this batch. */
+    double now_s;       /* The time on trio's clock, read once for each batch. */
+    /* The reactor's callbacks and trio's tasks that cannot run until `serve` returns. */
+    PyObject *after_batch, *ready_tasks;
+    double clock_offset_s; /* Trio's clock minus CLOCK_MONOTONIC; NaN under a test's clock. */
+
+    unsigned long batch; /* The number of the current batch. */
+    int is_synced;       /* `sync_reactor` has run in this batch, as it does before a handler. */
+    int has_other_work;  /* Tasks or scheduled work wait for the end of this batch. */
+    int ready;           /* How many of `events` belong to this batch. */
+    int next;            /* The index of the next event to handle. */
+    int ends;            /* How many connections have ended in this batch. */
+
+    /* The newest exchange of each client or backend connection, indexed by descriptor. */
     Exchange **exchanges;
-    size_t room;
-    Exchange *unused;
+    size_t room;      /* The length of `exchanges`. */
+    Exchange *unused; /* The first of the released exchanges, whose memory is reused. */
     int stalled_exchanges;
     struct epoll_event *events;
-    Buffer frames;     /* The start of a frame that an earlier read has brought, and `in`. */
-    char *in;          /* What has been read: the last READ_BYTES of `frames`. */
-    char *datagrams;   /* Room for one read of a UDP listener; NULL until it is needed. */
-    Buffer out;        /* What is to be sent, as HTTP/1.1. */
-    Buffer translated; /* A request of HTTP/2 as HTTP/1.1, or a body without its framing. */
-    Buffer strings;    /* The unpacked strings of a header block, or an encoded block. */
-    Buffer key;        /* The load-balancer cookies of a request. */
+
+    /* Scratch buffers, which all connections share. */
+    Buffer frames;     /* Space for an incomplete HTTP/2 frame of an earlier read, and then `in`. */
+    char *in;          /* The bytes of the latest read; this is the last READ_BYTES of `frames`. */
+    char *datagrams;   /* The buffer for one read of a UDP listener; NULL until it is needed. */
+    Buffer out;        /* The message that is about to be sent, as HTTP/1.1. */
+    Buffer translated; /* An HTTP/2 request rewritten as HTTP/1.1, or a body without framing. */
+    Buffer strings;    /* The decoded strings of an HPACK header block, or an encoded block. */
+    Buffer key;        /* The values of a request's load-balancer cookies. */
     Scratch scratch;
-    /* For backends that speak HTTP/2. */
+    /* The remaining buffers are for backends that speak HTTP/2. */
     Buffer backend_frames, backend_strings;
-    Buffer content; /* A piece of a body between its frames and its text, or trailers. */
+    Buffer content; /* Body content on its way between DATA frames and HTTP/1.1, or trailers. */
 } FastPath;
 
-/* Returns the room for a head that has grown by a blank behind each `;` of a Cookie, and by the
- * steps of its plan, and for a read of its body. */
+/* Returns the size of the buffer `out`. It has to hold a head that has grown by a space after each
+ * `;` of a Cookie and by its route's rewrites, and also one read of the body.
+ */
 static inline size_t
 out_bytes(void)
 {
     return 3 * READ_BYTES;
 }
 
-/* Returns a writer for bytes that are then treated as if they had been read. */
+/* Returns a writer for `self->in`, for bytes that are then treated as if they had been read. */
 static inline Writer
 input_writer(FastPath *self)
 {
     return writer_at(self->in, READ_BYTES);
 }
 
-/* Allocates the buffers, each on its own so that AddressSanitizer sees an overrun; -1 with an
- * exception. */
+/* Allocates the buffers, each separately so that AddressSanitizer sees an overrun. Returns 0, or -1
+ * with an exception set.
+ */
 int make_buffers(FastPath *self);
 
 /* Frees the buffers, also after `make_buffers` has failed. */
 void free_buffers(FastPath *self);
 
+/* Returns the newest exchange of the client or backend connection `fd`, or NULL if it has none. */
 static inline Exchange *
 exchange_at(FastPath *self, long fd)
 {
     return (size_t)fd < self->room ? self->exchanges[fd] : NULL;
 }
 
-/* Returns the memory for an exchange at these descriptors, with a copy of `head`; NULL if there is
- * none. The caller owns it, even while Python runs, until `new_exchange` or `recycle_exchange`. */
+/* Reserves the memory for an exchange between these descriptors, and copies `head` into it. Returns
+ * NULL if memory runs out.
+ *
+ * The caller owns the result, even while Python code runs, until it passes it to `new_exchange` or
+ * `recycle_exchange`.
+ */
 Exchange *reserve_exchange(FastPath *self, int client_fd, int upstream_fd, Span head);
 
-/* Keeps the memory of `exchange`, which may be NULL, for a later reservation. */
+/* Puts `exchange`, which may be NULL, on the free list for a later reservation. */
 void recycle_exchange(FastPath *self, Exchange *exchange);
 
-/* Puts a reserved `exchange` in flight, and returns it. This cannot fail. */
+/* Initialises a reserved `exchange`, links it to its client, and returns it. This cannot fail. */
 Exchange *new_exchange(FastPath *self, Exchange *exchange, int client_fd);
 
-/* Gives `exchange` its backend's connection, and the reference to that. */
+/* Links `exchange` to its backend connection. This steals the reference to `upstream`. */
 void attach_upstream(FastPath *self, Exchange *exchange, PyObject *upstream, int upstream_fd);
 
-/* Takes `exchange` off its connections, releases its objects, and keeps its memory for the next
- * one.
- */
+/* Unlinks `exchange` from its connections, releases its objects, and puts it on the free list. */
 void release_exchange(FastPath *self, Exchange *exchange);
 
-/* Tells the reactor of the batch, before any code of Python runs that may use it; -1 with an
- * exception. */
+/* Copies the number and the time of this batch to the Python reactor. Call this before running any
+ * Python code that may use them. Returns 0, or -1 with an exception set.
+ */
 int sync_reactor(FastPath *self);
 
-/* Calls a method that may use the reactor; -1 with an exception. A tuple stands for several
- * arguments. */
+/* Calls a Python method after `sync_reactor`, and discards its result. `argument` may be NULL for
+ * no arguments, or a tuple for several. Returns 0, or -1 with an exception set.
+ */
 int call(FastPath *self, PyObject *object, const char *method, PyObject *argument);
 
-/* Does as `call`, with bytes as the argument. */
+/* Works like `call`, with a `bytes` object as the only argument. */
 int call_with_bytes(FastPath *self, PyObject *object, const char *method, Span bytes);
 
-/* Returns for how long the backend keeps the connection idle after `response`. */
+/* Returns how long the backend connection may be reused after `response`: a little less than the
+ * time-out in its Keep-Alive field, or infinity if it states none.
+ */
 double idle_s_max(const Response *response);
 
+/* Returns whether the request has gone to a backend, at least in part. */
 static inline int
 is_sent(const Exchange *exchange)
 {
@@ -193,23 +238,27 @@ is_stalled(const Exchange *exchange)
 /* The events for which the sockets of an exchange are watched unless it is stalled. */
 #define READABLE (EPOLLIN | EPOLLRDHUP)
 
-/* Watches a socket of an exchange for `events`; -1 with an exception. */
+/* Changes the epoll events for which `fd` is watched. Returns 0, or -1 with an exception set. */
 int watch_for(FastPath *self, int fd, uint32_t events);
 
-/* Watches the client of a stalled exchange of HTTP/1.1; -1 with an exception. */
+/* Changes the events of an HTTP/1.1 client's socket for a stall; does nothing for an HTTP/2 client.
+ * Returns 0, or -1 with an exception set.
+ */
 int watch_stalled_client(FastPath *self, const Exchange *exchange);
 
-/* Drops what `exchange` has kept, and reads its sockets again; -1 with an exception. */
+/* Frees the bytes of the stall, and watches the sockets of `exchange` for reading again. Returns 0,
+ * or -1 with an exception set.
+ */
 int end_stall(FastPath *self, Exchange *exchange);
 
-/* Returns whether the body of the request may grow by `size` without Python. */
+/* Returns whether the request body may grow by `size` bytes before Python has to take over. */
 static inline int
 takes_body(const Exchange *exchange, size_t size)
 {
     return exchange->body_bytes + size <= exchange->facts.body_bytes_max;
 }
 
-/* Returns the body of a request that is not sent yet, as far as it has come. */
+/* Returns the part of the body that has arrived, for a request that is not sent yet. */
 static inline Span
 held_body(const Exchange *exchange)
 {
@@ -218,15 +267,20 @@ held_body(const Exchange *exchange)
                          exchange->waiting.held.size - exchange->body_bytes);
 }
 
-/* Makes the `upstream` for a `bare` connection, if `exchange` has one; -1 with an exception. */
+/* Wraps the `bare` backend socket of `exchange` in a Python `Upstream`. Does nothing if there is no
+ * such socket, or if `exchange` is NULL. Returns 0, or -1 with an exception set.
+ */
 int make_upstream(FastPath *self, Exchange *exchange);
 
-/* Ends `exchange` and lets Python continue with it; -1 with an exception. `unsent` is for the
- * backend, or for the client once the response has begun. */
+/* Releases `exchange`, and lets Python continue it. `unsent` has the bytes that are still due to
+ * the backend or, once the response has started, to the client. Returns 0, or -1 with an exception
+ * set.
+ */
 int resume_python_with(FastPath *self, Exchange *exchange, Span unsent);
 
-/* Does as `resume_python_with`, with only the bytes of a stall unsent. */
+/* Works like `resume_python_with`; the only unsent bytes are those of a stall, if any. */
 int resume_python(FastPath *self, Exchange *exchange);
 
-/* Lets Python continue with all exchanges of the connection at `fd`; -1 with an exception. */
+/* Hands all exchanges of the connection `fd` off to Python. Returns 0, or -1 with an exception set.
+ */
 int resume_python_with_all(FastPath *self, long fd);

@@ -1,27 +1,30 @@
-/* The fast path: ordinary exchanges, from socket to socket without Python code.
+/* The fast path: a C extension that forwards ordinary HTTP exchanges (a request and its response)
+ * from socket to socket, without running Python code.
  *
  * `fast_path/loading.py` says which exchanges are ordinary. One rule keeps this code and Python in
- * agreement: this code never refuses or repairs anything, though it may repeat a refusal. Whatever
- * it does not recognise in full goes to Python as it came, before a byte of it has been forwarded.
+ * agreement: this code never refuses or repairs anything, though it may repeat a refusal that
+ * Python has made. Whatever it does not fully recognise goes to Python unchanged, before a byte of
+ * it has been forwarded.
  *
- * A client is a struct until Python needs objects for it. From then on its state is in their slots,
- * which are read and written in place.
+ * A client is a plain C struct until Python needs objects for it. From then on its state is in the
+ * slots of those objects, which this code reads and writes in place.
  *
- * Each header says what its file offers, and no files include each other in a circle. From the top:
+ * Each header says what its file offers, and there are no circular includes. These are the layers,
+ * from the top:
  *
- *     event_loop                         takes the events of a reactor
- *     clients/                             has the clients for which Python has no objects
- *     claims                             continues with exchanges that have waited for the cluster
- *     http1_exchange, http2/             read from clients and answer them
- *     websocket, tunnel                  begin tunnels and copy their bytes
- *     plan/                              carries out what Python has decided about a request
- *     backend/                           sends requests and reads responses
- *     timeouts, back_pressure            keep exchanges that last, or wait for a slow peer
- *     exchange, in_flight                hold the state of exchanges
- *     sockets, tls, tls_callbacks        read and write connections
- *     structs/, slots                    hold the state that Python works on too
- *     python_objects                     gives access to Python's objects
- *     span, writer, *syntax              parse and compose bytes
+ *     event_loop                   waits in epoll, and dispatches the reactor's events
+ *     clients/                     serves the clients for which Python has no objects
+ *     claims                       continues exchanges that have waited for the cluster
+ *     http1_exchange, http2/       read requests from clients, and send them responses
+ *     websocket, tunnel            start tunnels and copy their bytes
+ *     plan/                        carries out what Python has decided about a request
+ *     backend/                     sends requests to backends, and reads responses
+ *     timeouts, back_pressure      check long exchanges, and wait for slow peers
+ *     exchange, in_flight          hold the state of exchanges
+ *     sockets, tls, tls_callbacks  read and write connections
+ *     structs/, slots              hold the state that is shared with Python
+ *     python_objects               gives access to Python's objects
+ *     span, writer, *syntax        parse and compose bytes
  */
 
 #include "event_loop.h"
@@ -48,7 +51,7 @@ static struct PyModuleDef module = {
     .m_methods = module_methods,
 };
 
-/* The library exports only this and `PyInit__structs`. */
+/* The shared library exports only this function and `PyInit__structs`. */
 PyMODINIT_FUNC PyInit__fast_path(void);
 
 PyMODINIT_FUNC
@@ -58,12 +61,12 @@ PyInit__fast_path(void)
     if (import_constants() < 0 || find_slots() < 0 || check_enums() < 0)
         return NULL;
     fill_hpack_tables();
-    PyObject *made = PyModule_Create(&module);
-    if (made == NULL || PyModule_AddType(made, &FastPath_Type) < 0 ||
+    PyObject *new_module = PyModule_Create(&module);
+    if (new_module == NULL || PyModule_AddType(new_module, &FastPath_Type) < 0 ||
         PyType_Ready(&Native_Type) < 0 || PyType_Ready(&NativeClients_Type) < 0 ||
-        PyType_Ready(&HttpClient_Type) < 0 || PyModule_AddType(made, &TlsRecords_Type) < 0) {
-        Py_XDECREF(made);
+        PyType_Ready(&HttpClient_Type) < 0 || PyModule_AddType(new_module, &TlsRecords_Type) < 0) {
+        Py_XDECREF(new_module);
         return NULL;
     }
-    return made;
+    return new_module;
 }

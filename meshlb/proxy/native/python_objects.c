@@ -1,3 +1,5 @@
+/* Looks up the constants, classes and slots of meshlb's Python code; see `python_objects.h`. */
+
 #include "python_objects.h"
 
 #include "http1_syntax.h"
@@ -16,6 +18,7 @@ CLASSES(DEFINE_CLASS)
 STRUCTS(DEFINE_STRUCT_CLASS)
 PyObject *socket_class, *ssl_class;
 
+/* Returns a new reference to `name` in `module`, or NULL with an exception set. */
 static PyObject *
 import_attribute(const char *module, const char *name)
 {
@@ -25,6 +28,8 @@ import_attribute(const char *module, const char *name)
     return value;
 }
 
+/* Stores the Python number `name` of `module` in `*number`. Returns 0, or -1 with an exception set.
+ */
 static int
 import_number(const char *module, const char *name, double *number)
 {
@@ -37,16 +42,19 @@ import_number(const char *module, const char *name, double *number)
 int
 import_constants(void)
 {
-#define ASK_OBJECT(name, module) \
+#define IMPORT_OBJECT(name, module) \
     if ((name##_OBJECT = import_attribute("meshlb." module, #name)) == NULL) \
         return -1;
-    OBJECTS(ASK_OBJECT)
+    OBJECTS(IMPORT_OBJECT)
+
     double number;
-#define ASK_LIMIT(type, name, module) \
+#define IMPORT_LIMIT(type, name, module) \
     if (import_number("meshlb." module, #name, &number) < 0) \
         return -1; \
     name = (type)number;
-    LIMITS(ASK_LIMIT)
+    LIMITS(IMPORT_LIMIT)
+
+    /* The HTTP/1.1 parser does not include the header that declares these two. */
     heads.fields_max = FIELDS_MAX;
     heads.session_bytes_max = SESSION_BYTES_MAX;
     return 0;
@@ -54,8 +62,11 @@ import_constants(void)
 
 SlotOffsets offsets;
 
+/* Stores the offset of the slot `name` of the class `type`, and has Python check that the slot's
+ * annotation fits `expected_annotation`. Returns 0, or -1 with an exception set.
+ */
 static int
-find_slot(PyObject *type, const char *name, const char *expected, Py_ssize_t *offset)
+find_slot(PyObject *type, const char *name, const char *expected_annotation, Py_ssize_t *offset)
 {
     PyObject *descriptor = PyObject_GetAttrString(type, name);
     if (descriptor == NULL)
@@ -67,23 +78,27 @@ find_slot(PyObject *type, const char *name, const char *expected, Py_ssize_t *of
     }
     *offset = ((PyMemberDescrObject *)descriptor)->d_member->offset;
     Py_DECREF(descriptor);
-    return succeeded(PyObject_CallFunction(check_type_OBJECT, "Oss", type, name, expected));
+    return succeeded(
+        PyObject_CallFunction(check_type_OBJECT, "Oss", type, name, expected_annotation));
 }
 
-/* Fetches the classes of the structs, and checks their fields; -1 with an exception. */
+/* Fetches the Python classes that are based on the structs in `structs/`, and has Python check
+ * their fields. Returns 0, or -1 with an exception set.
+ */
 static int
 find_structs(void)
 {
+/* A struct's fields are listed in one string, as in "at:float level:float ". */
 #define AS_TEXT(type, name) #name ":" #type " "
 #define LIST_STRUCT(Name, module) {&Name##_class, "meshlb." module, #Name, Name##_FIELDS(AS_TEXT)},
     const struct {
         PyObject **class;
         const char *module, *name, *fields;
-    } all[] = {STRUCTS(LIST_STRUCT)};
-    for (size_t i = 0; i < Py_ARRAY_LENGTH(all); i++) {
-        PyObject *class = *all[i].class = import_attribute(all[i].module, all[i].name);
-        if (class == NULL ||
-            succeeded(PyObject_CallFunction(check_struct_OBJECT, "Os", class, all[i].fields)) < 0)
+    } structs[] = {STRUCTS(LIST_STRUCT)};
+    for (size_t i = 0; i < Py_ARRAY_LENGTH(structs); i++) {
+        PyObject *class = *structs[i].class = import_attribute(structs[i].module, structs[i].name);
+        if (class == NULL || succeeded(PyObject_CallFunction(check_struct_OBJECT, "Os", class,
+                                                             structs[i].fields)) < 0)
             return -1;
     }
     return 0;
@@ -92,15 +107,18 @@ find_structs(void)
 int
 find_slots(void)
 {
-#define ASK_CLASS(owner, name, module) \
+#define IMPORT_CLASS(owner, name, module) \
     if ((owner##_class = import_attribute("meshlb." module, #name)) == NULL) \
         return -1;
-    CLASSES(ASK_CLASS)
-#define FIND(owner, name, type) \
+    CLASSES(IMPORT_CLASS)
+
+#define FIND_SLOT(owner, name, type) \
     if (find_slot(owner##_class, #name, #type, &offsets.owner##_##name) < 0) \
         return -1;
-    SLOTS(FIND)
-    /* Without this private class, Python reads and writes TLS; see `net.tls.ssl_internals`. */
+    SLOTS(FIND_SLOT)
+    /* This class is private to CPython. If it is missing, Python instead of C reads and writes TLS;
+     * see `net.tls.ssl_internals`.
+     */
     if ((ssl_class = import_attribute("_ssl", "_SSLSocket")) == NULL)
         PyErr_Clear();
     socket_class = import_attribute("socket", "socket");
@@ -113,7 +131,7 @@ set_number(PyObject *object, Py_ssize_t offset, double value)
     PyObject *number = PyFloat_FromDouble(value);
     if (number == NULL)
         return -1;
-    set(object, offset, number);
+    set_slot(object, offset, number);
     Py_DECREF(number);
     return 0;
 }
@@ -124,37 +142,41 @@ set_integer(PyObject *object, Py_ssize_t offset, long long value)
     PyObject *integer = PyLong_FromLongLong(value);
     if (integer == NULL)
         return -1;
-    set(object, offset, integer);
+    set_slot(object, offset, integer);
     Py_DECREF(integer);
     return 0;
 }
 
 PyObject *
-look_up(PyObject *by_bytes, const char *at, size_t size)
+look_up(PyObject *dict, const char *key_start, size_t size)
 {
-    PyObject *key = PyBytes_FromStringAndSize(at, size);
-    PyObject *found = key == NULL ? NULL : PyDict_GetItemWithError(by_bytes, key);
+    PyObject *key = PyBytes_FromStringAndSize(key_start, size);
+    PyObject *found = key == NULL ? NULL : PyDict_GetItemWithError(dict, key);
     Py_XDECREF(key);
     return found;
 }
 
-/* A prime far above the number of names; two that share a place replace each other. */
+/* The size of the cache in `interned`: a prime far above the number of names. Two names with the
+ * same index replace each other.
+ */
 #define NAME_PLACES 1021
 
-/* Returns a new reference to the interned string for `literal`; NULL with an exception. */
+/* Returns a new reference to the interned Python string for `literal`, or NULL with an exception
+ * set. The strings are cached by the literal's address.
+ */
 static PyObject *
 interned(const char *literal)
 {
     static struct {
         const char *literal;
         PyObject *string;
-    } names[NAME_PLACES];
-    size_t place = (uintptr_t)literal % NAME_PLACES;
-    if (names[place].string == NULL || names[place].literal != literal) {
-        names[place].literal = literal;
-        Py_XSETREF(names[place].string, PyUnicode_InternFromString(literal));
+    } cache[NAME_PLACES];
+    size_t index = (uintptr_t)literal % NAME_PLACES;
+    if (cache[index].string == NULL || cache[index].literal != literal) {
+        cache[index].literal = literal;
+        Py_XSETREF(cache[index].string, PyUnicode_InternFromString(literal));
     }
-    return Py_XNewRef(names[place].string);
+    return Py_XNewRef(cache[index].string);
 }
 
 PyObject *
@@ -180,15 +202,19 @@ call_method(PyObject *object, const char *name, const char *format, ...)
 {
     if (object == NULL) /* This reports the error that has left the caller without an object. */
         return PyObject_CallMethod(NULL, name, NULL);
+
     va_list values;
     va_start(values, format);
-    PyObject *built = format == NULL ? PyTuple_New(0) : Py_VaBuildValue(format, values);
+    PyObject *arguments = format == NULL ? PyTuple_New(0) : Py_VaBuildValue(format, values);
     va_end(values);
-    PyObject *method = built == NULL ? NULL : get_attribute(object, name), *result = NULL;
+
+    PyObject *method = arguments == NULL ? NULL : get_attribute(object, name);
+    PyObject *result = NULL;
+    /* A format with a single value gives that value, and not a tuple of arguments. */
     if (method != NULL)
-        result = PyTuple_Check(built) ? PyObject_Call(method, built, NULL)
-                                      : PyObject_CallOneArg(method, built);
+        result = PyTuple_Check(arguments) ? PyObject_Call(method, arguments, NULL)
+                                          : PyObject_CallOneArg(method, arguments);
     Py_XDECREF(method);
-    Py_XDECREF(built);
+    Py_XDECREF(arguments);
     return result;
 }

@@ -1,6 +1,7 @@
-/* The constants of meshlb's Python code that the fast path uses, and access to `slots.h`.
+/* Gives C access to meshlb's Python code: to its constants, functions and classes, and to the slots
+ * (instance attributes) that `slots.h` lists.
  *
- * Python alone defines them. They are looked up by name when the module is imported, so the
+ * Only Python defines these. They are looked up by name when the C module is imported, so that
  * import fails if one of them has been renamed there and not here.
  */
 
@@ -10,13 +11,17 @@
 #include "span.h"
 #include "structs/all.h"
 
-/* The numbers that Python defines: type, name, module. */
+/* The numbers that Python defines. Each row has the C type, the name, and the module below `meshlb`
+ * that defines and documents the number. C gets a global variable of the same name.
+ */
 /* clang-format off */
 #define LIMITS(LIMIT) \
+    /* Reading, and the event loop. */ \
     LIMIT(long, READ_BYTES, "net.stream") \
     LIMIT(long, BATCH_EVENTS_MAX, "net.reactor") \
     LIMIT(long, ENDS_MAX, "net.reactor") \
     LIMIT(double, TICK_S, "net.deadlines") \
+    /* Backend connections, retries and response statuses. */ \
     LIMIT(long, IDLE_CONNECTIONS_MAX, "upstream.connections.reuse") \
     LIMIT(double, UNSTATED_IDLE_S, "upstream.connections.reuse") \
     LIMIT(long, ROOM_BYTES_MIN, "upstream.connections.http2") \
@@ -26,12 +31,15 @@
     LIMIT(int, STATUS_CREATED, "core.affinity.room_names") \
     LIMIT(int, STATUS_ACCEPTED, "core.affinity.room_names") \
     LIMIT(int, SWITCHING_PROTOCOLS, "core.protocols.http.response") \
+    /* TLS session tickets. */ \
     LIMIT(long, EXTENSIONS_MAX, "core.protocols.tls.names_and_tickets") \
     LIMIT(long, TICKET_NAME_BYTES, "core.protocols.tls.names_and_tickets") \
+    /* The counting and sampling of requests. */ \
     LIMIT(long, CANDIDATES_MAX, "proxy.logs.request_counts") \
     LIMIT(long, ENDED_MAX, "proxy.logs.request_counts") \
     LIMIT(long, USUAL_STATUS, "proxy.logs.request_counts") \
     LIMIT(long, ERRORS_FROM, "proxy.logs.reasons") \
+    /* Client connections and their requests. */ \
     LIMIT(long, OWED_BYTES_MAX, "proxy.http1.connection") \
     LIMIT(long, PEEKED_BYTES, "proxy.listeners.handshakes") \
     LIMIT(long, FIELDS_MAX, "core.protocols.http.fields") \
@@ -39,19 +47,24 @@
     LIMIT(long, SCANNED_BYTES_MAX, "core.protocols.http.body_scanner") \
     LIMIT(long, WORK_MAX, "proxy.routing.regex_budget") \
     LIMIT(long, REQUEST_ID_BYTES, "proxy.rewriting.headers") \
+    /* The flags of a W3C `traceparent` field. */ \
     LIMIT(long, SAMPLED, "core.protocols.http.trace_context") \
     LIMIT(long, RANDOM_ID, "core.protocols.http.trace_context") \
+    /* The sizes of buffers, compressed bodies, TLS records and batches of work. */ \
     LIMIT(long, UNREAD_BYTES_MAX, "proxy.http2.connection") \
     LIMIT(long, BACKLOG_BYTES_MAX, "proxy.http2.stream") \
     LIMIT(long, LEAST_BYTES, "proxy.filters.compression") \
     LIMIT(long, RECORD_BYTES, "net.tls.channel") \
     LIMIT(long, ASKED_MAX, "net.deadlines") \
     LIMIT(long, CROWDED_EVENTS_MIN, "net.reactor") \
+    /* TCP keepalive. */ \
     LIMIT(int, KEEPALIVE_IDLE_S, "net.sockets.tcp") \
     LIMIT(int, KEEPALIVE_EVERY_S, "net.sockets.tcp") \
     LIMIT(int, KEEPALIVE_PROBES, "net.sockets.tcp") \
+    /* How long a client waits before it counts as kept waiting, or as having given up. */ \
     LIMIT(double, SILENT_S, "outcomes") \
     LIMIT(double, WAITED_S, "outcomes") \
+    /* The bits that record what has happened in a tunnel, and the codes of WebSocket's Close. */ \
     LIMIT(int, CARRIES_TLS, "tunnel.opening") \
     LIMIT(int, CLIENT_SENT, "tunnel.opening") \
     LIMIT(int, CLIENT_SENT_LAST, "tunnel.opening") \
@@ -68,6 +81,7 @@
     LIMIT(int, POLICY_VIOLATION, "tunnel.opening") \
     LIMIT(int, APPLICATION_CODE_MIN, "tunnel.opening") \
     LIMIT(int, WAS_BRIEF, "tunnel.opening") \
+    /* Tunnels and UDP flows. */ \
     LIMIT(long, SPLICED_FROM_BYTES, "tunnel.native_tunnels") \
     LIMIT(long, UNLOGGED_MAX, "tunnel.native_tunnels") \
     LIMIT(double, SHORT_OF_PORTS_S, "proxy.listeners.tcp_plan") \
@@ -80,6 +94,7 @@
     LIMIT(double, SPARE_SOCKET_S, "proxy.listeners.udp_plan") \
     LIMIT(double, SERVED_EVERY_S, "proxy.listeners.udp_flow") \
     LIMIT(long, BULKY_BYTES_MIN, "tunnel.tunnel") \
+    /* The limits of HTTP/2. */ \
     LIMIT(double, TURN_S_MAX, "proxy.http2.connection") \
     LIMIT(double, QUIET_S, "proxy.http2.graceful_close") \
     LIMIT(long, USELESS_FRAMES_MAX, "proxy.http2.flood_limits") \
@@ -87,6 +102,7 @@
     LIMIT(long, FRAME_HEAD_BYTES, "core.protocols.http2.frames") \
     LIMIT(long, FRAME_BYTES_MAX, "core.protocols.http2.frames") \
     LIMIT(long, WINDOW_MAX, "core.protocols.http2.frames") \
+    /* The frame types, settings and flags of HTTP/2 (RFC 9113). */ \
     LIMIT(long, DATA, "core.protocols.http2.frames") \
     LIMIT(long, HEADERS, "core.protocols.http2.frames") \
     LIMIT(long, RST_STREAM, "core.protocols.http2.frames") \
@@ -112,16 +128,21 @@
 #define DECLARE_LIMIT(type, name, module) extern type name;
 LIMITS(DECLARE_LIMIT)
 
-/* The other objects that Python defines: name, module. */
+/* The other objects that Python defines. Each row has the name, and the module below `meshlb`. C
+ * gets a global variable whose name is the same, followed by `_OBJECT`.
+ */
 /* clang-format off */
 #define OBJECTS(OBJECT) \
+    /* The checks, at import, that the classes are as C expects them. */ \
     OBJECT(check_struct, "native") \
     OBJECT(check_type, "native") \
+    /* Plans, which are routes compiled for C, and the enums in them. */ \
     OBJECT(Do, "proxy.plans.steps") \
     OBJECT(Count, "proxy.plans.steps") \
     OBJECT(Fact, "proxy.plans.facts") \
     OBJECT(Escape, "proxy.plans.facts") \
     OBJECT(plan_of, "proxy.fast_path.plan") \
+    /* What C calls or uses when it needs Python to decide something about a request. */ \
     OBJECT(answer, "proxy.fast_path.questions") \
     OBJECT(which_session, "proxy.fast_path.session_questions") \
     OBJECT(record_pin, "proxy.fast_path.session_questions") \
@@ -137,6 +158,7 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(begin_counts, "proxy.fast_path.questions") \
     OBJECT(take_sample, "proxy.fast_path.questions") \
     OBJECT(end_sampled, "proxy.fast_path.questions") \
+    /* Tracing, logging, sessions, rate limits, TLS identities, queues, counts and time-outs. */ \
     OBJECT(PARENT_FIELD, "core.protocols.http.trace_context") \
     OBJECT(TRACE_FIELDS, "core.protocols.http.trace_context") \
     OBJECT(NOTE, "proxy.logs.access_log") \
@@ -156,15 +178,18 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(GRPC_ERRORS, "proxy.logs.reasons") \
     OBJECT(renew_in_flight, "proxy.exchange.timeouts") \
     OBJECT(count_silence, "proxy.exchange.timeouts") \
+    /* HPACK, and the translation between HTTP/2 and HTTP/1.1. */ \
     OBJECT(STATIC_TABLE, "core.protocols.http2.hpack") \
     OBJECT(HUFFMAN_BITS, "core.protocols.http2.hpack") \
     OBJECT(NO_TABLE, "core.protocols.http2.hpack") \
     OBJECT(PHRASES, "core.protocols.http2.translation") \
     OBJECT(may_be_response_trailer, "core.protocols.http.framing") \
+    /* The classes in which C hands its state off to Python. */ \
     OBJECT(FastPathStream, "upstream.connections.http2") \
     OBJECT(FastPathExchange, "proxy.exchange.fast_path_handoff") \
     OBJECT(FastPathResponse, "upstream.connections.http1") \
     OBJECT(OpenedWebSocket, "proxy.http1.websocket_in_c") \
+    /* The scheduler's stages for a TLS handshake, and the phases of an HTTP/1.1 connection. */ \
     OBJECT(FIRST_STEP, "proxy.listeners.http_opening") \
     OBJECT(NEXT_STEP, "proxy.listeners.http_opening") \
     OBJECT(HEAD, "proxy.http1.connection") \
@@ -174,14 +199,17 @@ LIMITS(DECLARE_LIMIT)
 #define DECLARE_OBJECT(name, module) extern PyObject *name##_OBJECT;
 OBJECTS(DECLARE_OBJECT)
 
-/* Fetches all of them; -1 with an exception. */
+/* Fetches the numbers and objects in the two lists above. Returns 0, or -1 with an exception set.
+ */
 int import_constants(void);
 
+/* Each class in `slots.h` gets a global variable, such as `stream_class`. */
 #define DECLARE_CLASS(owner, name, module) extern PyObject *owner##_class;
 CLASSES(DECLARE_CLASS)
 extern PyObject *socket_class; /* The class of sockets without TLS. */
 extern PyObject *ssl_class;    /* The class of `TlsChannel.tls`. */
 
+/* The byte offset of each slot within its object, in a field such as `stream_fd`. */
 #define DECLARE(owner, name, type) Py_ssize_t owner##_##name;
 typedef struct {
     SLOTS(DECLARE)
@@ -189,7 +217,7 @@ typedef struct {
 
 extern SlotOffsets offsets;
 
-/* Returns the address of a slot. */
+/* Returns the address of the slot at `offset` in `object`. */
 static inline PyObject **
 slot_at(PyObject *object, Py_ssize_t offset)
 {
@@ -197,47 +225,53 @@ slot_at(PyObject *object, Py_ssize_t offset)
     return (PyObject **)((char *)object + offset);
 }
 
-/* Returns a borrowed reference to the object in a slot. */
+/* Returns a borrowed reference to the value of a slot, or NULL if it is unset. */
 static inline PyObject *
-get(PyObject *object, Py_ssize_t offset)
+get_slot(PyObject *object, Py_ssize_t offset)
 {
     return *slot_at(object, offset);
 }
 
+/* Stores a new reference to `value` in a slot, and releases the old value. */
 static inline void
-set(PyObject *object, Py_ssize_t offset, PyObject *value)
+set_slot(PyObject *object, Py_ssize_t offset, PyObject *value)
 {
     PyObject **slot = slot_at(object, offset), *old = *slot;
     *slot = Py_NewRef(value);
     Py_XDECREF(old);
 }
 
-#define GET(owner, name, object) get(object, offsets.owner##_##name)
-#define SET(owner, name, object, value) set(object, offsets.owner##_##name, value)
+/* These read and write `object.name`. `owner` is the short name of the object's class in `slots.h`,
+ * as in `GET(stream, closed, connection)`. */
+#define GET(owner, name, object) get_slot(object, offsets.owner##_##name)
+#define SET(owner, name, object, value) set_slot(object, offsets.owner##_##name, value)
 
-/* Fetches the classes, and the offsets of their slots; -1 with an exception. */
+/* Fetches the classes, and the offsets of their slots. Returns 0, or -1 with an exception set. */
 int find_slots(void);
 
 static inline double
-number(PyObject *object, Py_ssize_t offset)
+get_number(PyObject *object, Py_ssize_t offset)
 {
-    return PyFloat_AsDouble(get(object, offset));
+    return PyFloat_AsDouble(get_slot(object, offset));
 }
 
-/* Stores a float in a slot; -1 with an exception. */
+/* Stores a float in a slot. Returns 0, or -1 with an exception set. */
 int set_number(PyObject *object, Py_ssize_t offset, double value);
 
-#define NUMBER(owner, name, object) number(object, offsets.owner##_##name)
+/* These work like GET and SET, for a slot that holds a float. */
+#define NUMBER(owner, name, object) get_number(object, offsets.owner##_##name)
 #define SET_NUMBER(owner, name, object, value) set_number(object, offsets.owner##_##name, value)
 
-/* Stores an int in a slot; -1 with an exception. */
+/* Stores an int in a slot. Returns 0, or -1 with an exception set. */
 int set_integer(PyObject *object, Py_ssize_t offset, long long value);
 
+/* These work like GET and SET, for a slot that holds an int. */
 #define INTEGER(owner, name, object) PyLong_AsLongLong(GET(owner, name, object))
 #define SET_INTEGER(owner, name, object, value) set_integer(object, offsets.owner##_##name, value)
 #define ADD_INTEGER(owner, name, object, by) \
     SET_INTEGER(owner, name, object, INTEGER(owner, name, object) + (by))
 
+/* The next three functions return parts of `context`, the `ListenerContext` of a listener. */
 static inline ListenerClients *
 clients_of(PyObject *context)
 {
@@ -262,14 +296,15 @@ span_of(PyObject *bytes)
     return (Span){PyBytes_AS_STRING(bytes), PyBytes_GET_SIZE(bytes)};
 }
 
-/* These do as `PyObject_GetAttrString`, `PyObject_SetAttrString` and `PyObject_CallMethod`, for a
- * `name` that is a literal. Those make a new string each time, which misses Python's cache of
- * attributes, and pushes another entry out of it. */
+/* These work like `PyObject_GetAttrString`, `PyObject_SetAttrString` and `PyObject_CallMethod`, but
+ * `name` has to be a string literal. Python's functions make a new string for each call, which
+ * misses its attribute cache, and evicts another entry from it.
+ */
 PyObject *get_attribute(PyObject *object, const char *name);
 int set_attribute(PyObject *object, const char *name, PyObject *value);
 PyObject *call_method(PyObject *object, const char *name, const char *format, ...);
 
-/* Releases the result of a call; returns 0, or -1 if the call has raised. */
+/* Releases the result of a Python call. Returns 0, or -1 if the call has raised. */
 static inline int
 succeeded(PyObject *result)
 {
@@ -277,7 +312,7 @@ succeeded(PyObject *result)
     return result == NULL ? -1 : 0;
 }
 
-/* Removes the last item of `list`; -1 with an exception. */
+/* Removes the last item of `list`. Returns 0, or -1 with an exception set. */
 static inline int
 drop_last(PyObject *list)
 {
@@ -285,11 +320,14 @@ drop_last(PyObject *list)
     return PyList_SetSlice(list, PyList_GET_SIZE(list) - 1, PyList_GET_SIZE(list), NULL);
 }
 
-/* Returns a borrowed value of a dict whose keys are bytes; NULL if there is none, or with an
- * exception. */
-PyObject *look_up(PyObject *by_bytes, const char *at, size_t size);
+/* Looks up the `size` bytes at `key_start` in a dict whose keys are bytes, and returns a borrowed
+ * reference. Returns NULL if the key is missing, or with an exception set.
+ */
+PyObject *look_up(PyObject *dict, const char *key_start, size_t size);
 
-/* Does as `PyLong_AsLong`, without a call for a small int. A plan has dozens for each request. */
+/* Works like `PyLong_AsLong`, but inlines the case of a small int. C reads dozens of those from a
+ * route's plan for each request.
+ */
 static inline Py_ALWAYS_INLINE long
 integer_of(PyObject *object)
 {
@@ -322,6 +360,7 @@ span_at(PyObject *tuple, Py_ssize_t index)
     return span_of(PyTuple_GET_ITEM(tuple, index));
 }
 
+/* Returns a borrowed reference to True or False. */
 static inline PyObject *
 boolean(int value)
 {

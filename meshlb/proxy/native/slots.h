@@ -1,12 +1,18 @@
-/* All slots of Python objects that the C code knows. New state belongs in `structs/`.
+/* All slots (instance attributes) of Python objects that the C code reads or writes in place. Their
+ * classes document them. New shared state belongs in `structs/` instead.
  *
- * The import of the module fails unless each class has these slots, and annotates them with these
- * types. C only tests an `object` for its class or for None.
+ * Importing the C module fails unless each class has these slots, and annotates them with these
+ * types. Where the type is `object`, C only tests the value for its class or for None.
  */
 
 #pragma once
 
-/* The classes whose objects are used here: their name in `SLOTS`, name, module. */
+/* The classes that have those slots. Each row has a short name, which `SLOTS` and macros such as
+ * GET use; the name of the class; and its module below `meshlb`.
+ *
+ * `connection` and `http2` are connections of clients. `upstream` is an HTTP/1.1 connection to a
+ * backend, `shared` an HTTP/2 connection to one, and `place` a stream slot on such a connection.
+ */
 #define CLASSES(CLASS) \
     CLASS(stream, ReactorStream, "net.stream") \
     CLASS(channel, TlsChannel, "net.tls.channel") \
@@ -24,7 +30,7 @@
     CLASS(route, Route, "proxy.routing.route") \
     CLASS(context, ListenerContext, "proxy.context.listener_context")
 
-/* The slots that are read or written here: class, name, and type as it is annotated. */
+/* The slots. Each row has the short name of the class, the name of the slot, and its annotation. */
 #define SLOTS(SLOT) \
     SLOT(stream, _sock, object) \
     SLOT(stream, fd, int) \

@@ -15,6 +15,7 @@ records_of(PyObject *stream)
     const HttpClient *client = struct_in(&stream);
     if (client != NULL)
         return client->records;
+    /* With TLS, the socket is a `TlsChannel`. Its record layer is C's only if it has that type. */
     PyObject *sock = GET(stream, _sock, stream);
     PyObject *records =
         (PyObject *)Py_TYPE(sock) == channel_class ? GET(channel, records, sock) : Py_None;

@@ -33,7 +33,7 @@ is_closed(PyObject *stream)
 {
     const HttpClient *client = struct_in(&stream);
     if (client != NULL) {
-        /* `among` is the set of its listener's clients, which a struct leaves when it is closed. */
+        /* A struct leaves the set of its listener's clients, `among`, when it is closed. */
         return client->native.among == NULL;
     }
     return GET(stream, closed, stream) != Py_False;
@@ -59,7 +59,7 @@ is_usable(PyObject *stream)
 /* Reads like recv(2), and decrypts if there is TLS. `to` must have room for READ_BYTES. */
 ssize_t receive_from(PyObject *stream, char *to);
 
-/* Returns whether `stream` is open and has nothing to read, as far as the kernel knows. */
+/* Returns whether `stream` is open and has no unread bytes, as far as the kernel knows. */
 int is_silent(PyObject *stream);
 
 /* Writes like send(2), and encrypts if there is TLS. */

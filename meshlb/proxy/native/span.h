@@ -1,10 +1,12 @@
-/* The type `Span`, a view of bytes, and the functions that compare and cut it. */
+/* The type `Span`, a read-only view of bytes, and the functions that compare and split spans. */
 
 #pragma once
 
 #include "prelude.h"
 
-/* It does not own its bytes. It is "absent" if `at` is NULL. */
+/* A view of `size` bytes at the address `at`; it does not own them. A span whose `at` is NULL is
+ * called absent, which is different from empty.
+ */
 typedef struct {
     const char *at;
     size_t size;
@@ -12,9 +14,12 @@ typedef struct {
 
 #define NO_SPAN ((Span){NULL, 0})
 
+/* The span of a string literal, without its NUL. */
 #define TEXT(text) ((Span){text, sizeof(text) - 1})
+/* Whether `span` equals a string literal. */
 #define IS(span, text) equals(span, TEXT(text))
 
+/* Returns `text` without its first `size` bytes. */
 static inline Span
 without_first(Span text, size_t size)
 {
@@ -23,15 +28,15 @@ without_first(Span text, size_t size)
 }
 
 static inline int
-equals(Span one, Span other)
+equals(Span left, Span right)
 {
-    return one.size == other.size && !memcmp(one.at, other.at, one.size);
+    return left.size == right.size && !memcmp(left.at, right.at, left.size);
 }
 
 static inline int
-begins_with(Span text, Span with)
+begins_with(Span text, Span prefix)
 {
-    return text.size >= with.size && !memcmp(text.at, with.at, with.size);
+    return text.size >= prefix.size && !memcmp(text.at, prefix.at, prefix.size);
 }
 
 static inline int
@@ -46,6 +51,7 @@ lower_case(char c)
     return c >= 'A' && c <= 'Z' ? c | 0x20 : c;
 }
 
+/* Returns whether `name`, converted to lower case, equals `lower`. */
 static inline int
 equals_in_lower_case(Span name, Span lower)
 {
@@ -55,40 +61,45 @@ equals_in_lower_case(Span name, Span lower)
     return name.size == lower.size && i == name.size;
 }
 
+/* Returns whether `text`, converted to lower case, begins with `lower`. */
 static inline int
 begins_in_lower_case(Span text, Span lower)
 {
     return text.size >= lower.size && equals_in_lower_case((Span){text.at, lower.size}, lower);
 }
 
-/* Returns `text` up to the first `sign`, or all of it. */
+/* Returns the part of `text` before the first `separator`, or all of it if there is none. */
 static inline Span
-before(Span text, char sign)
+before(Span text, char separator)
 {
-    const char *found = memchr(text.at, sign, text.size);
+    const char *found = memchr(text.at, separator, text.size);
     return found == NULL ? text : (Span){text.at, found - text.at};
 }
 
-/* Returns `text` behind the first `sign`; absent if there is none. */
+/* Returns the part of `text` after the first `separator`, or an absent span if there is none. */
 static inline Span
-behind(Span text, char sign)
+behind(Span text, char separator)
 {
-    size_t size = before(text, sign).size;
+    size_t size = before(text, separator).size;
     return size == text.size ? NO_SPAN : without_first(text, size + 1);
 }
 
-/* Takes the next part off `*list`, whose parts have `sign` between them; 0 at its end. */
+/* Moves the next part of `*list`, up to `separator`, into `*part`. Returns 1, or 0 if no part is
+ * left.
+ */
 static inline int
-next_part(Span *list, char sign, Span *part)
+next_part(Span *list, char separator, Span *part)
 {
     if (list->at == NULL)
         return 0;
-    *part = before(*list, sign);
+    *part = before(*list, separator);
     *list = part->size == list->size ? NO_SPAN : without_first(*list, part->size + 1);
     return 1;
 }
 
-/* Returns whether `bytes` begin with `TLS_HANDSHAKE` of `tunnel/opening.py`. */
+/* Returns whether `bytes` begin like a TLS handshake record: the content type 22, and the major
+ * version 3. Python has the same prefix in `TLS_HANDSHAKE` of `tunnel/opening.py`.
+ */
 static inline int
 is_tls_hello(Span bytes)
 {

@@ -3,57 +3,73 @@
 #include "plan/steps.h"
 #include "python_objects.h"
 
+/* Returns the compiled form of the exchange's route, which has its time-outs. */
 static const Plan *
 plan_of_exchange(const Exchange *exchange)
 {
     return AS(Plan, GET(route, plan, exchange->facts.route));
 }
 
+/* Returns when the client or the backend last moved bytes of this exchange. */
 static double
 latest_progress(const Exchange *exchange)
 {
     return Py_MAX(exchange->progress_at, NUMBER(stream, progress_at, exchange->upstream));
 }
 
-/* Returns when Python has to continue with `exchange`, unless it makes progress. */
+/* Returns the time at which Python has to take `exchange` over, unless it makes progress first. */
 static double
 exchange_due_at(const Exchange *exchange)
 {
+    /* Hand it off at once if the listener drains, or parks connections for another process. */
     if (clients_of(exchange->context)->draining || clients_of(exchange->context)->parking)
         return -Py_HUGE_VAL;
+
     const Plan *plan = plan_of_exchange(exchange);
-    if (!is_sent(exchange)) /* Claims, queues and new connections have timers of their own. */
+    /* The waits before a request is sent (for the cluster, in a queue, or for a new connection)
+     * have timers of their own. After SILENT_S, Python counts the request as overdue. */
+    if (!is_sent(exchange))
         return exchange->asked_at + Py_MIN(SILENT_S, plan->limit_s);
-    double quiet_s =
+
+    /* The idle time-out applies while a body is being transferred, and the response time-out
+     * between the request and the response. */
+    double pause_s_max =
         exchange->is_answering || !exchange->rest.is_over ? plan->idle_s : plan->response_s;
-    if (is_stalled(exchange) &&
-        !exchange->is_answering) /* Python asks the kernel about progress. */
-        quiet_s = Py_MIN(quiet_s, SILENT_S);
-    return Py_MIN(latest_progress(exchange) + quiet_s, exchange->asked_at + plan->limit_s);
+    /* For a stalled upload, Python asks the kernel whether the backend is still taking bytes. */
+    if (is_stalled(exchange) && !exchange->is_answering)
+        pause_s_max = Py_MIN(pause_s_max, SILENT_S);
+    return Py_MIN(latest_progress(exchange) + pause_s_max, exchange->asked_at + plan->limit_s);
 }
 
-/* Lets Python renew the session of `exchange`, unless that can wait until `next_at`; -1 with an
- * exception. */
+/* Has Python renew the session of `exchange` in the stick table, so that it does not expire during
+ * a long response. Does nothing if that can wait until `next_check_at`. Returns 0, or -1 with an
+ * exception set.
+ */
 static int
-renew_exchange(Exchange *exchange, double now, double next_at)
+renew_exchange(Exchange *exchange, double now, double next_check_at)
 {
     PyObject *session = exchange->session;
-    if (next_at < exchange->renew_at ||
-        next_at < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)))
+    if (next_check_at < exchange->renew_at ||
+        next_check_at < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)))
         return 0;
-    PyObject *at = PyObject_CallFunction(renew_in_flight_OBJECT, "OOOd", exchange->context,
-                                         exchange->facts.route, session, now);
-    if (at != NULL)
-        exchange->renew_at = PyFloat_AsDouble(at);
-    return succeeded(at);
+    PyObject *renew_by = PyObject_CallFunction(renew_in_flight_OBJECT, "OOOd", exchange->context,
+                                               exchange->facts.route, session, now);
+    if (renew_by != NULL)
+        exchange->renew_at = PyFloat_AsDouble(renew_by);
+    return succeeded(renew_by);
 }
 
-/* Tells Python, once, that the backend keeps the client waiting; -1 with an exception. */
+/* Has Python count, once, that the backend has kept the client waiting for SILENT_S. Returns 0, or
+ * -1 with an exception set.
+ */
 static int
 report_silence(Exchange *exchange, double now)
 {
     const Response *response = &exchange->response;
     int sends_events = exchange->is_answering && response->is_events && !has_length(response->rest);
+    /* Pauses are normal in an event stream. Stalled exchanges and unfinished uploads are not
+     * counted either.
+     */
     if (exchange->is_overdue || sends_events || is_stalled(exchange) || !exchange->rest.is_over ||
         now - latest_progress(exchange) < SILENT_S)
         return 0;
@@ -63,7 +79,9 @@ report_silence(Exchange *exchange, double now)
         exchange->head, (Py_ssize_t)exchange->head_bytes, boolean(exchange->is_answering)));
 }
 
-/* Turns keepalive on at a new connection, as `keep_up` does; -1 with an exception. */
+/* Turns on TCP keepalive at a new backend connection, as `keep_up` does in Python; without it, a
+ * firewall would forget a silent connection. Returns 0, or -1 with an exception set.
+ */
 static int
 prepare_upstream(Exchange *exchange)
 {
@@ -74,22 +92,23 @@ prepare_upstream(Exchange *exchange)
 }
 
 int
-check_exchanges(FastPath *self, int fd, double now, double *next_at)
+check_exchanges(FastPath *self, int fd, double now, double *next_check_at)
 {
     for (Exchange *exchange = exchange_at(self, fd); exchange != NULL;) {
-        double due_at = exchange_due_at(exchange),
-               again_at = now + plan_of_exchange(exchange)->recheck_s;
+        double due_at = exchange_due_at(exchange);
+        double recheck_at = now + plan_of_exchange(exchange)->recheck_s;
         if (now >= due_at) {
             if (resume_python(self, exchange) < 0)
                 return -1;
-            exchange = exchange_at(self, fd); /* Python may have taken others too. */
+            /* Start again, because Python may have taken over other exchanges of the list too. */
+            exchange = exchange_at(self, fd);
             continue;
         }
         if (is_sent(exchange) &&
-            (renew_exchange(exchange, now, again_at) < 0 || report_silence(exchange, now) < 0 ||
+            (renew_exchange(exchange, now, recheck_at) < 0 || report_silence(exchange, now) < 0 ||
              prepare_upstream(exchange) < 0))
             return -1;
-        *next_at = Py_MIN(*next_at, Py_MIN(due_at, again_at));
+        *next_check_at = Py_MIN(*next_check_at, Py_MIN(due_at, recheck_at));
         exchange = exchange->next;
     }
     return 0;
@@ -99,8 +118,9 @@ PyObject *
 FastPath_check(FastPath *self, PyObject *args)
 {
     int fd;
-    double now, next_at = Py_HUGE_VAL;
-    if (!PyArg_ParseTuple(args, "id", &fd, &now) || check_exchanges(self, fd, now, &next_at) < 0)
+    double now, next_check_at = Py_HUGE_VAL;
+    if (!PyArg_ParseTuple(args, "id", &fd, &now) ||
+        check_exchanges(self, fd, now, &next_check_at) < 0)
         return NULL;
-    return PyFloat_FromDouble(next_at);
+    return PyFloat_FromDouble(next_check_at);
 }

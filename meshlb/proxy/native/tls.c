@@ -10,65 +10,72 @@
 
 OpenSsl openssl;
 
-/* Numbers of <openssl/bio.h> and <openssl/ssl.h>, which are part of the ABI of OpenSSL 3. */
+/* Constants from <openssl/bio.h> and <openssl/ssl.h>, which are part of the ABI of OpenSSL 3. */
 #define BIO_TYPE_SOURCE_SINK 0x0400
 #define BIO_CTRL_FLUSH 11
 #define BIO_FLAGS_RETRY_READ 0x09
 #define SSL_ERROR_WANT_READ 2
 #define SSL_ERROR_ZERO_RETURN 6
 
-/* The most plain text that is encrypted before the kernel is asked to take it. A slow peer's
- * connection holds this much of cipher text at most. */
+/* The most plaintext that one turn of the loop in `send_encrypted` encrypts before it calls `send`.
+ * This also bounds the application data that is buffered for a slow peer.
+ */
 #define TLS_TURN_BYTES (128 << 10)
-/* Room for the cipher text of a turn. The shortest records that a client can ask for add 6 %. */
+/* The size of the buffer for the ciphertext of TLS_TURN_BYTES. The shortest records that a client
+ * can ask for add 6 %.
+ */
 #define TLS_TURN_ROOM (TLS_TURN_BYTES + TLS_TURN_BYTES / 4)
-/* The most cipher text that waits for room: a turn, and replies to a thousand requests for new
- * keys. A peer that asks for more without reading is disconnected. */
+/* The most ciphertext that may wait for the socket: one full buffer, plus the replies to a thousand
+ * KeyUpdate requests. A peer that asks for more without reading is disconnected.
+ */
 #define TLS_UNSENT_BYTES_MAX (TLS_TURN_ROOM + (32 << 10))
-/* The most cipher text that waits for the next data, to share its `send`. A ticket is shorter,
- * unless it has the client's certificates. */
+/* The most ciphertext that is held back to go out in one `send` with the next data. A session
+ * ticket is shorter than this, unless it contains the client's certificates.
+ */
 #define TLS_RIDING_BYTES_MAX 1024
 static_assert(TLS_RIDING_BYTES_MAX + TLS_TURN_BYTES + TLS_TURN_BYTES / 16 <= TLS_TURN_ROOM,
               "a turn in the shortest records must fit behind a ticket");
 static_assert(TLS_TURN_ROOM <= INT_MAX, "OpenSSL takes sizes as int");
 
-/* The cipher text of the current turn. Only the reactor's thread takes turns, one after the other,
- * so all connections share this. */
+/* The state of the in-memory BIO, through which OpenSSL reads and writes ciphertext. Only the
+ * reactor's thread uses it, for one read or write at a time, so all connections share it. */
 static struct {
-    Span unread;
-    int wants_more; /* OpenSSL has asked for bytes, and none were left. */
-    size_t written_bytes;
-} turn;
+    Span unread;          /* The part of `incoming_ciphertext` that OpenSSL has yet to read. */
+    int wants_more;       /* OpenSSL has asked for bytes, and none were left. */
+    size_t written_bytes; /* How much OpenSSL has written to `outgoing_ciphertext`. */
+} memory_bio;
 
-/* These are not members of `turn`, because a sanitizer sees no overrun within a struct. */
-static char turn_read[TLS_TURN_BYTES], turn_written[TLS_TURN_ROOM];
+/* These are not members of `memory_bio`, because a sanitizer sees no overrun within a struct. */
+static char incoming_ciphertext[TLS_TURN_BYTES], outgoing_ciphertext[TLS_TURN_ROOM];
 
+/* The BIO's read callback: gives OpenSSL the received ciphertext, or asks it to retry later. */
 static int
-read_from_turn(void *bio, char *to, int room)
+read_from_turn(void *bio, char *to, int size_max)
 {
-    size_t size = Py_MIN((size_t)room, turn.unread.size);
+    size_t size = Py_MIN((size_t)size_max, memory_bio.unread.size);
     if (!size) {
-        turn.wants_more = 1;
+        memory_bio.wants_more = 1;
         openssl.BIO_set_flags(bio, BIO_FLAGS_RETRY_READ);
         return -1;
     }
     openssl.BIO_clear_flags(bio, BIO_FLAGS_RETRY_READ);
-    memcpy(to, turn.unread.at, size);
-    turn.unread = (Span){turn.unread.at + size, turn.unread.size - size};
+    memcpy(to, memory_bio.unread.at, size);
+    memory_bio.unread = (Span){memory_bio.unread.at + size, memory_bio.unread.size - size};
     return (int)size;
 }
 
-/* Adds `bytes` to the cipher text of this turn; 0 if they do not fit. */
+/* Appends `bytes` to the outgoing ciphertext. Returns 1, or 0 if they do not fit. */
 static int
 add_to_turn(Span bytes)
 {
-    Writer to = ARRAY_WRITER(turn_written);
-    advance(&to, turn.written_bytes);
+    Writer to = ARRAY_WRITER(outgoing_ciphertext);
+    advance(&to, memory_bio.written_bytes);
     append(&to, bytes);
-    turn.written_bytes = to.end - to.begin;
+    memory_bio.written_bytes = to.end - to.begin;
     return !to.has_overflowed;
 }
 
+/* The BIO's write callback: collects the ciphertext that OpenSSL produces. */
 static int
 write_to_turn(void *bio, const char *from, int size)
 {
@@ -76,12 +83,14 @@ write_to_turn(void *bio, const char *from, int size)
     return add_to_turn((Span){from, size}) ? size : -1;
 }
 
+/* The BIO's control callback: reports success for a flush, and 0 for any other command. */
 static long
 control_turn(void *Py_UNUSED(bio), int command, long Py_UNUSED(number), void *Py_UNUSED(pointer))
 {
     return command == BIO_CTRL_FLUSH;
 }
 
+/* Sets `errno` to `error`, and returns -1. */
 static inline ssize_t
 failure(int error)
 {
@@ -89,37 +98,41 @@ failure(int error)
     return -1;
 }
 
-/* Keeps what OpenSSL has written in this turn, but for the first `sent` bytes; -1 and `errno` if
- * that fails. */
+/* Appends the outgoing ciphertext, except for its first `sent` bytes, to `self->unsent`. Returns 0,
+ * or -1 with `errno` set.
+ */
 static int
 keep_turn(TlsRecords *self, size_t sent)
 {
-    assert(sent <= turn.written_bytes);
-    size_t left = turn.written_bytes - sent;
-    if (!left)
+    assert(sent <= memory_bio.written_bytes);
+    size_t left_bytes = memory_bio.written_bytes - sent;
+    if (!left_bytes)
         return 0;
-    size_t size = self->unsent_bytes + left;
+    size_t size = self->unsent_bytes + left_bytes;
     char *unsent = size > TLS_UNSENT_BYTES_MAX ? NULL : PyMem_Realloc(self->unsent, size);
     if (unsent == NULL)
         return failure(self->error = ENOBUFS);
-    memcpy(unsent + self->unsent_bytes, turn_written + sent, left);
+    memcpy(unsent + self->unsent_bytes, outgoing_ciphertext + sent, left_bytes);
     self->unsent = unsent;
     self->unsent_bytes = size;
     return 0;
 }
 
-/* Sends what OpenSSL has written in this turn, unless earlier cipher text waits, and keeps the
- * rest; -1 and `errno` if that fails. */
+/* Sends the outgoing ciphertext, and keeps what the kernel does not accept. If earlier ciphertext
+ * is still waiting, it keeps all of it. Returns 0, or -1 with `errno` set.
+ */
 static int
 send_turn(TlsRecords *self)
 {
-    ssize_t sent =
-        self->unsent != NULL ? 0 : send(self->fd, turn_written, turn.written_bytes, MSG_NOSIGNAL);
+    ssize_t sent = 0;
+    if (self->unsent == NULL)
+        sent = send(self->fd, outgoing_ciphertext, memory_bio.written_bytes, MSG_NOSIGNAL);
     return sent < 0 && !is_early(sent) ? -1 : keep_turn(self, Py_MAX(sent, 0));
 }
 
-/* Sends the cipher text that is left of an earlier turn; -1 and `errno` unless all of it is gone
- * now. */
+/* Sends the ciphertext that is left from earlier calls. Returns 0 if all of it is gone now;
+ * otherwise -1 with `errno` set, to EAGAIN if the socket is full.
+ */
 static int
 send_unsent(TlsRecords *self)
 {
@@ -137,25 +150,26 @@ send_unsent(TlsRecords *self)
     return 0;
 }
 
-/* Decrypts what this turn has read, into `to`; returns how many bytes that gave. */
+/* Decrypts the received ciphertext into `to`, and returns the size of the plaintext. */
 static size_t
 decrypt_turn(TlsRecords *self, char *to)
 {
     size_t size = 0;
-    while (turn.unread.size) {
-        turn.wants_more = 0;
-        int more = openssl.SSL_read(self->ssl, to + size, (int)(READ_BYTES - size));
-        if (more > 0)
-            size += more;
-        else if (!turn.wants_more) {
-            self->has_ended = openssl.SSL_get_error(self->ssl, more) == SSL_ERROR_ZERO_RETURN;
+    while (memory_bio.unread.size) {
+        memory_bio.wants_more = 0;
+        int decrypted = openssl.SSL_read(self->ssl, to + size, (int)(READ_BYTES - size));
+        if (decrypted > 0)
+            size += decrypted;
+        else if (!memory_bio.wants_more) {
+            /* OpenSSL has not run out of input, so it has read a close_notify, or has failed. */
+            self->has_ended = openssl.SSL_get_error(self->ssl, decrypted) == SSL_ERROR_ZERO_RETURN;
             self->error = self->has_ended ? 0 : ECONNABORTED;
             self->reason = openssl.ERR_reason_error_string(openssl.ERR_peek_last_error());
             openssl.ERR_clear_error();
             break;
         }
     }
-    turn.unread.size = 0;
+    memory_bio.unread.size = 0;
     return size;
 }
 
@@ -164,35 +178,42 @@ receive_decrypted(TlsRecords *self, char *to, size_t wanted_bytes)
 {
     if (self->error || self->has_ended)
         return self->error ? failure(self->error) : 0;
-    ssize_t got =
-        recv(self->fd, turn_read, Py_MIN(wanted_bytes, (size_t)(READ_BYTES - RECORD_BYTES)), 0);
-    self->was_cut |= got == 0;
-    if (got <= 0)
-        return got;
-    turn.unread = (Span){turn_read, got};
-    turn.written_bytes = 0;
+
+    /* Leave space in `to` for one more record, which an earlier read may have begun. */
+    ssize_t received = recv(self->fd, incoming_ciphertext,
+                            Py_MIN(wanted_bytes, (size_t)(READ_BYTES - RECORD_BYTES)), 0);
+    self->was_cut |= received == 0;
+    if (received <= 0)
+        return received;
+    memory_bio.unread = (Span){incoming_ciphertext, received};
+    memory_bio.written_bytes = 0;
     size_t size = decrypt_turn(self, to);
-    /* OpenSSL has written an alert or a KeyUpdate. Without room, that goes with the next data. */
-    if (turn.written_bytes && send_turn(self) < 0)
+
+    /* While reading, OpenSSL may have written an alert or a KeyUpdate. If the socket is full, that
+     * goes out with the next data. */
+    if (memory_bio.written_bytes && send_turn(self) < 0)
         self->error = ECONNABORTED;
-    else if (turn.written_bytes && self->unsent != NULL && !self->holds_last_byte)
-        send_unsent(self); /* It may only have been behind a ticket. */
+    else if (memory_bio.written_bytes && self->unsent != NULL && !self->holds_last_byte)
+        send_unsent(self); /* It may only have been queued behind a ticket that was held back. */
     if (!(self->error || self->has_ended))
-        return size ? (ssize_t)size : failure(EAGAIN);
-    /* The data comes first. This makes epoll report the socket again, so that the end is read next.
-     */
+        return size ? (ssize_t)size : failure(EAGAIN); /* 0 would mean the end of the stream. */
+
+    /* The connection has ended or failed, but any data is returned first. Shutting down makes epoll
+     * report the socket again, so that the next call returns the end. Without data, the recursive
+     * call returns it at once. */
     if (size)
         shutdown(self->fd, SHUT_RD);
     return size ? (ssize_t)size : receive_decrypted(self, to, wanted_bytes);
 }
 
-/* Encrypts `size` bytes into this turn, behind the little that is `unsent`; -1 and `errno` if that
- * fails. */
+/* Encrypts `size` bytes into the outgoing buffer, after the few bytes that may be held back in
+ * `self->unsent`. Returns 0, or -1 with `errno` set.
+ */
 static int
 encrypt_turn(TlsRecords *self, const char *from, size_t size)
 {
     assert(size <= TLS_TURN_BYTES && self->unsent_bytes <= TLS_RIDING_BYTES_MAX);
-    turn.written_bytes = 0;
+    memory_bio.written_bytes = 0;
     if (self->unsent != NULL) {
         if (!add_to_turn((Span){self->unsent, self->unsent_bytes}))
             return failure(self->error = ENOBUFS);
@@ -201,13 +222,13 @@ encrypt_turn(TlsRecords *self, const char *from, size_t size)
         self->unsent_bytes = 0;
     }
     while (size) {
-        int taken = openssl.SSL_write(self->ssl, from, (int)size);
-        if (taken <= 0) {
+        int encrypted = openssl.SSL_write(self->ssl, from, (int)size);
+        if (encrypted <= 0) {
             openssl.ERR_clear_error();
             return failure(self->error = ECONNABORTED);
         }
-        from += taken;
-        size -= taken;
+        from += encrypted;
+        size -= encrypted;
     }
     return 0;
 }
@@ -215,79 +236,104 @@ encrypt_turn(TlsRecords *self, const char *from, size_t size)
 ssize_t
 send_encrypted(TlsRecords *self, const char *from, size_t size)
 {
-    size_t taken = 0;
+    size_t accepted = 0;
     if (self->error || self->has_sent_close_notify)
         return failure(self->error ? self->error : EPIPE);
+
+    /* Flush earlier ciphertext first, unless it is short enough to go out with this data. If the
+     * previous call left a byte unreported, that is the first one here, and is encrypted already.
+     */
     if (size && (self->holds_last_byte || self->unsent_bytes > TLS_RIDING_BYTES_MAX)) {
         if (self->unsent != NULL && send_unsent(self) < 0)
             return -1;
-        taken = self->holds_last_byte;
+        accepted = self->holds_last_byte ? 1 : 0;
         self->holds_last_byte = 0;
     }
-    while (taken < size) {
-        size_t more = Py_MIN(size - taken, (size_t)TLS_TURN_BYTES);
-        if (encrypt_turn(self, from + taken, more) < 0 || send_turn(self) < 0)
+
+    while (accepted < size) {
+        size_t chunk_bytes = Py_MIN(size - accepted, (size_t)TLS_TURN_BYTES);
+        if (encrypt_turn(self, from + accepted, chunk_bytes) < 0 || send_turn(self) < 0)
             return -1;
-        taken += more;
-        if ((self->holds_last_byte = self->unsent != NULL))
-            return taken > 1 ? (ssize_t)taken - 1 : failure(EAGAIN);
+        accepted += chunk_bytes;
+        /* If the kernel has not accepted all ciphertext, report one byte less than was encrypted.
+         * The caller then calls again once the socket is writable. */
+        self->holds_last_byte = self->unsent != NULL;
+        if (self->holds_last_byte)
+            return accepted > 1 ? (ssize_t)accepted - 1 : failure(EAGAIN);
     }
-    return taken;
+    return accepted;
 }
 
-/* Lets OpenSSL continue a server's handshake with what the client has sent. Returns 1; 0 if OpenSSL
- * has failed, which leaves its reason in the queue of errors; -1 and `errno`.
+/* Lets OpenSSL continue a server's handshake with what the client has sent. Returns 1 if the
+ * handshake is done or can go on; 0 if OpenSSL has failed, which leaves the reason in its error
+ * queue; or -1 with `errno` set. `*has_request` says whether further bytes follow those that
+ * OpenSSL has read.
  *
- * A request may follow the client's last message. It has to stay in the kernel, or epoll would not
- * report it: so bytes are only peeked at, and removed once OpenSSL has taken them. */
+ * A request may follow the client's last handshake message. It has to stay in the kernel, or epoll
+ * would not report it. So once the server has replied, bytes are only peeked at, and are removed
+ * after OpenSSL has consumed them.
+ */
 static int
 take_handshake_turn(TlsRecords *self, int *has_request)
 {
-    ssize_t got = recv(self->fd, turn_read, sizeof(turn_read), self->has_answered ? MSG_PEEK : 0);
-    if (got <= 0)
-        return is_early(got) ? 1 : (int)failure(got ? errno : ECONNRESET);
-    turn.unread = (Span){turn_read, got};
-    turn.written_bytes = 0;
+    ssize_t received = recv(self->fd, incoming_ciphertext, sizeof(incoming_ciphertext),
+                            self->has_answered ? MSG_PEEK : 0);
+    if (received <= 0)
+        return is_early(received) ? 1 : (int)failure(received ? errno : ECONNRESET);
+
+    memory_bio.unread = (Span){incoming_ciphertext, received};
+    memory_bio.written_bytes = 0;
     int result = openssl.SSL_do_handshake(self->ssl);
-    size_t taken = got - turn.unread.size;
-    *has_request = turn.unread.size > 0;
-    turn.unread.size = 0;
+    size_t consumed = received - memory_bio.unread.size;
+    *has_request = memory_bio.unread.size > 0;
+    memory_bio.unread.size = 0;
     self->has_agreed = result == 1;
-    int goes_on = result == 1 || openssl.SSL_get_error(self->ssl, result) == SSL_ERROR_WANT_READ;
-    if (self->has_answered && taken && recv(self->fd, turn_read, taken, 0) != (ssize_t)taken &&
-        goes_on)
+    int can_continue =
+        result == 1 || openssl.SSL_get_error(self->ssl, result) == SSL_ERROR_WANT_READ;
+
+    /* If the bytes were only peeked at, remove those that OpenSSL has consumed from the socket. */
+    if (self->has_answered && consumed &&
+        recv(self->fd, incoming_ciphertext, consumed, 0) != (ssize_t)consumed && can_continue)
         return (int)failure(ECONNABORTED);
-    self->has_answered |= turn.written_bytes > 0;
-    return goes_on;
+    self->has_answered |= memory_bio.written_bytes > 0;
+    return can_continue;
 }
 
 int
 shake_hands(TlsRecords *self)
 {
     if (self->unsent != NULL && send_unsent(self) < 0)
-        return is_early(-1) ? (int)EPOLLOUT : -1;
+        return is_early(-1) ? (int)EPOLLOUT : -1; /* With -1, `is_early` only tests `errno`. */
     if (self->has_agreed)
         return 0;
-    turn.written_bytes = 0;
-    int has_request = 0, goes_on = take_handshake_turn(self, &has_request);
-    if (goes_on < 0)
+
+    memory_bio.written_bytes = 0;
+    int has_request = 0;
+    int can_continue = take_handshake_turn(self, &has_request);
+    if (can_continue < 0)
         return -1;
-    /* The last message of TLS 1.3 is only a ticket, which can go out with the response. */
-    if (self->has_agreed && has_request && turn.written_bytes <= TLS_RIDING_BYTES_MAX &&
+
+    /* The server's last message in TLS 1.3 is only a session ticket. If a request has arrived
+     * already, hold the ticket back, so that it goes out with the response. */
+    if (self->has_agreed && has_request && memory_bio.written_bytes <= TLS_RIDING_BYTES_MAX &&
         openssl.SSL_version(self->ssl) >= TLS1_3_VERSION)
         return keep_turn(self, 0);
-    if (turn.written_bytes && send_turn(self) < 0 && goes_on)
+
+    /* After a failure, send OpenSSL's alert if possible, but report the failure in any case. */
+    if (memory_bio.written_bytes && send_turn(self) < 0 && can_continue)
         return -1;
-    if (!goes_on)
+    if (!can_continue)
         return EPOLLERR;
-    return self->unsent != NULL ? EPOLLOUT : self->has_agreed ? 0 : EPOLLIN;
+    if (self->unsent != NULL)
+        return EPOLLOUT;
+    return self->has_agreed ? 0 : EPOLLIN;
 }
 
 static PyObject *
 TlsRecords_shake_hands(TlsRecords *self, PyObject *Py_UNUSED(ignored))
 {
-    int awaited = shake_hands(self);
-    return awaited < 0 ? PyErr_SetFromErrno(PyExc_OSError) : PyLong_FromLong(awaited);
+    int awaited_events = shake_hands(self);
+    return awaited_events < 0 ? PyErr_SetFromErrno(PyExc_OSError) : PyLong_FromLong(awaited_events);
 }
 
 PyObject *
@@ -301,13 +347,13 @@ read_error(const TlsRecords *records)
 static PyObject *
 TlsRecords_recv(TlsRecords *self, PyObject *wanted)
 {
-    static char plain[TLS_TURN_BYTES];
+    static char plaintext[TLS_TURN_BYTES];
     size_t wanted_bytes = PyLong_AsSize_t(wanted);
     if (PyErr_Occurred())
         return NULL;
-    ssize_t size = receive_decrypted(self, plain, wanted_bytes);
+    ssize_t size = receive_decrypted(self, plaintext, wanted_bytes);
     if (size >= 0)
-        return PyBytes_FromStringAndSize(plain, size);
+        return PyBytes_FromStringAndSize(plaintext, size);
     PyObject *error = read_error(self);
     if (error != NULL)
         PyErr_SetObject((PyObject *)Py_TYPE(error), error);
@@ -331,11 +377,11 @@ int
 send_close_notify(TlsRecords *self)
 {
     if (!self->error && self->unsent != NULL && send_unsent(self) < 0)
-        return !is_early(-1);
+        return !is_early(-1); /* 0 if `errno` says that the socket is full. */
     if (self->error || self->has_sent_close_notify)
         return 1;
     self->has_sent_close_notify = 1;
-    turn.written_bytes = 0;
+    memory_bio.written_bytes = 0;
     if (openssl.SSL_shutdown(self->ssl) < 0)
         openssl.ERR_clear_error();
     return send_turn(self) < 0 || self->unsent == NULL;
@@ -364,7 +410,9 @@ TlsRecords_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(kwargs))
         Py_XDECREF(self);
         return PyErr_NoMemory();
     }
-    self->ssl = ((void **)(tls + 1))[1]; /* As in `OpenSsl.connection_of`, which checks this. */
+    /* OpenSSL's `SSL` is the second pointer after the header of Python's `_SSLSocket`, as in
+     * `OpenSsl.connection_of`. `net.tls.openssl` has checked that layout. */
+    self->ssl = ((void **)(tls + 1))[1];
     self->fd = fd;
     openssl.BIO_set_init(bio, 1);
     openssl.SSL_set_bio(self->ssl, bio, bio);
@@ -401,7 +449,9 @@ PyTypeObject TlsRecords_Type = {
     .tp_members = TlsRecords_members,
 };
 
-/* Returns the address that `address_of` has for a function of OpenSSL; NULL with an exception. */
+/* Returns the address of the OpenSSL function `name`, which the Python function `address_of` finds.
+ * Returns NULL with an exception set on failure.
+ */
 static void *
 find_function(PyObject *address_of, const char *name)
 {
@@ -415,13 +465,14 @@ PyObject *
 use_openssl(PyObject *Py_UNUSED(module), PyObject *address_of)
 {
     if (openssl.memory_method != NULL)
-        Py_RETURN_NONE;
+        Py_RETURN_NONE; /* An earlier call has done the work. */
     if (READ_BYTES > TLS_TURN_BYTES)
         return PyErr_Format(PyExc_RuntimeError, "READ_BYTES exceeds TLS_TURN_BYTES");
 #define FIND_FUNCTION(result, name, parameters) \
     if ((openssl.name = (result (*) parameters)find_function(address_of, #name)) == NULL) \
         return NULL;
     OPENSSL_FUNCTIONS(FIND_FUNCTION)
+
     void *method =
         openssl.BIO_meth_new(openssl.BIO_get_new_index() | BIO_TYPE_SOURCE_SINK, "meshlb");
     if (method == NULL)

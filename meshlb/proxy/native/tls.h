@@ -1,12 +1,13 @@
-/* The type `TlsRecords`: the records of a TLS connection, and of a server's handshake.
+/* The type `TlsRecords`, which reads and writes the records of a TLS connection, and of a server's
+ * handshake.
  *
- * OpenSSL still encrypts, decrypts and checks everything. Left alone, it makes two system calls
- * for each record that it reads, and one for each that it writes. Here it reads from and writes to
- * memory, so a turn takes one `recv` or one `send`, however many records it has. See
+ * OpenSSL still encrypts, decrypts and checks everything. On a socket, it would make two system
+ * calls for each record that it reads, and one for each that it writes. Here it reads from and
+ * writes to memory, so one `recv` or one `send` moves many records. Python's interface is
  * `net.tls.channel.RecordLayer`.
  *
- * The library is the one that Python's `ssl` uses. `net.tls.openssl` finds its functions, so that
- * no headers of OpenSSL are needed to compile this.
+ * The library is the one that Python's `ssl` uses. `net.tls.openssl` finds its functions at run
+ * time, so that OpenSSL's headers are not needed to compile this.
  */
 
 #pragma once
@@ -26,7 +27,8 @@
     FUNCTION(void *, SSL_get_SSL_CTX, (const void *)) \
     FUNCTION(void *, SSL_CTX_get_ex_data, (const void *, int)) \
     FUNCTION(void *, EVP_CIPHER_fetch, (void *, const char *, const char *)) \
-    FUNCTION(int, EVP_CipherInit_ex, (void *, const void *, void *, const char *, const char *, int)) \
+    FUNCTION(int, EVP_CipherInit_ex, \
+             (void *, const void *, void *, const char *, const char *, int)) \
     FUNCTION(int, EVP_MAC_CTX_set_params, (void *, const void *)) \
     FUNCTION(unsigned long, ERR_peek_last_error, (void)) \
     FUNCTION(const char *, ERR_reason_error_string, (unsigned long)) \
@@ -45,8 +47,8 @@
 #define DECLARE_FUNCTION(result, name, parameters) result (*name) parameters;
 typedef struct {
     OPENSSL_FUNCTIONS(DECLARE_FUNCTION)
-    void *memory_method; /* The BIO_METHOD that uses `turn`; NULL before `use_openssl`. */
-    void *ticket_cipher; /* An EVP_CIPHER; NULL before `tls_callbacks`. */
+    void *memory_method; /* The BIO_METHOD for I/O in memory; NULL before `use_openssl`. */
+    void *ticket_cipher; /* The EVP_CIPHER for session tickets; NULL before `tls_callbacks`. */
 } OpenSsl;
 
 extern OpenSsl openssl;
@@ -54,51 +56,62 @@ extern OpenSsl openssl;
 /* As in <openssl/ssl.h>. */
 #define TLS1_3_VERSION 0x0304
 
+/* The record layer of one TLS connection. */
 typedef struct {
     PyObject_HEAD
-    void *ssl; /* The channel that has this object keeps it alive. */
+    void *ssl; /* OpenSSL's `SSL`. The `TlsChannel` that has this object keeps it alive. */
     int fd;
-    int has_answered;   /* The handshake has sent something. */
-    int has_agreed;     /* The handshake is done, though `unsent` may have its end. */
+    int has_answered;   /* This side has written handshake messages. */
+    int has_agreed;     /* The handshake is done, though its last bytes may be in `unsent`. */
     int has_ended;      /* The peer has sent close_notify. */
-    char was_cut;       /* TCP has ended without that alert. */
-    int error;          /* Why the connection cannot be used any more, as an errno; 0: it can. */
-    const char *reason; /* OpenSSL's words for `error`, such as the peer's alert; or NULL. */
+    char was_cut;       /* The TCP stream has ended without close_notify. */
+    int error;          /* The errno that has made the connection unusable; 0 if it is usable. */
+    const char *reason; /* OpenSSL's text for `error`, such as the peer's alert; or NULL. */
     int has_sent_close_notify;
-    char *unsent; /* Cipher text that the kernel has not taken. */
+    char *unsent; /* Ciphertext that the kernel has not accepted yet; or NULL. */
     size_t unsent_bytes;
-    /* `unsent` has data. The caller of `send_encrypted` believes that the last byte of that was not
-     * taken, so it waits for room and calls again. */
+    /* `send_encrypted` has left application data in `unsent`, and has reported one byte less than
+     * it encrypted. So its caller waits until the socket is writable, and calls again with that
+     * byte, which gives it the chance to flush `unsent`. */
     int holds_last_byte;
 } TlsRecords;
 
 /* Returns whether a system call with the result `size` has failed only because the socket is not
- * ready. */
+ * ready, or because of a signal.
+ */
 static inline int
 is_early(ssize_t size)
 {
     return size < 0 && (errno == EAGAIN || errno == EWOULDBLOCK || errno == EINTR);
 }
 
-/* Does as recv(2), into `to`, which has room for READ_BYTES. It holds no whole record back, so the
- * result may exceed `wanted_bytes` by a record. */
+/* Reads and decrypts into `to`, with the result of recv(2). `to` must have space for READ_BYTES. No
+ * complete record is held back, so the result may exceed `wanted_bytes` by one record.
+ */
 ssize_t receive_decrypted(TlsRecords *self, char *to, size_t wanted_bytes);
 
-/* Does as send(2). Unless all bytes were taken, the next call has to begin with the first one that
- * was not. */
+/* Encrypts and sends, with the result of send(2). Unless all bytes were accepted, the next call has
+ * to begin with the first one that was not.
+ */
 ssize_t send_encrypted(TlsRecords *self, const char *from, size_t size);
 
-/* Does as `RecordLayer.shake_hands`; -1 and `errno` if the connection is lost. */
+/* Continues a server's handshake. Returns 0 once it is done, EPOLLIN or EPOLLOUT for the event that
+ * it waits for, EPOLLERR if TLS has failed, or -1 with `errno` set if the connection is lost.
+ */
 int shake_hands(TlsRecords *self);
 
-/* Does as `RecordLayer.send_close_notify`. */
+/* Sends the close_notify alert, once. Returns 0 if the send buffer is full and the caller has to
+ * call again; otherwise 1, even if the connection is broken.
+ */
 int send_close_notify(TlsRecords *self);
 
-/* Returns the OSError for a read that has just failed, of `records` or else of a plain socket; NULL
- * with an exception. */
+/* Returns a new OSError for the read that has just failed, or NULL with an exception set. `records`
+ * is NULL for a socket without TLS.
+ */
 PyObject *read_error(const TlsRecords *records);
 
 extern PyTypeObject TlsRecords_Type;
 
-/* Looks up the functions of OpenSSL; see `_fast_path.pyi`. */
+/* Looks up the functions of OpenSSL by calling `address_of` with each name; see `_fast_path.pyi`.
+ */
 PyObject *use_openssl(PyObject *module, PyObject *address_of);

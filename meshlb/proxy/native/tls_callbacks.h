@@ -1,11 +1,13 @@
-/* The callbacks that OpenSSL makes in each handshake; see `net.tls.openssl.Callbacks`.
+/* The callbacks that OpenSSL calls in each handshake, for session tickets and for ALPN; see
+ * `net.tls.openssl.Callbacks`.
  *
- * They do as those in `net/tls/openssl.py`, which take several times as long through `ctypes`.
+ * They do the same as the Python callbacks in `net/tls/openssl.py`, which take several times as
+ * long through `ctypes`.
  */
 
 #pragma once
 
 #include "prelude.h"
 
-/* Returns the addresses of the callbacks; see `_fast_path.pyi`. */
+/* Returns the addresses of the ticket callback and of the ALPN callback; see `_fast_path.pyi`. */
 PyObject *tls_callbacks(PyObject *module, PyObject *ignored);

@@ -1,11 +1,14 @@
-/* Copies the bytes of a tunnel that are not spliced, such as those of a WebSocket over TLS.
+/* Copies the bytes of a Python tunnel that the kernel does not splice, such as those of a WebSocket
+ * over TLS.
  *
- * This is the ordinary case of `TunnelEnd._relay_read`. For the result, see `exchange.h`.
+ * This is the common case of `TunnelEnd._relay_read`, in C.
  */
 
 #pragma once
 
 #include "in_flight.h"
 
-/* Reads from a `TunnelEnd`, and sends the bytes to its peer. */
+/* Reads once from `end`, a `TunnelEnd`, and sends the bytes to the other end. Returns 1 if that is
+ * done, 0 if Python has to read instead, or -1 with an exception set.
+ */
 int relay_read(FastPath *self, PyObject *end);

@@ -17,7 +17,9 @@
 
 #include <sys/socket.h>
 
-/* Writes to `out` what the client gets of the `size` bytes in `in`; absent: for Python. */
+/* Parses the 101 response, `size` bytes in `self->in`, and writes the client's version of it to
+ * `self->out`. Returns those bytes, or `NO_SPAN` if Python has to forward the response.
+ */
 static Span
 write_switch(FastPath *self, Exchange *exchange, size_t size, Switch *accepted)
 {
@@ -25,12 +27,16 @@ write_switch(FastPath *self, Exchange *exchange, size_t size, Switch *accepted)
     Span cookie_lines = span_at(exchange->session, COOKIE_LINES);
     if (!read_switch(self->in, size, &head.text, accepted))
         return NO_SPAN;
-    /* A step that lengthens the head leaves the response to Python. */
+
+    /* Apply the route's steps for a 101. All free space is reserved, so a step that lengthens the
+     * head leaves the response to Python. */
     head.reserved_bytes = room_left(&head.text);
     exchange->response = (Response){.status = SWITCHING_PROTOCOLS, .may_begin_login = 1};
     PyObject *steps = AS(Plan, GET(route, plan, exchange->facts.route))->switching;
     if (take_response_steps(self, exchange, &head, steps) <= 0 || head.is_for_python)
         return NO_SPAN;
+
+    /* Add the proxy's Set-Cookie lines, without replacing a cookie that the backend sets. */
     for (Span lines = lines_of(&head), value;
          cookie_lines.size && (value = next_set_cookie(&lines)).at != NULL;)
         cookie_lines = without_replacing(cookie_lines, value);
@@ -39,7 +45,9 @@ write_switch(FastPath *self, Exchange *exchange, size_t size, Switch *accepted)
     return written(&head.text);
 }
 
-/* Returns the `OpenedWebSocket` of `exchange`; NULL with an exception. */
+/* Returns what Python needs to know of the handshake, as an `OpenedWebSocket`; or NULL with an
+ * exception set. `early_bytes` is how many bytes of WebSocket frames have come with the 101.
+ */
 static PyObject *
 describe_websocket(const Exchange *exchange, size_t early_bytes)
 {
@@ -52,7 +60,12 @@ describe_websocket(const Exchange *exchange, size_t early_bytes)
         (Py_ssize_t)early_bytes);
 }
 
-/* Returns the origin and the tally for the tunnel of `exchange`; see `WebSocketPlan`. */
+/* Returns the pair (origin, tally) for the tunnel of `exchange`, or NULL with an exception set; see
+ * `WebSocketPlan`.
+ *
+ * The origin describes the client, so that access rules can be checked again later. The tally
+ * collects the tunnel's line for the access log, and is None without a log.
+ */
 static PyObject *
 origin_and_tally(FastPath *self, const Exchange *exchange, size_t early_bytes)
 {
@@ -61,39 +74,48 @@ origin_and_tally(FastPath *self, const Exchange *exchange, size_t early_bytes)
     if (!exchange->bare.plan->is_logged && exchange->facts.user == NULL) {
         PyObject *origin = Py_BuildValue("OOOy#", channel, client->address, secure, exchange->head,
                                          (Py_ssize_t)exchange->head_bytes);
+        /* Without a TLS channel in them, origins can be equal, and such tunnels share one tuple. */
         if (client->channel == NULL)
             origin = call_method((PyObject *)exchange->bare.plan, "shared", "(N)", origin);
         return Py_BuildValue("NO", origin, Py_None);
     }
+
+    /* With an access log or a login, Python has to describe the client now, because a reload may
+     * change what that depends on. */
     if (sync_reactor(self) < 0)
         return NULL;
     return call_method((PyObject *)exchange->bare.plan, "describe_now", "NOOO",
                        describe_websocket(exchange, early_bytes), channel, client->address, secure);
 }
 
-/* Does as `begin_tunnel` if neither connection has an object. */
+/* Works like `begin_tunnel` for two connections without Python objects: the tunnel stays in C. */
 static int
 begin_bare_tunnel(FastPath *self, Exchange *exchange, size_t early_bytes)
 {
     HttpClient *client = (HttpClient *)exchange->connection; /* It is the handler of the event. */
     TunnelPlan *plan = exchange->bare.plan;
-    PyObject *both = origin_and_tally(self, exchange, early_bytes);
-    if (both == NULL)
+    PyObject *origin_tally_pair = origin_and_tally(self, exchange, early_bytes);
+    if (origin_tally_pair == NULL)
         return -1;
     PyObject *key = PyTuple_GET_ITEM(exchange->session, SESSION_KEY);
     Relay *relay =
         make_relay(plan->tunnels, &RELAY, (PyObject *)plan, PyBytes_GET_SIZE(key) ? key : Py_None,
-                   PyTuple_GET_ITEM(both, 0), PyTuple_GET_ITEM(both, 1));
-    Py_DECREF(both);
+                   PyTuple_GET_ITEM(origin_tally_pair, 0), PyTuple_GET_ITEM(origin_tally_pair, 1));
+    Py_DECREF(origin_tally_pair);
     if (relay == NULL)
         return -1;
+
+    /* Move both sockets from the exchange and the client's struct to the relay. */
     relay->ends[CLIENT_END] = (RelayEnd){.channel = Py_XNewRef(client->channel), .fd = client->fd};
     relay->ends[BACKEND_END].fd = exchange->bare.fd;
-    relay->seen = early_bytes ? BACKEND_SENT : 0;
+    relay->seen = early_bytes ? BACKEND_SENT : 0; /* Frames may have come with the 101. */
     relay->lacks_keep_alive = 1;
     plan->connects++;
     release_exchange(self, exchange);
     spend_http_client(client);
+
+    /* Make the relay the handler of both sockets, and start it. If that fails, `report_failure`
+     * logs the exception and aborts the relay. */
     Py_INCREF(relay);
     int failed = take_events(self, &relay->native, client->fd) < 0 ||
                  take_events(self, &relay->native, relay->ends[BACKEND_END].fd) < 0;
@@ -102,12 +124,16 @@ begin_bare_tunnel(FastPath *self, Exchange *exchange, size_t early_bytes)
     return failed ? -1 : 0;
 }
 
-/* Ends `exchange`, and gives its connections to a tunnel; -1 with an exception. */
+/* Ends `exchange`, and gives its two connections to a tunnel. `unsent` is the part of the 101
+ * response that the client has not accepted yet. Returns 0, or -1 with an exception set.
+ */
 static int
 begin_tunnel(FastPath *self, Exchange *exchange, Span unsent, size_t early_bytes)
 {
     if (exchange->bare.plan != NULL && !unsent.size)
         return begin_bare_tunnel(self, exchange, early_bytes);
+
+    /* Python starts the tunnel, for which it needs an object for the client. */
     if (as_python(self, exchange->connection) == NULL)
         return -1;
     PyObject *connection = Py_NewRef(exchange->connection);
@@ -127,14 +153,18 @@ switch_to_websocket(FastPath *self, Exchange *exchange, size_t size)
 {
     PyObject *counts = counts_to_end(exchange);
     if (!size || counts == NULL)
-        return 0;
-    Span id; /* The line at the tunnel's end must have the same one, even if Python logs the 101. */
+        return 0; /* The backend has closed, or the exchange may not end in C. */
+
+    /* Generate the request id now. The access-log line at the tunnel's end must have the same id,
+     * even if Python logs the 101. */
+    Span id;
     if (AS(Plan, GET(route, plan, exchange->facts.route))->log != Py_None &&
         !read_request_id(&self->scratch, &exchange->facts, &id))
         return 0;
+
     Switch accepted;
     Span response = write_switch(self, exchange, size, &accepted);
-    if (response.at == NULL)
+    if (response.at == NULL) /* Count why Python gets the exchange; that returns 0. */
         return count(&exchange->facts, COUNT_RESPONSE);
     exchange->answered_at = self->now_s;
     if (count_exchange(self, exchange, counts) < 0 || log_exchange(self, exchange) < 0)
@@ -155,8 +185,10 @@ take_bare_event(FastPath *self, Exchange *exchange, uint32_t mask)
         done = switch_to_websocket(self, exchange, size);
     if (done || PyErr_Occurred() || make_upstream(self, exchange) < 0)
         return done > 0 ? 0 : -1;
+
+    /* Something unusual has happened, and the socket now has a Python object. */
     if (size <= 0)
-        return 0; /* The next batch has the event again. */
+        return 0; /* Nothing was read, so epoll reports the event again in the next batch. */
     PyObject *upstream = Py_NewRef(exchange->upstream);
     int failed = resume_python(self, exchange) < 0 ||
                  call_with_bytes(self, upstream, "received", (Span){self->in, size}) < 0;

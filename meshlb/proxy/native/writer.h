@@ -1,7 +1,7 @@
 /* The type `Writer`, which composes bytes in a buffer and checks each write against its limit.
  *
- * A write that does not fit writes nothing, and sets a flag that stays. So code writes a whole
- * message, and checks once before it uses the result:
+ * A write that does not fit writes nothing, and sets a flag that stays set. So code can write a
+ * whole message, and check once before it uses the result:
  *
  *     Writer out = writer_of(self->out);
  *     append(&out, head);
@@ -9,7 +9,8 @@
  *     if (out.has_overflowed)
  *         return 0;
  *
- * That leaves the message to Python. Where it is too late for that, call `raise_overflow`.
+ * By convention, returning 0 leaves the message to the Python code, which has no fixed buffers.
+ * Where it is too late for that, call `raise_overflow`.
  */
 
 #pragma once
@@ -22,7 +23,7 @@ typedef struct {
     size_t size;
 } Buffer;
 
-/* Allocates `*buffer`; 0 if there is no memory. */
+/* Allocates `*buffer`. Returns 1, or 0 if memory runs out. */
 static inline int
 allocate(Buffer *buffer, size_t size)
 {
@@ -31,8 +32,8 @@ allocate(Buffer *buffer, size_t size)
 }
 
 typedef struct {
-    char *begin, *end; /* The bytes that have been written. */
-    const char *limit;
+    char *begin, *end; /* The range of the bytes that have been written. */
+    const char *limit; /* The end of the buffer. */
     int has_overflowed;
 } Writer;
 
@@ -56,21 +57,25 @@ room_left(const Writer *to)
     return to->limit - to->end;
 }
 
-/* Returns what has been written since the writer's end was at `mark`; absent after an overflow. */
+/* Returns the bytes written since the writer's end was at `mark`. After an overflow, it returns
+ * `NO_SPAN`.
+ */
 static inline Span
 written_since(const Writer *to, const char *mark)
 {
     return to->has_overflowed ? NO_SPAN : (Span){mark, to->end - mark};
 }
 
-/* Returns all that has been written; absent after an overflow. */
+/* Returns all bytes that have been written, or `NO_SPAN` after an overflow. */
 static inline Span
 written(const Writer *to)
 {
     return written_since(to, to->begin);
 }
 
-/* Moves the end on by `size` bytes, and leaves them as they are; 0 if they do not fit. */
+/* Counts the next `size` bytes of the buffer as written, without changing them. Returns 1, or 0 if
+ * they do not fit.
+ */
 static inline Py_ALWAYS_INLINE int
 advance(Writer *to, size_t size)
 {
@@ -110,7 +115,7 @@ append_in_lower_case(Writer *to, Span text)
             at[i] = lower_case(text.at[i]);
 }
 
-/* Writes `number` with at least `digits_min` digits. */
+/* Writes `number` in decimal, padded with zeros to at least `digits_min` digits. */
 static inline void
 append_decimal(Writer *to, unsigned long long number, size_t digits_min)
 {
@@ -123,23 +128,26 @@ append_decimal(Writer *to, unsigned long long number, size_t digits_min)
             at[--digits] = (char)('0' + number % 10);
 }
 
-/* Replaces `part` of the written bytes by `text`, which lies outside the buffer. */
+/* Replaces `part` of the written bytes by `text`, which must lie outside the buffer. The bytes
+ * after `part` move as needed.
+ */
 static inline void
 replace_text(Writer *to, Span part, Span text)
 {
     assert(to->begin <= part.at && part.at + part.size <= to->end);
     char *at = to->begin + (part.at - to->begin);
-    size_t rest_bytes = to->end - at - part.size;
+    size_t tail_bytes = to->end - at - part.size;
     if (text.size <= part.size)
         to->end -= part.size - text.size;
     else if (!advance(to, text.size - part.size))
         return;
-    memmove(at + text.size, at + part.size, rest_bytes);
+    memmove(at + text.size, at + part.size, tail_bytes);
     if (text.size)
         memcpy(at, text.at, text.size);
 }
 
-/* Raises an exception, which is reported as a bug; returns -1. */
+/* Raises an exception that says that `subject` does not fit; it is reported as a bug. Returns -1.
+ */
 static inline int
 raise_overflow(const char *subject)
 {

@@ -1,4 +1,4 @@
-/* All structs that Python sees, each with the module of its class. */
+/* Lists all structs whose fields both C and Python use; see `struct.h`. */
 
 #pragma once
 
@@ -10,6 +10,9 @@
 #include "routes.h"
 #include "tunnels.h"
 
+/* Each row has the name of a struct, and the module below `meshlb` with the Python class of the
+ * same name.
+ */
 #define STRUCTS(EACH) \
     EACH(Decisions, "proxy.decision_cache.decisions") \
     EACH(DecisionCache, "proxy.decision_cache.invalidation") \

@@ -1,38 +1,44 @@
-/* The plans and counts of the UDP flows that the C code owns. */
+/* The settings and counters of the UDP flows that C carries. A flow is the datagrams between one
+ * client and its backend.
+ *
+ * Each `F(type, name)` is also an attribute of the Python class with the struct's name, which
+ * documents it; see `struct.h`.
+ */
 
 #pragma once
 
 #include "struct.h"
 
+/* What C needs to know of one UDP listener. */
 #define UdpPlan_FIELDS(F) \
     F(object, context) \
     F(int, fd) \
-    F(int, raw_fd) \
+    F(int, raw_fd) /* The socket for transparent sending; -1 until needed. */ \
     F(bytearray, buffer) \
     F(dict, flows) \
-    F(object, move_to_end) \
+    F(object, move_to_end) /* That method of `flows`. */ \
     F(int, flows_max) \
     F(object, ports) \
-    F(list, owners) \
-    F(dict, cooldowns) \
+    F(list, owners)    /* The plans of all listeners that have a socket. */ \
+    F(dict, cooldowns) /* When each recently closed local port may be reused. */ \
     F(int, all_flows_max) \
     F(float, idle_s) \
     F(float, recheck_s) \
     F(bool, is_logged) \
-    F(bool, is_split) \
+    F(bool, is_split) /* A pool has to be chosen for each flow. */ \
     F(bool, checks_address) \
-    F(dict, admitted) \
+    F(dict, admitted) /* The addresses that the access rules have let in. */ \
     F(object, rate) \
-    F(object, picks) \
-    F(object, spares) \
+    F(object, picks)  /* The next backends, if the pool is not sticky. */ \
+    F(object, spares) /* The sockets that wait for a new flow. */ \
     F(object, timers) \
-    F(bool, may_pause) \
+    F(bool, may_pause) /* The socket has a large queue, and has never replied. */ \
     F(float, reads_per_s) \
-    F(float, window_at) \
+    F(float, window_at) /* When the counting of `window_reads` began. */ \
     F(int, window_reads) \
-    F(dict, plans) \
-    F(dict, closed_ports) \
-    F(int, unread) \
+    F(dict, plans)        /* The `FlowPlan` of each backend. */ \
+    F(dict, closed_ports) /* The backends whose port is closed. */ \
+    F(int, unread)        /* The kernel's count of datagrams dropped at `fd`. */ \
     F(int, up_bytes) \
     F(int, down_bytes) \
     F(int, unsent) \
@@ -40,6 +46,7 @@
     F(int, pins_hit)
 STRUCT(UdpPlan);
 
+/* The flows of one listener at one backend. */
 #define FlowPlan_FIELDS(F) \
     F(object, listener) \
     F(object, backend) \

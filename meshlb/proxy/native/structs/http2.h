@@ -1,41 +1,47 @@
-/* The state of an HTTP/2 connection, of a client or to a backend. */
+/* The state of an HTTP/2 connection, from a client or to a backend.
+ *
+ * Each `F(type, name)` is also an attribute of the Python class with the struct's name, which
+ * documents it; see `struct.h`.
+ */
 
 #pragma once
 
 #include "struct.h"
 
+/* One connection. "Lent" streams are those that C carries instead of Python. */
 #define Http2Session_FIELDS(F) \
-    F(bytearray, _out) \
-    F(bytes, _begun) \
-    F(bytes, _awaits) \
+    F(bytearray, _out) /* The frames to be sent. */ \
+    F(bytes, _begun)   /* The received start of an incomplete frame. */ \
+    F(bytes, _awaits)  /* The client's preface, while it is still expected. */ \
     F(object, _decoder) \
     F(dict, streams) \
-    F(tuple_or_none, _last_data) \
-    F(int, _block_of) \
-    F(int, _latest) \
-    F(int, _next) \
+    F(tuple_or_none, _last_data) /* Where the latest DATA frame is in `_out`. */ \
+    F(int, _block_of)            /* The stream that awaits a CONTINUATION, or 0. */ \
+    F(int, _latest)              /* The highest stream id that the peer has opened. */ \
+    F(int, _next)                /* The stream id for our next request. */ \
     F(int, lent_streams) \
-    F(int, _streams_max) \
-    F(int, streams_max) \
-    F(int, completed) \
+    F(int, _streams_max) /* The concurrent streams that this side allows. */ \
+    F(int, streams_max)  /* The concurrent streams that the peer allows. */ \
+    F(int, completed)    /* It grows with each read that completes a frame. */ \
     F(int, resets) \
     F(int, useless_frames) \
     F(int, _send_window) \
-    F(int, _first_send_window) \
-    F(int, _widest_send_window) \
+    F(int, _first_send_window)  /* The peer's SETTINGS_INITIAL_WINDOW_SIZE. */ \
+    F(int, _widest_send_window) /* The peak of `_send_window`. */ \
     F(int, _receive_window) \
     F(int, _unacknowledged_bytes) \
     F(int, _window_bytes) \
     F(int, _window_bytes_max) \
-    F(int, _spare_window_bytes) \
+    F(int, _spare_window_bytes) /* By how much the streams' windows may still grow. */ \
     F(float, fields_bytes_max) \
     F(bool, has_settings) \
     F(bool, has_sent_goaway) \
     F(bool, has_received_goaway) \
     F(bool, is_closing) \
-    F(bool, _owes_table_size)
+    F(bool, _owes_table_size) /* The next header block must state the HPACK table size. */
 STRUCT(Http2Session);
 
+/* One stream, with its flow control. */
 #define StreamState_FIELDS(F) \
     F(int, stream_id) \
     F(int, send_window) \
@@ -45,6 +51,7 @@ STRUCT(Http2Session);
     F(bool, has_received_end)
 STRUCT(StreamState);
 
+/* The HPACK decoder of a connection: its dynamic table, and a cache of decoded blocks. */
 #define Decoder_FIELDS(F) \
     F(list, _table) \
     F(dict, _decoded) \
@@ -53,9 +60,10 @@ STRUCT(StreamState);
     F(int, _list_bytes_max)
 STRUCT(Decoder);
 
+/* Who uses a connection to a backend. */
 #define Occupancy_FIELDS(F) \
-    F(set, places) \
-    F(list, spare) \
-    F(object, owner) \
+    F(set, places)   /* The stream slots of the current exchanges, or the idle one. */ \
+    F(list, spare)   /* Stream slots that are kept for further exchanges. */ \
+    F(object, owner) /* The client for which the connection is reserved, or None. */ \
     F(bool, has_had_reset)
 STRUCT(Occupancy);

@@ -1,36 +1,44 @@
-/* The limits on the rate of a client, and on the requests that a backend has at once. */
+/* Rate limits on clients, and the limit on the concurrent requests of a backend.
+ *
+ * Each `F(type, name)` is also an attribute of the Python class with the struct's name, which
+ * documents it; see `struct.h`.
+ */
 
 #pragma once
 
 #include "struct.h"
 
+/* A rate limit, with a leaky bucket for each client. */
 #define Limit_FIELDS(F) \
     F(dict, _buckets) \
     F(float, _rate_per_s) \
-    F(float, _brim) \
+    F(float, _brim) /* The highest level at which another request still fits. */ \
     F(float, _credit_max) \
-    F(float, _calm) \
-    F(float, _warm) \
+    F(float, _calm) /* The fraction of the rate at which `Bucket.heat` falls. */ \
+    F(float, _warm) /* Above this, a client is reported to the other processes. */ \
     F(float, _heat_max)
 STRUCT(Limit);
 
+/* The leaky bucket of one client. */
 #define Bucket_FIELDS(F) \
-    F(float, at) \
-    F(float, level) \
-    F(float, credit) \
-    F(float, heat) \
-    F(float, untold) \
-    F(bool, is_news)
+    F(float, at)     /* When the other values were correct. */ \
+    F(float, level)  /* The requests that have not leaked yet. */ \
+    F(float, credit) /* What an empty bucket could have leaked lately. */ \
+    F(float, heat)   /* A second level, which decides whether to report the client. */ \
+    F(float, untold) /* The requests that other processes do not know of yet. */ \
+    F(bool, is_news) /* The bucket is queued for the next report. */
 STRUCT(Bucket);
 
+/* The limit on the concurrent requests of one backend, and its queue. */
 #define Capacity_FIELDS(F) \
-    F(dict, waiting) \
-    F(dict, redispatchable) \
-    F(bool, will_admit) \
-    F(float, part) \
+    F(dict, waiting)        /* The requests in this queue. */ \
+    F(dict, redispatchable) /* The pool's queued requests that may go to another backend. */ \
+    F(bool, will_admit)     /* A wake-up of the queue was requested in this batch. */ \
+    F(float, part)          /* How much this process may use without checking the others. */ \
     F(float, part_until)
 STRUCT(Capacity);
 
+/* A request in such a queue. Its `result` is None while it waits. */
 #define QueuedRequest_FIELDS(F) \
     F(object, owner) \
     F(object, result)

@@ -1,44 +1,54 @@
-/* The state of a listener: its remembered decisions, its clients and its counts. */
+/* The state of a listener: its cached routing decisions, its clients and its counters.
+ *
+ * Each `F(type, name)` is also an attribute of the Python class with the struct's name, which
+ * documents it; see `struct.h`.
+ */
 
 #pragma once
 
 #include "struct.h"
 
+/* The decisions that Python has cached for C, and what else C needs to route a request. */
 #define Decisions_FIELDS(F) \
-    F(dict, sessions) \
-    F(dict, answers) \
-    F(memoryview, change_counters) \
+    F(dict, sessions)              /* The decisions on the backends of sessions. */ \
+    F(dict, answers)               /* All other decisions, with their expiry times. */ \
+    F(memoryview, change_counters) /* They show that a stick-table entry has changed. */ \
     F(memoryview, counts) \
-    F(object, only) \
-    F(object, nowhere) \
+    F(object, only)    /* The route that takes all requests, or None. */ \
+    F(object, nowhere) /* The route of the requests that match no other. */ \
     F(dict, hosts) \
-    F(bool, closes) \
+    F(bool, closes) /* Some routes refuse requests, or require a login. */ \
     F(object, cookie_names) \
-    F(bool, has_proxies) \
+    F(bool, has_proxies) /* Some clients are trusted proxies. */ \
     F(int, head_bytes_max)
 STRUCT(Decisions);
 
+/* The holder of the current `Decisions`, which are replaced to invalidate them. */
 #define DecisionCache_FIELDS(F) \
     F(object, decisions) \
-    F(bool, takes_plans)
+    F(bool, takes_plans) /* C may carry requests; false at a forward proxy. */
 STRUCT(DecisionCache);
 
+/* The clients of the listener. */
 #define ListenerClients_FIELDS(F) \
-    F(object, native) \
-    F(object, opening_plan) \
-    F(int, accept_credit) \
-    F(int, last_fd) \
+    F(object, native)       /* The clients that exist only as C structs. */ \
+    F(object, opening_plan) /* How C begins a new connection; None if Python does. */ \
+    F(int, accept_credit)   /* How many clients C may accept without asking Python. */ \
+    F(int, last_fd)         /* From this descriptor on, Python gets new sockets. */ \
     F(int, accepted) \
     F(int, tunnels_open) \
     F(bool, draining) \
-    F(bool, parking)
+    F(bool, parking) /* Connections read no further request, so as to move to another process. */
 STRUCT(ListenerClients);
 
+/* The listening socket. */
 #define Acceptor_FIELDS(F) \
     F(object, _clients) \
-    F(int, _ready_in_batch)
+    F(int, _ready_in_batch) /* The latest epoll batch in which it was ready. */
 STRUCT(Acceptor);
 
+/* The request counters and the access log, with the status and duration that get a request logged.
+ */
 #define RequestRecorder_FIELDS(F) \
     F(object, requests) \
     F(object, access_log) \
@@ -46,17 +56,19 @@ STRUCT(Acceptor);
     F(float, logs_beyond_s)
 STRUCT(RequestRecorder);
 
+/* The request counters: a `Latest` for each backend. */
 #define RequestCounts_FIELDS(F) \
     F(dict, latest)
 STRUCT(RequestCounts);
 
+/* The recent requests of one backend, which have not been added to its counters yet. */
 #define Latest_FIELDS(F) \
-    F(dict, usual) \
+    F(dict, usual) /* A latency histogram of the commonest kind of request. */ \
     F(float, usual_s) \
     F(int, usual_bytes) \
-    F(list, ended) \
-    F(dict, served) \
-    F(dict, errors) \
-    F(list, some_served) \
-    F(list, some_refused)
+    F(list, ended)        /* The other requests, one by one. */ \
+    F(dict, served)       /* The numbers of served requests, by route. */ \
+    F(dict, errors)       /* The numbers of error responses, by route and status. */ \
+    F(list, some_served)  /* A few served requests, as candidates for sampling. */ \
+    F(list, some_refused) /* The same for refused requests. */
 STRUCT(Latest);

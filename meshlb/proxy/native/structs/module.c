@@ -1,21 +1,23 @@
-/* Makes a Python type of each struct, in a second module of this library.
+/* Makes a Python type for each struct in `all.h`, in a second module of this shared library.
  *
- * Python's classes derive from these types, so they cannot be in `_fast_path`, which imports those
- * classes.
+ * Python's classes derive from these types. So the types cannot be in the module `_fast_path`,
+ * which imports those classes.
  */
 
 #include "all.h"
 
 #include <structmember.h>
 
+/* The description of one field of a struct. */
 typedef struct {
     const char *name;
     Py_ssize_t offset;
-    PyTypeObject *type; /* The type of an object; NULL: any. */
-    int storage;        /* As the type of a `PyMemberDef`. */
+    PyTypeObject *type; /* The class that a value must have; NULL for a C scalar, or any object. */
+    int storage;        /* How it is stored: a type code of `PyMemberDef`, such as T_DOUBLE. */
     int may_be_none;
 } StructField;
 
+/* For each Python type of a field, the last three members of its `StructField`. */
 #define float_STORAGE NULL, T_DOUBLE, 0
 #define int_STORAGE NULL, T_LONGLONG, 0
 #define bool_STORAGE NULL, T_BOOL, 0
@@ -32,18 +34,20 @@ typedef struct {
 
 typedef struct {
     PyTypeObject type;
-    StructField *fields; /* The last one has no name. */
+    StructField *fields; /* The array ends with an entry whose name is NULL. */
 } StructType;
 
 static const StructField *
 fields_of_struct(PyObject *self)
 {
+    /* The class of `self` may be a Python subclass. The struct's type is its first static base. */
     PyTypeObject *type = Py_TYPE(self);
     while (type->tp_flags & Py_TPFLAGS_HEAPTYPE)
         type = type->tp_base;
     return ((StructType *)type)->fields;
 }
 
+/* Returns the address of a field that holds an object. */
 static PyObject **
 object_in_struct(PyObject *self, const StructField *field)
 {
@@ -60,6 +64,9 @@ get_struct_field(PyObject *self, void *closure)
                                         Py_TYPE(self)->tp_name, field->name);
 }
 
+/* Sets a field after checking the type of `value`. Deleting the field, which Python asks for with
+ * NULL, is refused.
+ */
 static int
 set_struct_field(PyObject *self, PyObject *value, void *closure)
 {
@@ -101,27 +108,34 @@ free_struct(PyObject *self)
     Py_TYPE(self)->tp_free(self);
 }
 
-/* Completes `made`, whose tables of attributes are empty, and adds it; -1 with an exception. */
+/* Fills in the attribute tables and the methods of `struct_type`, and adds the type to the module
+ * `target_module`. Returns 0, or -1 with an exception set.
+ */
 static int
-add_struct_type(PyObject *to, StructType *made)
+add_struct_type(PyObject *target_module, StructType *struct_type)
 {
-    PyMemberDef *member = made->type.tp_members;
-    PyGetSetDef *checked = made->type.tp_getset;
-    for (StructField *field = made->fields; field->name != NULL; field++) {
+    PyMemberDef *member = struct_type->type.tp_members;
+    PyGetSetDef *getset = struct_type->type.tp_getset;
+    /* A field whose class has to be checked gets a getter and a setter; the others are plain
+     * members.
+     */
+    for (StructField *field = struct_type->fields; field->name != NULL; field++) {
         if (field->type == NULL)
             *member++ = (PyMemberDef){field->name, field->storage, field->offset, 0, NULL};
         else
-            *checked++ =
-                (PyGetSetDef){field->name, get_struct_field, set_struct_field, NULL, field};
+            *getset++ = (PyGetSetDef){field->name, get_struct_field, set_struct_field, NULL, field};
     }
-    made->type.tp_flags |= Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE | Py_TPFLAGS_HAVE_GC;
-    made->type.tp_new = PyBaseObject_Type.tp_new;
-    made->type.tp_traverse = traverse_struct;
-    made->type.tp_clear = clear_struct;
-    made->type.tp_dealloc = free_struct;
-    return PyModule_AddType(to, &made->type);
+    struct_type->type.tp_flags |= Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE | Py_TPFLAGS_HAVE_GC;
+    struct_type->type.tp_new = PyBaseObject_Type.tp_new;
+    struct_type->type.tp_traverse = traverse_struct;
+    struct_type->type.tp_clear = clear_struct;
+    struct_type->type.tp_dealloc = free_struct;
+    return PyModule_AddType(target_module, &struct_type->type);
 }
 
+/* DEFINE_TYPE defines a function `Name_type()`, which returns the struct's type with empty
+ * attribute tables. `add_struct_type` completes it.
+ */
 #define DESCRIBE_FIELD(type, name) {#name, offsetof(Described, name), type##_STORAGE},
 #define DEFINE_TYPE(Name, module) \
     static StructType *Name##_type(void) \
@@ -129,12 +143,12 @@ add_struct_type(PyObject *to, StructType *made)
         typedef Name Described; \
         static StructField fields[] = {Name##_FIELDS(DESCRIBE_FIELD){0}}; \
         static PyMemberDef members[sizeof(fields) / sizeof(*fields)]; \
-        static PyGetSetDef checked[sizeof(fields) / sizeof(*fields)]; \
-        static StructType made = { \
+        static PyGetSetDef getsets[sizeof(fields) / sizeof(*fields)]; \
+        static StructType struct_type = { \
             {PyVarObject_HEAD_INIT(NULL, 0).tp_name = "meshlb.proxy._structs." #Name, \
-             .tp_basicsize = sizeof(Name), .tp_members = members, .tp_getset = checked}, \
+             .tp_basicsize = sizeof(Name), .tp_members = members, .tp_getset = getsets}, \
             fields}; \
-        return &made; \
+        return &struct_type; \
     }
 STRUCTS(DEFINE_TYPE)
 
@@ -151,10 +165,11 @@ PyMODINIT_FUNC
 PyInit__structs(void)
 {
 #define LIST_TYPE(Name, module) Name##_type(),
-    StructType *all[] = {STRUCTS(LIST_TYPE) NULL};
-    PyObject *made = PyModule_Create(&structs_module);
-    for (StructType **each = all; made != NULL && *each != NULL; each++)
-        if (add_struct_type(made, *each) < 0)
-            Py_CLEAR(made);
-    return made;
+    StructType *struct_types[] = {STRUCTS(LIST_TYPE) NULL};
+    PyObject *new_module = PyModule_Create(&structs_module);
+    for (StructType **struct_type = struct_types; new_module != NULL && *struct_type != NULL;
+         struct_type++)
+        if (add_struct_type(new_module, *struct_type) < 0)
+            Py_CLEAR(new_module);
+    return new_module;
 }

@@ -1,4 +1,8 @@
-/* The plan for the new connections of a listener with HTTP or TLS. */
+/* What C needs to know to begin serving a new connection at a listener with HTTP or TLS.
+ *
+ * Each `F(type, name)` is also an attribute of the Python class with the struct's name, which
+ * documents it; see `struct.h`.
+ */
 
 #pragma once
 
@@ -6,12 +10,12 @@
 
 #define HttpOpening_FIELDS(F) \
     F(object, context) \
-    F(object, native) \
+    F(object, native) /* The clients that exist only as C structs. */ \
     F(object, scheduler) \
     F(object, overload_queue) \
     F(bool, has_tls) \
     F(float, idle_s) \
-    F(float, recheck_s) \
-    F(float, brief_s) \
-    F(int, handshakes)
+    F(float, recheck_s) /* How often a long request is checked. */ \
+    F(float, brief_s)   /* How long C keeps a handshake or a lingering client. */ \
+    F(int, handshakes)  /* How many TLS handshakes are in progress in C. */
 STRUCT(HttpOpening);

@@ -1,41 +1,50 @@
-/* The index that finds a route, its plan, the backends that it uses next, and their sessions. */
+/* Routing: the index that finds a route, the route's compiled form, the backends that it uses next,
+ * and the counts of their sessions.
+ *
+ * Each `F(type, name)` is also an attribute of the Python class with the struct's name, which
+ * documents it; see `struct.h`.
+ */
 
 #pragma once
 
 #include "struct.h"
 
+/* The routes of one host, by path. The last two fields bound the cost of regular expressions. */
 #define Paths_FIELDS(F) \
     F(dict, _exact) \
-    F(dict, _prefixes) \
-    F(int, _depth) \
-    F(list, _beginnings) \
+    F(dict, _prefixes)   /* The routes that match whole leading segments. */ \
+    F(int, _depth)       /* The most segments in one of those prefixes. */ \
+    F(list, _beginnings) /* The routes that match leading bytes, longest first. */ \
     F(list, _patterns) \
     F(int, work_per_path_byte) \
     F(int, work_per_head_byte)
 STRUCT(Paths);
 
+/* A route, compiled into steps that C carries out. */
 #define Plan_FIELDS(F) \
-    F(tuple_or_none, conditions) \
-    F(tuple, request) \
-    F(tuple, response) \
-    F(tuple, learning) \
-    F(tuple, switching) \
-    F(float, response_s) \
-    F(float, idle_s) \
-    F(float, limit_s) \
-    F(float, recheck_s) \
-    F(tuple_or_none, log)
+    F(tuple_or_none, conditions) /* The route's conditions other than host and path. */ \
+    F(tuple, request)            /* The steps for a request. */ \
+    F(tuple, response)           /* The steps for a response head. */ \
+    F(tuple, learning)           /* The steps that find out whether it may begin a session. */ \
+    F(tuple, switching)          /* The steps for a 101 response. */ \
+    F(float, response_s)         /* The response time-out. */ \
+    F(float, idle_s)             /* The idle time-out. */ \
+    F(float, limit_s)            /* The age at which Python takes an exchange over. */ \
+    F(float, recheck_s)          /* How often a long exchange is checked. */ \
+    F(tuple_or_none, log)        /* The template of the access-log line. */
 STRUCT(Plan);
 
+/* The backends that the balancer has chosen in advance, for requests without a session key. */
 #define PreparedPicks_FIELDS(F) \
     F(list, prepared) \
-    F(float, until) \
-    F(bool, secure)
+    F(float, until) /* When they become too old. */ \
+    F(bool, secure) /* Their cookies are for clients that use TLS. */
 STRUCT(PreparedPicks);
 
+/* The session counters of one pool. */
 #define SessionMeter_FIELDS(F) \
-    F(int, known) \
-    F(int, begun) \
-    F(int, keyless) \
-    F(float, sample_at)
+    F(int, known)       /* The requests of a session that had a backend already. */ \
+    F(int, begun)       /* The requests that began a session. */ \
+    F(int, keyless)     /* The requests without a session key. */ \
+    F(float, sample_at) /* Responses are sampled from this time on. */
 STRUCT(SessionMeter);

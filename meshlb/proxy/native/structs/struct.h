@@ -1,14 +1,18 @@
-/* Structs that C defines, and that Python sees as attributes; see `c_struct` in `meshlb/native.py`.
+/* Defines structs whose fields Python sees as attributes of a class; see `c_struct` in
+ * `meshlb/native.py`.
  *
- * `Name_FIELDS` lists the fields with their types in Python, and the class `Name` says what they
- * mean. Python cannot store a value of another type, or delete one that has a type. A field for an
- * object owns a reference, and is NULL until Python has set it.
+ * A macro `Name_FIELDS(F)` lists the fields, each as `F(type in Python, name)`, and `STRUCT(Name)`
+ * declares the struct. The Python class `Name` documents what the fields mean.
+ *
+ * Python cannot store a value of another type in a field, nor delete a field that has a type. A
+ * field for an object owns a reference, and is NULL until Python has set it.
  */
 
 #pragma once
 
 #include "../prelude.h"
 
+/* The C type for each Python type that a field may have. */
 typedef double float_field;
 typedef long long int_field;
 typedef char bool_field;
@@ -23,13 +27,14 @@ typedef PyObject *bytes_field, *bytearray_field, *str_field, *list_field, *dict_
         Name##_FIELDS(DECLARE_FIELD) \
     } Name
 
+/* Returns `object`, after asserting that it is an instance of `class`. */
 static inline void *
 instance_of(PyObject *class, void *object)
 {
-    (void)class;
+    (void)class; /* It is unused if assertions are compiled out. */
     assert(PyObject_TypeCheck((PyObject *)object, (PyTypeObject *)class));
     return object;
 }
 
-/* Returns the struct of an object of the class `Name`. */
+/* Casts a Python object of the class `Name` to its struct. */
 #define AS(Name, object) ((Name *)instance_of(Name##_class, object))
