@@ -1,10 +1,11 @@
 """The CASPaxos acceptor: keeps an older attempt from overwriting what a newer one has decided.
 
-Each key is a Paxos register. Its *record* has the promised ballot, the accepted ballot and the
+Each key is a Paxos register, whose `Record` has the promised ballot, the accepted ballot and the
 value. For example, an acceptor that has promised ballot 7 answers OUTBID to an Accept with ballot
-5. It also answers a *Look*, a read without a promise, and learns newer records from other voters.
+5. It also answers a Look, which is a read without a promise, and learns newer records from other
+voters. A voter is a member whose acceptor is on the current, numbered list of voters.
 
-A key without a record never had a value, or had one whose deletion every voter knew of. For such a
+A key without a record never had a value, or had one whose tombstone every voter knew of. For such a
 key the acceptor has promised the `floor`, the greatest ballot that any removed record had. So a
 delayed Accept from before a deletion cannot bring the value back.
 
@@ -34,12 +35,15 @@ from meshlb.wire.values import (
 )
 
 LIST_KEY: Final = ValueKey(bytes(KEY_BYTES_MAX + 1))
-"""The register in which the voters decide on the next list; longer than any user's key."""
+"""The key under which the voters agree on the next list of voters; longer than any user's key."""
 
 FOUNDING_KEY: Final = ValueKey(b"\x01" * (KEY_BYTES_MAX + 1))
-"""The register in which all members decide on the next list when the voters cannot."""
+"""The key under which members agree on the first list of voters, or on a new one after most voters
+were lost.
+"""
 
 REGISTERS: Final = frozenset((LIST_KEY, FOUNDING_KEY))
+"""The two internal keys whose value is a list of voters. Their records are part of `VoteState`."""
 
 
 RECORDS_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 1024
@@ -50,11 +54,12 @@ PACKED_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 8 * 1024
 
 SCANNED_AT_A_TIME: Final = 32
 SCANS_MAX: Final = KEY_BALLOTS_PER_MESSAGE_MAX // SCANNED_AT_A_TIME
-"""The scans made for one message, limited so that an answer does not keep clients waiting."""
+"""The most scans of the store for one message, so that building it does not keep clients waiting.
+"""
 
 
 class Acceptor:
-    """The records of this member, and the votes on them."""
+    """Holds this member's records, and votes on the proposers' requests to change them."""
 
     def __init__(self, records: RecordStore, member: LocalMember) -> None:
         self._records = records
@@ -64,12 +69,14 @@ class Acceptor:
         self.is_voter = False
         """Whether this member is on the list of voters with its current store."""
         self.stored: list[bytes] = []
-        """Keys whose value here has changed in this step; `Agreement` takes them from here."""
+        """The keys whose value has changed during the current event; `Agreement` empties this list.
+        """
 
     def known(self, key: bytes) -> Record:
-        """Return the record of `key`, or `NOTHING`, which does not include the floor's promise."""
+        """Return the record of `key`, or `NOTHING`; for the promise in force, see `_promised`."""
         if key in REGISTERS:
-            return self._member.state.following if key == LIST_KEY else self._member.state.founding
+            state = self._member.state
+            return state.following if key == LIST_KEY else state.founding
         return self._records.get(key) or NOTHING
 
     def _put(self, key: bytes, record: Record) -> None:
@@ -82,9 +89,11 @@ class Acceptor:
             self._member.state.founding = record
 
     def _promised(self, key: bytes, record: Record) -> Ballot:
+        """Return the ballot that this acceptor has promised for `key`, whose record is `record`."""
         if key not in REGISTERS:
             return self._member.state.floor if record is NOTHING else record.promised
-        # A promise for the founding holds in both, or they could get lists that block each other.
+        # A promise for `FOUNDING_KEY` holds for both keys. Otherwise two voters could each accept a
+        # list that the other one refuses.
         return max(record.promised, self._member.state.founding.promised)
 
     def is_written(self, key: bytes) -> bool:
@@ -94,11 +103,11 @@ class Acceptor:
     # Votes -------------------------------------------------------------------------------
 
     def votes_on(self, key: ValueKey) -> bool:
-        """Return whether this member has a vote on `key`."""
+        """Return whether this member has a vote on `key`; a founding is not limited to voters."""
         return self.is_voter or key == FOUNDING_KEY
 
     def vote(self, asked: Prepare | Accept | Look, now: float) -> RecordAnswer | None:
-        """Return the answer to `asked`, or None if this member simply agrees."""
+        """Return the answer to a proposer's request, or None for a plain yes (sent as `Agreed`)."""
         if isinstance(asked, Accept):
             return self.accept(asked)
         return self.prepare(asked, now) if isinstance(asked, Prepare) else self.look(asked)
@@ -107,20 +116,26 @@ class Acceptor:
         """Promise to reject attempts below `asked.ballot`, unless it has been outbid."""
         record = self.known(asked.key)
         promised = self._promised(asked.key, record)
+        # `asked.voters` is the number of the list by which the proposer counts the votes.
         if is_outbid(asked.ballot, promised) or list_of(asked.ballot) != asked.voters:
             return _answer(asked.request, Vote.OUTBID, record._replace(promised=promised))
         if asked.ballot > promised:
             self._put(
                 asked.key, Record(asked.ballot, record.accepted, record.value, record.earlier)
             )
-        leased_s = self.leased_s(record, asked.ballot.proposer, now)
+
+        lease_left_s = self.leased_s(record, asked.ballot.proposer, now)
         if asked.key == FOUNDING_KEY and record.accepted == ZERO:
-            following = self._member.state.following
-            record = record._replace(accepted=following.accepted, value=following.value)
-        return _answer(asked.request, Vote.DONE, record, known=asked.known, leased_s=leased_s)
+            # The lost voters may have agreed on a next list, and changed values under it. If this
+            # acceptor has accepted one, the proposer has to continue with that list.
+            next_list_record = self._member.state.following
+            record = record._replace(
+                accepted=next_list_record.accepted, value=next_list_record.value
+            )
+        return _answer(asked.request, Vote.DONE, record, known=asked.known, leased_s=lease_left_s)
 
     def leased_s(self, record: Record, proposer: int, now: float) -> float:
-        """Return how long a member other than `proposer` may serve the value from its lease."""
+        """Return how long a member other than `proposer` may still read `record` under a lease."""
         if record.accepted.proposer == proposer:
             return 0.0
         return self.lender.left_s(record.accepted, now)
@@ -130,66 +145,75 @@ class Acceptor:
         key = asked.key
         ballot = asked.ballot
         record = self.known(key)
-        following = next_of(ballot)
+        next_promise = next_of(ballot)
         promised = self._promised(key, record)
-        if record.accepted == ballot and promised == following:
-            return None
-        is_late = is_outbid(ballot, promised) or list_of(ballot) != asked.voters
+        if record.accepted == ballot and promised == next_promise:
+            return None  # The request was repeated.
+
+        is_refused = is_outbid(ballot, promised) or list_of(ballot) != asked.voters
         if key in REGISTERS:
-            is_late = is_late or self._has_accepted_another_list(asked)
-        elif is_late:
-            self._notes.mark_stale(key)  # The others may still accept it.
-        if is_late:
+            is_refused = is_refused or self._has_accepted_another_list(asked)
+        elif is_refused:
+            # The other voters may still accept the value, so schedule a read repair.
+            self._notes.mark_stale(key)
+        if is_refused:
             return _answer(asked.request, Vote.OUTBID, record._replace(promised=promised))
-        self._put(key, Record(following, ballot, asked.value, asked.earlier))
+        self._put(key, Record(next_promise, ballot, asked.value, asked.earlier))
         if key not in REGISTERS:
             self.stored.append(key)
         return None
 
     def _has_accepted_another_list(self, asked: Accept) -> bool:
-        """Return whether the other register may have decided on another list."""
-        following = self._member.state.following
-        founding = self._member.state.founding
+        """Return whether a conflicting list was accepted under the other of the `REGISTERS`."""
+        next_list_record = self._member.state.following
+        founding_record = self._member.state.founding
         if asked.key == LIST_KEY:
-            return founding.accepted != ZERO
-        return following.value not in (None, asked.value)
+            return founding_record.accepted != ZERO
+        return next_list_record.value not in (None, asked.value)
 
     def look(self, asked: Look) -> RecordAnswer | None:
-        """Return what was accepted; None if that is `asked.known`, and nothing is under way.
+        """Answer a read; return None if the reader has the same record and no write is under way.
 
-        A member that abstains cannot wait for its disk. It shows an unwritten record as one with a
-        change under way, so that no reader counts it towards a majority.
+        A member that abstains (has stopped voting, as when its disk fails) cannot wait for its
+        disk. It reports a record that is not on disk as if a write were under way, so that no
+        reader counts it towards a majority.
         """
         record = self.known(asked.key)
         member = self._member
         if member.abstains and not (self.is_written(asked.key) and member.is_vote_written):
+            # One step above the accepted ballot is normal; two steps look like another attempt.
             record = record._replace(promised=next_of(next_of(record.promised)))
         if is_at_rest(record.accepted, record.promised, asked.known):
             return None
         return _answer(asked.request, Vote.DONE, record, known=asked.known)
 
-    # Without a vote ----------------------------------------------------------------------
+    # Catching up and removing records ----------------------------------------------------
 
-    def learn(self, told: KeyRecord) -> bool:
-        """Store what another acceptor has accepted, if it is newer; return whether it was.
+    def learn(self, incoming: KeyRecord) -> bool:
+        """Store a record that another acceptor has accepted, if it is newer; return whether it was.
 
         The promise is never lowered, so a reader can tell from it that the value may be outdated.
-        If the same member wrote both values, it may still be serving the older one from its lease,
-        because it needs no promise to write again (`Proposer._owned`). Readers then have to ask
-        that member, and a greater promise makes them do so.
         """
-        record = self.known(told.key)
-        if told.accepted.stamp or record.accepted.stamp:
-            later = later_of(record, Record(ZERO, told.accepted, told.value, told.earlier))
-            told = KeyRecord(told.key, later.accepted, later.value, later.earlier)
-        if told.accepted <= record.accepted or told.key in REGISTERS:
+        record = self.known(incoming.key)
+        if incoming.accepted.stamp or record.accepted.stamp:
+            # A change that was made in a minority (it has a stamp) may beat a greater ballot.
+            winner = later_of(
+                record, Record(ZERO, incoming.accepted, incoming.value, incoming.earlier)
+            )
+            incoming = KeyRecord(incoming.key, winner.accepted, winner.value, winner.earlier)
+        if incoming.accepted <= record.accepted or incoming.key in REGISTERS:
             return False
-        promised = max(record.promised, told.accepted)
-        writer = told.accepted.proposer
+        promised = max(record.promised, incoming.accepted)
+        writer = incoming.accepted.proposer
         if record.accepted.proposer == writer and self.lender.has_granted(writer):
-            promised = max(promised, next_of(next_of(told.accepted)))
-        self._put(told.key, Record(promised, told.accepted, told.value, told.earlier))
-        self.stored.append(told.key)
+            # The same member wrote both values. It needs no Prepare to write again, so it may still
+            # be serving the older one under its lease. A promise two steps ahead looks like a write
+            # under way, which makes readers ask that member.
+            promised = max(promised, next_of(next_of(incoming.accepted)))
+        self._put(
+            incoming.key, Record(promised, incoming.accepted, incoming.value, incoming.earlier)
+        )
+        self.stored.append(incoming.key)
         return True
 
     def repair(self, key: ValueKey, agreed: Record) -> None:
@@ -204,55 +228,63 @@ class Acceptor:
     def newer(
         self, known: dict[bytes, Ballot], after: bytes | None, upto: bytes | None
     ) -> tuple[list[KeyRecord], ValueKey | None]:
-        """Return the records of a range that are newer than `known`, and the last key covered.
+        """Return the records in a range of keys that are newer than the ballots in `known`.
 
-        The result fits in one message, and the number of records scanned for it is limited.
+        The range begins above `after` and ends with `upto`; None leaves that end open. The result
+        fits in one message, and the number of records scanned for it is limited. So the last key
+        that it covers is returned too, or None if it covers all further keys.
         """
         found: list[KeyRecord] = []
-        room = RECORDS_BYTES_MAX
+        free_bytes = RECORDS_BYTES_MAX
         for _ in range(SCANS_MAX):
             scanned = self._records.scan_newer(after, upto, SCANNED_AT_A_TIME, known)
             for key, record in scanned:
                 if record is not None:
-                    mine = KeyRecord(ValueKey(key), record.accepted, record.value, record.earlier)
-                    room -= _size_bytes(mine)
-                    if room < 0 and found:
+                    own_record = KeyRecord(
+                        ValueKey(key), record.accepted, record.value, record.earlier
+                    )
+                    free_bytes -= _size_bytes(own_record)
+                    if free_bytes < 0 and found:  # The first record is sent however large it is.
                         return found, found[-1].key
-                    found.append(mine)
+                    found.append(own_record)
                 after = key
-            if len(scanned) < SCANNED_AT_A_TIME:
+            if len(scanned) < SCANNED_AT_A_TIME:  # The range has ended.
                 return found, None if upto is None else ValueKey(upto)
         return found, None if after is None else ValueKey(after)
 
     def differing(self, asked: RecordsPull) -> tuple[list[KeyRecord], ValueKey | None]:
-        """Like `newer`, for packed ballots. They are not decoded, so older records are sent too."""
+        """Return the same as `newer`, for a request whose ballots are packed as they are on disk.
+
+        The ballots are compared as bytes, without decoding, so older records are returned too.
+        """
         found: list[KeyRecord] = []
-        room = RECORDS_BYTES_MAX
-        theirs = set(asked.packed)
+        free_bytes = RECORDS_BYTES_MAX
+        peer_ballots = set(asked.packed)
         upto = asked.upto
-        limit = len(theirs) + KEY_BALLOTS_PER_MESSAGE_MAX
+        limit = len(peer_ballots) + KEY_BALLOTS_PER_MESSAGE_MAX
         scanned = self._records.scan_packed(asked.after, limit)
         for key, packed in scanned.items():
             if upto is not None and key > upto:
                 return found, upto
-            if packed not in theirs and (record := self.known(key)).accepted > ZERO:
-                mine = KeyRecord(ValueKey(key), record.accepted, record.value, record.earlier)
-                room -= _size_bytes(mine)
-                if (room < 0 and found) or len(found) == KEY_BALLOTS_PER_MESSAGE_MAX:
+            # A record without an accepted ballot, such as a bare promise, has nothing to copy.
+            if packed not in peer_ballots and (record := self.known(key)).accepted > ZERO:
+                own_record = KeyRecord(ValueKey(key), record.accepted, record.value, record.earlier)
+                free_bytes -= _size_bytes(own_record)
+                if (free_bytes < 0 and found) or len(found) == KEY_BALLOTS_PER_MESSAGE_MAX:
                     return found, found[-1].key
-                found.append(mine)
+                found.append(own_record)
         return found, upto if len(scanned) < limit else ValueKey(max(scanned))
 
-    def knows_deletion(self, told: KeyBallot) -> bool:
-        """Return whether this member has that tombstone for the key, or no record at all."""
-        record = self.known(told.key)
-        return record is NOTHING or (record.value is None and record.accepted == told.accepted)
+    def knows_deletion(self, tombstone: KeyBallot) -> bool:
+        """Return whether this member has the given tombstone for the key, or no record at all."""
+        record = self.known(tombstone.key)
+        return record is NOTHING or (record.value is None and record.accepted == tombstone.accepted)
 
-    def forget(self, told: KeyBallot) -> None:
-        """Remove the record of a deletion that every voter knows of."""
-        record = self.known(told.key)
-        if record is not NOTHING and self.knows_deletion(told):
-            self.remove(told.key, record)
+    def forget(self, tombstone: KeyBallot) -> None:
+        """Remove a tombstone that every voter knows of."""
+        record = self.known(tombstone.key)
+        if record is not NOTHING and self.knows_deletion(tombstone):
+            self.remove(tombstone.key, record)
 
     def remove(self, key: bytes, record: Record) -> None:
         """Remove `record`, and reject all attempts from before the removal.
@@ -263,13 +295,17 @@ class Acceptor:
         if state.has_restored_records:
             if record.value is not None and not self.set_aside(key, record):
                 return
+            # The restored copy is no longer complete, so it cannot serve as a voter's store.
             state.stray = StrayState.STALE
         state.floor = max(state.floor, record.promised)
         self._records.remove(key)
         self._notes.drop(key)
 
     def set_aside(self, key: bytes, record: Record) -> bool:
-        """Keep `record` for the operator, with a date as its expiry; return whether that worked."""
+        """Save a copy of `record` for the operator; return whether that worked.
+
+        Its expiry time is converted from the cluster's internal clock to the date that clients see.
+        """
         time = self._member.state.time
         value = record.value
         if time and value:
@@ -279,7 +315,8 @@ class Acceptor:
     def range_behind(self, after: bytes | None, limit: int) -> tuple[KeyBallot, ...]:
         """Return the accepted ballots of the next `limit` keys after `after`."""
         found = self._records.scan_ballots(after, limit)
-        return tuple([tuple.__new__(KeyBallot, each) for each in found])  # As in `next_of`.
+        # `tuple.__new__` is faster than the constructor of a named tuple.
+        return tuple([tuple.__new__(KeyBallot, key_and_ballot) for key_and_ballot in found])
 
     def pull(self, request: int, after: ValueKey | None, limit: int) -> RecordsPull:
         """Build a request for newer records, covering the next `limit` keys known here."""
@@ -290,13 +327,14 @@ class Acceptor:
     def packed_pull(self, request: int, after: ValueKey | None, limit: int) -> RecordsPull:
         """Build a request like `pull` with packed ballots; fewer of them if the keys are long."""
         known = self._records.scan_packed(after, limit)
-        is_last = len(known) < limit
+        reaches_last_key = len(known) < limit
         size_bytes = sum(map(len, known.values()))
         while size_bytes > PACKED_BYTES_MAX:
             size_bytes = size_bytes - len(known.popitem()[1])
-            is_last = False
-        upto = None if is_last else ValueKey(next(reversed(known)))
-        return RecordsPull(request, self._member.quorum.number, after, upto, (), (*known.values(),))
+            reaches_last_key = False
+        upto = None if reaches_last_key else ValueKey(next(reversed(known)))
+        list_number = self._member.quorum.number
+        return RecordsPull(request, list_number, after, upto, (), (*known.values(),))
 
 
 def _size_bytes(record: KeyRecord) -> int:
@@ -307,13 +345,18 @@ def _size_bytes(record: KeyRecord) -> int:
     data_bytes = 0 if record.value is None else len(record.value.data)
     if data_bytes > VALUE_PART_BYTES_MAX:
         return RECORDS_BYTES_MAX
-    return len(record.key) + data_bytes + 96 * (len(record.earlier) + 1)
+    ballot_count = len(record.earlier) + 1
+    return len(record.key) + data_bytes + 96 * ballot_count  # A ballot takes less than 96 bytes.
 
 
 def _answer(
     request: int, vote: Vote, record: Record, known: Ballot | None = None, leased_s: float = 0.0
 ) -> RecordAnswer:
-    """Build an answer, which includes the value only if its ballot differs from `known`."""
+    """Build the answer to the request with the number `request`.
+
+    The value is included only if the proposer has said which ballot it has (`known`), and the
+    record has another one.
+    """
     _, accepted, value, earlier = record
     if known is None or accepted == known:
         value = None

@@ -1,12 +1,13 @@
 """Paxos ballots that stay unique across restarts, and ordered across changes of the voters.
 
-An attempt under an earlier list of voters must never outrank one under a later list, wherever the
-two were made. So a ballot's *counter* has the number of the list in its upper bits, and a count in
-its lower ones: count 2 under list 4 outranks count 900 under list 3. Counts are reserved on disk,
-so that a restarted node reuses none.
+The voters (the Paxos acceptors) change over time, and each list of voters has a number. An attempt
+under an earlier list must never outrank one under a later list, wherever the two were made. So a
+ballot's `counter` has the list number in its upper bits, and a count in its lower ones: count 2
+under list 4 outranks count 900 under list 3. Counts are reserved on disk, so that a restarted node
+reuses none.
 
-Ballots compare by counter, then by *proposer* (the number that identifies its store), then by
-*stamp*, a timestamp that is 0 unless the value was changed without a majority.
+Ballots compare by `counter`, then by `proposer` (the random id of the proposer's database, its
+store id), then by `stamp`, a timestamp that is 0 unless the value was changed without a majority.
 
 Spec: protocol/spec/values.md, "Ballots".
 """
@@ -25,7 +26,7 @@ COUNT_HEEDED_MAX: Final = COUNT_MAX // 2
 """The greatest count adopted from a peer; no honest member ever reaches it."""
 
 LISTS_MAX: Final = 1 << 20
-"""The most lists of voters in a cluster's life; a counter has 63 bits, which suits stores."""
+"""The most lists of voters in a cluster's life; it keeps a counter within 63 bits, for storage."""
 
 RESERVED: Final = 1 << 20
 """How many counts are reserved on disk at a time, so that a restarted node never reuses one."""
@@ -48,9 +49,10 @@ def next_of(ballot: Ballot) -> Ballot:
 
 
 def base_of(ballot: Ballot) -> Ballot:
-    """Return the attempt that `ballot` builds on.
+    """Return `ballot` without its stamp, which leaves the ballot of a Paxos attempt.
 
-    This is `ballot` itself, unless it marks a change that a minority has made.
+    A change that is made without a majority keeps the ballot of the record that it replaces, and
+    only raises the stamp. So the result names the attempt that such a change builds on.
     """
     return ballot if ballot.stamp == 0 else Ballot(ballot.counter, ballot.proposer)
 
@@ -70,15 +72,22 @@ def is_outbid(ballot: Ballot, promised: Ballot) -> bool:
 
 
 def is_at_rest(accepted: Ballot, promised: Ballot, known: Ballot) -> bool:
-    """Return whether a voter has accepted `known` and promised nothing later to others."""
+    """Return whether a voter has accepted the ballot `known`, and no other attempt is under way.
+
+    A promise of `next_of(accepted)` is not a sign of another attempt, since it comes with each
+    Accept.
+    """
     return accepted == known and (promised == accepted or promised == next_of(accepted))
 
 
 class Ballots:
-    """The ballots of this node, each used only once for a key, even across restarts."""
+    """Issues this node's ballots, each used only once for a key, even across restarts."""
 
     def __init__(self, store: int, reserved: int) -> None:
-        """Count on from `reserved`, which earlier starts may have used, as proposer `store`."""
+        """Issue ballots whose proposer is the store id `store`.
+
+        Counting resumes at `reserved`, because earlier processes may have used the counts up to it.
+        """
         self.store = store
         self._count = reserved
         self.reserved = reserved
@@ -93,8 +102,8 @@ class Ballots:
     def new(self, list_number: int, lead: int = 0) -> Ballot:
         """Return a ballot above all that this node has seen under this list or an earlier one.
 
-        It skips one count, which acceptors may have promised to this node in advance (`next_of`),
-        and `lead` further ones.
+        It skips one count, which acceptors may have promised to this node in advance (`next_of`).
+        A proposer that has been outbid skips `lead` more, to get ahead of its rival.
         """
         self._set(self._count + 2 + lead)
         return Ballot(list_number << COUNT_BITS | self._count, self.store)

@@ -1,16 +1,18 @@
 """Applies the queued changes of a key exactly once, even if `proposer` has to retry.
 
-A *change* computes a key's next value from its present one. Suppose an INCR proposes 6 in place of
-5, and gets no majority of answers. The 6 may win all the same, because the next proposer finds it.
-A blind retry would then increment twice.
+A change is a function that computes a key's next value from its current one. Suppose an INCR
+proposes 6 in place of 5, and gets no majority of answers. The 6 may win all the same, because the
+next proposer finds it. A blind retry would then increment twice.
 
-So each record names the ballots of the attempts that it came from (`Record.earlier`). A change that
-was proposed before is computed again only if none of its attempts is among these. If the record can
-no longer show that (see `EARLIER_MAX`), the client is told that the outcome is unknown.
+So each record names the ballots of the attempts (Paxos rounds) that it came from, in
+`Record.earlier`. A change that was proposed before is computed again only if none of its attempts
+is among these. If the record can no longer show that (see `EARLIER_MAX`), the client is told that
+the outcome is unknown.
 
 A member that is cut off meanwhile cannot ask whether its 6 has arrived. It makes the change on its
-own record instead, and perhaps goes on to 7. That record keeps the ballot of the 5, and would lose
-to the 6 after the cut. So it also names the unanswered attempt, which it *supersedes*; see `rank`.
+own record instead, and perhaps goes on to 7. Such a change in a minority keeps the ballot of the 5,
+and only adds a timestamp to it (`Ballot.stamp`). It would lose to the 6 when the partition heals.
+So the record also names the unanswered attempt, and thereby supersedes it; see `rank`.
 
 Spec: protocol/spec/values.md, "Proposers" and "Minorities".
 """
@@ -25,9 +27,10 @@ from meshlb.errors import NoMajorityError, ValuesError
 from meshlb.records import dataclass
 
 EARLIER_MAX: Final = 8
-"""The most attempts that a record names as its origin.
+"""The most ballots in `Record.earlier`, the list of the attempts that a record builds on.
 
-A client whose change had to be proposed again more often is told that its outcome is unknown.
+If the attempts of a retried change may have dropped off that list, its client is told that the
+outcome is unknown.
 """
 
 
@@ -41,7 +44,7 @@ it.
 
 @dataclass(frozen=True, slots=True)
 class AppliedChanges:
-    """The result of applying changes, apart from their answers."""
+    """The result of applying a key's queued changes; their answers are in the requests."""
 
     record: Record
     """The record to propose; it gets its ballot later."""
@@ -60,83 +63,102 @@ def apply(
     store: int,
     doubt_ms: int = 0,
 ) -> AppliedChanges:
-    """Apply the `waiting` changes to `record` in order, and store in each its answer.
+    """Apply the `waiting` changes to `record` in order, and store each answer in its request.
 
     Args:
         record: the record that a majority has, or may have.
-        store: the number of this member's store, which the ballots of its attempts name.
-        doubt_ms: how long the value of `record` is kept after its expiry, which may be a guess.
+        store: this member's store id, which is the `proposer` in the ballots of its attempts.
+        doubt_ms: how long the value of `record` is kept after its expiry, because the clock is
+            only a guess so far.
     """
-    present = record.value
+    # The value is in `live` while it lives, and in `expired` otherwise.
+    live = record.value
     expired = None
-    changes = 0
-    earlier = came_from(record)
-    accepted = earlier[0]
-    if has_expired(present, wall_ms):
-        present, expired = None, present
-    is_end = expired is not None
-    is_missed = False
-    is_marked = began_in_minority(record)
-    for asked in waiting:
-        asked.changes = -1
-        if asked.tried and (ballot := _newest_in(asked.tried, earlier)) is not None:
-            asked.answer = asked.tried[ballot]
+    writes = 0
+    ancestry = came_from(record)
+    base_ballot = ancestry[0]
+    if has_expired(live, wall_ms):
+        live, expired = None, live
+    replaces_expired = expired is not None
+    saw_none = False  # Whether a client gets a version that stands for "no value".
+    has_minority_mark = began_in_minority(record)
+
+    for change in waiting:
+        change.changes = -1  # Unknown, unless the change is computed below.
+
+        # An earlier attempt with this change has won, so its answer stands.
+        if change.tried and (ballot := _newest_in(change.tried, ancestry)) is not None:
+            change.answer = change.tried[ballot]
             continue
-        is_forgotten = now >= asked.known_until
-        if asked.tried and (is_forgotten or _may_be_left_out(asked.tried, record.earlier)):
-            asked.answer = NoMajorityError(
+        # An earlier attempt may have won without leaving a trace, so a retry might apply it twice.
+        is_too_old = now >= change.known_until
+        if change.tried and (is_too_old or _may_be_left_out(change.tried, record.earlier)):
+            change.answer = NoMajorityError(
                 "the outcome is unknown; the change may have taken effect"
             )
             continue
-        if asked.base is not None:
-            if base_of(asked.base) != accepted or record.accepted > asked.base:
-                asked.answer = False
+        # A record that the voters may lack is offered to them. They take it only if they still have
+        # the attempt that it builds on, and no later change on top of that.
+        if change.base is not None:
+            if base_of(change.base) != base_ballot or record.accepted > change.base:
+                change.answer = False
                 continue
-            is_marked = is_marked or accepted == ZERO
-        if asked.since is not None and (changes or record.accepted not in (asked.since, ZERO)):
-            asked.answer = ChangedError()
+            has_minority_mark = has_minority_mark or base_ballot == ZERO
+        # A compare-and-swap fails if the version differs. Without a record, any version matches.
+        if change.since is not None and (writes or record.accepted not in (change.since, ZERO)):
+            change.answer = ChangedError()
             continue
-        has_waited = expired is not None and 0 < asked.waits_since_ms < expired.expires_at_ms
-        seen = expired if has_waited else present
-        after, asked.answer = asked.outcome(seen)
+
+        # A client that was already waiting when the value expired still gets to see it.
+        sees_expired = expired is not None and 0 < change.waits_since_ms < expired.expires_at_ms
+        before = expired if sees_expired else live
+        after, change.answer = change.outcome(before)
         if after is not None and len(after.data) > VALUE_BYTES_MAX:
-            asked.answer = ValuesError("ERR", f"a value may have at most {VALUE_BYTES_MAX} bytes")
-        elif after is not seen:
-            is_end = is_end and (after is not None or not has_waited)
-            present, expired = (None, after) if has_expired(after, wall_ms) else (after, None)
-            changes += 1
-        is_missed = is_missed or (asked.is_versioned and seen is None)
-        asked.changes = changes
-    if expired is not None and not is_missed and wall_ms < expired.expires_at_ms + EXPIRED_KEPT_MS:
-        present = expired
-        is_end = is_end and changes > 0
-    elif expired is not None and not changes and wall_ms < expired.expires_at_ms + doubt_ms:
-        present, is_end = expired, False
-    others = tuple([each for each in earlier if each.proposer != store and each != ZERO])
-    if is_marked and len(others) < EARLIER_MAX - 1:  # A full list means that some were left out.
+            change.answer = ValuesError("ERR", f"a value may have at most {VALUE_BYTES_MAX} bytes")
+        elif after is not before:
+            # If such a client deletes the value, that is a deletion and not an expiry.
+            replaces_expired = replaces_expired and (after is not None or not sees_expired)
+            live, expired = (None, after) if has_expired(after, wall_ms) else (after, None)
+            writes += 1
+        saw_none = saw_none or (change.is_versioned and before is None)
+        change.changes = writes
+
+    if expired is not None and not saw_none and wall_ms < expired.expires_at_ms + EXPIRED_KEPT_MS:
+        # Keep the expired value briefly, for other clients that were already waiting.
+        live = expired
+        replaces_expired = replaces_expired and writes > 0
+    elif expired is not None and not writes and wall_ms < expired.expires_at_ms + doubt_ms:
+        # The clock may be fast, so the value is only hidden from clients.
+        live, replaces_expired = expired, False
+
+    # The new record names the attempts of other proposers; its own ballot will name this one.
+    others = tuple([it for it in ancestry if it.proposer != store and it != ZERO])
+    # The mark must not fill the list, because a full list means that attempts were left out.
+    if has_minority_mark and len(others) < EARLIER_MAX - 1:
         others += (ZERO,)
-    return AppliedChanges(Record(ZERO, ZERO, present, others[:EARLIER_MAX]), changes, is_end)
+    return AppliedChanges(Record(ZERO, ZERO, live, others[:EARLIER_MAX]), writes, replaces_expired)
 
 
 def began_in_minority(record: Record) -> bool:
-    """Return whether the key was created without the voters, so that others may offer it again.
+    """Return whether the key was created without the voters, who may thus be offered it again.
 
-    Later records of that key carry the mark on, as `ZERO` among their earlier attempts.
+    Later records of that key inherit this mark, as the ballot `ZERO` in `Record.earlier`.
     """
     accepted = record.accepted
     return ZERO in record.earlier or bool(accepted.stamp and base_of(accepted) == ZERO)
 
 
 def came_from(record: Record) -> tuple[Ballot, ...]:
-    """Return the attempts whose changes are part of `record`, the latest one first."""
+    """Return the ballots of the attempts whose changes are part of `record`, the latest first."""
     return (base_of(record.accepted), *record.earlier)
 
 
 def rank(record: Record, rival: Ballot) -> Ballot:
     """Return the ballot with which `record` competes against a record that has the ballot `rival`.
 
-    A minority's record that supersedes the rival's attempt ranks as if it was made on top of that.
-    It does so only against this rival, or it would beat the later changes of other minorities.
+    That is usually its own ballot. But if `record` was made in a minority and supersedes the
+    rival's attempt, it ranks as if it had been made on top of that attempt. It does so only against
+    this rival, or it would beat the later changes of other minorities.
     """
     own = record.accepted
     if own.stamp and own < base_of(rival) and base_of(rival) in record.earlier:
@@ -145,23 +167,24 @@ def rank(record: Record, rival: Ballot) -> Ballot:
 
 
 def later_of(first: Record, second: Record) -> Record:
-    """Return the later of two records of a key, under the ballot with which it wins."""
+    """Return the record that wins among two of the same key, with the ballot that it wins by."""
     lower, higher = (first, second) if first.accepted < second.accepted else (second, first)
     ballot = rank(lower, higher.accepted)
-    if ballot > higher.accepted:
+    if ballot > higher.accepted:  # `lower` supersedes the attempt of `higher`.
         return higher._replace(accepted=ballot, value=lower.value)
     return higher
 
 
-def has_expired(present: Value | None, wall_ms: float) -> bool:
+def has_expired(value: Value | None, wall_ms: float) -> bool:
     """Return whether a value has expired, and is to be treated as absent."""
-    return present is not None and 0 < present.expires_at_ms <= wall_ms
+    return value is not None and 0 < value.expires_at_ms <= wall_ms
 
 
 def _may_be_left_out(tried: dict[Ballot, Any], earlier: tuple[Ballot, ...]) -> bool:
-    """Return whether the record may have had no room to name one of the `tried` attempts."""
+    """Return whether one of the `tried` attempts may have dropped off the full list `earlier`."""
     return len(earlier) == EARLIER_MAX and min(tried) < min(earlier)
 
 
 def _newest_in(tried: dict[Ballot, Any], earlier: tuple[Ballot, ...]) -> Ballot | None:
+    """Return the latest of the `tried` ballots that is in `earlier`, or None if there is none."""
     return max((ballot for ballot in tried if ballot in earlier), default=None)

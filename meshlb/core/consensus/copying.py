@@ -1,20 +1,21 @@
-"""Lets a voter catch up on the values that were agreed on without it.
+"""Lets a voter catch up on the values that were agreed on without it (anti-entropy).
 
 Suppose only voters A and B have a value, and they are replaced one after the other. Unless the
 other voters copy the value in between, it is lost. So under each new list of voters, `Copying`
 compares records with the others, one range of keys at a time, and takes the newer ones.
 
-Most of the time goes into reading the keys. So a request has the ballots *packed*, as they are
-on disk, and the other voter compares bytes. Hashes of ranges would need the same reading, and more
-round trips wherever a write was missed. Releases up to 0.5.1 get decoded ballots.
+Most of the time goes into reading the keys. So a request has the ballots packed, that is, as the
+bytes that are on disk, and the other voter compares these bytes. Hashes of ranges would need the
+same reading, and more round trips wherever a write was missed. Releases up to 0.5.1 get decoded
+ballots.
 
-Once it has compared with a majority of the list, counting itself, a member has caught up: it has
+Once it has compared with a majority of the voters, counting itself, a member has caught up: it has
 all that was agreed on under earlier lists. It still continues with the other voters, and starts
 again with each new stream, since messages may have been lost with the old one. But it goes slowly
-unless its readiness depends on that, because clients have to wait while a range is compared.
+unless its readiness depends on the result, because clients have to wait while a range is compared.
 
-Even such a member may lack a recent value. So before keys are listed for a client, `Listing` gets
-the newer records of that range from enough other voters for a majority.
+Even a member that has caught up may lack a recent value. So before keys are listed for a client,
+`Listing` gets the newer records of that range from enough other voters for a majority.
 
 Spec: protocol/spec/values.md, "Copies and upkeep".
 """
@@ -38,15 +39,19 @@ SILENCE_S: Final = 1.0
 """How long to wait for a voter's answer before asking it again, or another one."""
 
 DOUBLINGS_MAX: Final = 4
-"""How often `SILENCE_S` may double while all voters are late; a request may also have been lost."""
+"""How often `SILENCE_S` may double while all voters are late. It is limited because a request may
+also have been lost.
+"""
 
 GRACE_PER_RANGE_S: Final = 0.1
 GRACE_S_MAX: Final = 10.0
-"""The time allowed for a voter's answer grows by this much with each range compared, up to the
-maximum, because another voter would have to start over. Late answers use this time up."""
+"""The time-out for a voter's answer grows by `GRACE_PER_RANGE_S` with each range compared, up to
+`GRACE_S_MAX`, because switching to another voter would mean starting over. Late answers use this
+time up.
+"""
 
 NEXT_STEP_S: Final = 0.001
-"""How soon received records are stored if nothing else happens first."""
+"""How soon received records are stored, unless another event causes that first."""
 
 
 KEYS_AT_LEISURE: Final = 128
@@ -54,12 +59,13 @@ KEYS_AT_LEISURE: Final = 128
 
 
 class Copying:
-    """The comparison of this member's records with those of the other voters."""
+    """Compares this member's records with those of the other voters, one voter at a time."""
 
     def __init__(self, member: LocalMember, acceptor: Acceptor) -> None:
         self._member = member
         self._acceptor = acceptor
         self._compared: set[NodeName] = set()
+        """The voters with which all keys have been compared."""
         self._timeouts: Counter[NodeName] = Counter()
         """How often each voter has not answered in time."""
         self._peer: NodeName | None = None
@@ -67,23 +73,27 @@ class Copying:
         self._after: dict[NodeName, ValueKey | None] = {}
         """The last key compared with each voter, so that a time-out does not lose the progress."""
         self._request = 0
+        """The number of the latest request."""
         self._asked_at = self._grace_s = 0.0
         self._asked_keys = 0
         self._asked_upto: ValueKey | None = None
         self._know_packed: set[NodeName] = set()
         """The connected members that have the feature PACKED_BALLOTS."""
         self.is_busy = False
-        """Whether an answer is on its way that may hold an older record than this member has."""
+        """Whether a request is unanswered. Its answer may hold an older record than this member
+        has, so no tombstone may be removed meanwhile.
+        """
         self.unapplied: tuple[KeyRecord, ...] = ()
-        """Records that were received and wait for `apply`.
+        """Records that were received, but not stored yet.
 
-        Call that before handling any other message, because deletions rely on the order of
-        messages.
+        Call `apply` before handling any other message, because the removal of tombstones relies on
+        the order of messages.
         """
         self.due_at = math.inf
         """The latest time at which to call `apply`."""
 
     def restart(self) -> None:
+        """Forget all progress, so that every voter is compared again from the first key."""
         self._compared.clear()
         self._timeouts.clear()
         self._after.clear()
@@ -91,14 +101,14 @@ class Copying:
         self.is_busy = False
 
     def stream_changed(self, peer: NodeName, *, knows_packed: bool) -> None:
-        """Note that the stream to `peer` has opened or closed."""
+        """Handle the opening or closing of the stream to `peer`."""
         self.lost(peer)
         self._know_packed.discard(peer)
         if knows_packed:
             self._know_packed.add(peer)
 
     def lost(self, peer: NodeName) -> None:
-        """Compare with `peer` again, because messages from it may have been lost."""
+        """Start over with `peer`, because messages from it may have been lost."""
         self._compared.discard(peer)
         self._timeouts.pop(peer, None)
         self._after.pop(peer, None)
@@ -119,17 +129,22 @@ class Copying:
         """Request the next range from one of the reachable `voters`; call this regularly."""
         if self._peer is not None and not self.is_busy:
             self._ask(KEYS_AT_LEISURE, now)
-        waiting = [name for name in voters if name not in self._compared]
+
+        # Stay with the current voter until its answer is overdue.
+        remaining = [name for name in voters if name not in self._compared]
         if self._peer is not None:
-            fewest = min((self._timeouts[name] for name in waiting), default=0)
-            if self._peer not in waiting or self._peer in self._member.unfit:
-                self._grace_s = 0.0
+            # The time-out doubles only once every remaining voter has been late.
+            fewest_timeouts = min((self._timeouts[name] for name in remaining), default=0)
+            if self._peer not in remaining or self._peer in self._member.unfit:
+                self._grace_s = 0.0  # A voter that is gone or sick gets no extra time.
             if now < self._asked_at + max(
-                self._grace_s, SILENCE_S * 2 ** min(fewest, DOUBLINGS_MAX)
+                self._grace_s, SILENCE_S * 2 ** min(fewest_timeouts, DOUBLINGS_MAX)
             ):
                 return
             self._timeouts[self._peer] += 1
-        peer = min(waiting, key=self._timeouts.__getitem__, default=None)
+
+        # Turn to the voter that has been late least often, which may be the same one.
+        peer = min(remaining, key=self._timeouts.__getitem__, default=None)
         if peer != self._peer:
             self._peer = peer
             self.is_busy = False
@@ -137,69 +152,82 @@ class Copying:
         if peer is not None:
             self._ask(KEYS_AT_LEISURE, now)
 
-    def _ask(self, keys: int, now: float) -> None:
+    def _ask(self, key_count: int, now: float) -> None:
+        """Ask the current voter for its newer records in the range of the next `key_count` keys."""
         assert self._peer is not None
-        if not self.is_busy:  # A repeated request keeps its number, so that a late answer counts.
+        # A repeated request keeps its number, so that a late answer counts.
+        if not self.is_busy:
             self._request += 1
         self._asked_at = now
         self.is_busy = True
         after = self._after.get(self._peer)
-        # After a majority, the peer is rarely ahead, and would only send its older records.
+        # Packed ballots are faster, but make the peer send its older records too. Once this member
+        # has caught up, the peer is rarely ahead, so those would be all that it sends.
         if self._peer in self._know_packed and not self.is_caught_up():
-            pull = self._acceptor.packed_pull(self._request, after, keys)
+            pull = self._acceptor.packed_pull(self._request, after, key_count)
         else:
-            pull = self._acceptor.pull(self._request, after, min(keys, KEY_BALLOTS_PER_MESSAGE_MAX))
-        self._asked_keys = keys
+            pull = self._acceptor.pull(
+                self._request, after, min(key_count, KEY_BALLOTS_PER_MESSAGE_MAX)
+            )
+        self._asked_keys = key_count
         self._asked_upto = pull.upto
+        # A member that abstains from voting may have a broken disk, so it does not wait for a
+        # commit.
         self._member.send(self._peer, pull, at_once=bool(self._member.abstains))
 
     def answer(self, asked: RecordsPull) -> Records:
-        """Return the records that may be newer here."""
+        """Answer a peer's request with the records that may be newer here."""
         if asked.packed:
             found, upto = self._acceptor.differing(asked)
         else:
-            known: dict[bytes, Ballot] = {each.key: each.accepted for each in asked.known}
+            known: dict[bytes, Ballot] = {entry.key: entry.accepted for entry in asked.known}
             found, upto = self._acceptor.newer(known, asked.after, asked.upto)
         return Records(asked.request, upto, tuple(found))
 
-    def receive(self, sender: NodeName, told: Records, now: float, *, is_hurried: bool) -> None:
+    def receive(self, sender: NodeName, answer: Records, now: float, *, is_hurried: bool) -> None:
         """Handle a voter's answer and store the records that are newer.
 
-        If somebody is waiting, the next range is requested first, so that both sides work at the
-        same time: the request leaves with this step, and the records are stored in the next one.
+        With `is_hurried`, somebody is waiting for the comparison. The next range is then requested
+        first, and the records are left for a later `apply`, so that both sides work at the same
+        time.
         """
         self.apply()
-        if sender != self._peer or told.request != self._request or not self.is_busy:
-            return
+        if sender != self._peer or answer.request != self._request or not self.is_busy:
+            return  # The answer is to an earlier request, or a duplicate.
         self.is_busy = False
-        self._after[sender] = told.upto
+        self._after[sender] = answer.upto
         late_s = max(now - self._asked_at - SILENCE_S, 0.0)
         self._grace_s = min(max(self._grace_s - late_s, 0.0) + GRACE_PER_RANGE_S, GRACE_S_MAX)
-        self.unapplied = told.records
-        if told.upto is not None and is_hurried:
-            # The keys beyond the end of a full answer were read in vain.
-            grown = min(2 * self._asked_keys, PACKED_BALLOTS_MAX)
-            self._ask(grown if told.upto == self._asked_upto else KEY_BALLOTS_PER_MESSAGE_MAX, now)
+        self.unapplied = answer.records
+
+        if answer.upto is not None and is_hurried:
+            # Double the range if the answer has covered all of it. If the answer was full before
+            # that, the keys beyond its end were read in vain, so return to a small range.
+            doubled = min(2 * self._asked_keys, PACKED_BALLOTS_MAX)
+            covers_range = answer.upto == self._asked_upto
+            self._ask(doubled if covers_range else KEY_BALLOTS_PER_MESSAGE_MAX, now)
             self.due_at = now + NEXT_STEP_S
             return
+
         self.apply()
-        if told.upto is None:
+        if answer.upto is None:  # The last key has been compared.
             self._compared.add(sender)
             self._peer = None
 
     def apply(self) -> None:
-        """Store the received records that are newer; they show that more may be missing."""
+        """Store the received records that are newer, and note if this member has missed writes."""
         unapplied = self.unapplied
         self.unapplied = ()
         self.due_at = math.inf
         for record in unapplied:
-            # With `state.is_whole`, a newer record without a stamp may be of a change under way.
+            # If this member had caught up before (`is_whole`), a newer record may just belong to a
+            # write under way. But not one with a stamp, which was changed in a minority.
             is_missed = record.accepted.stamp or not self._member.state.is_whole
             if self._acceptor.learn(record) and is_missed and not self.is_caught_up():
                 self._member.is_behind = True
 
 
-# Ranges that somebody is about to list -----------------------------------------------------
+# Ranges that a client is about to list -----------------------------------------------------
 
 
 FIRST_REQUEST: Final = 1 << 32
@@ -208,12 +236,20 @@ FIRST_REQUEST: Final = 1 << 32
 
 @dataclass(slots=True)
 class _Range:
+    """A range of keys for which `Listing` waits for the voters' newer records."""
+
     token: int
+    """The token of the `RangeAsked` event, which its answer repeats."""
     upto: ValueKey | None
+    """The last key of the range; None if the range has all further keys."""
     needed: int
     """How many voters have yet to send all their newer records."""
     found: dict[bytes, tuple[Ballot, int | None]] | None = None
-    """Key -> (newest ballot, expiry or None if deleted); only used while this member abstains."""
+    """For each key, its newest ballot and its expiry time, which is None for a tombstone.
+
+    A member that abstains from voting, as when its disk fails, collects the answers here. Other
+    members store them as records, and leave this None.
+    """
 
     def add(self, key: bytes, record: Record | KeyRecord) -> None:
         assert self.found is not None
@@ -223,7 +259,7 @@ class _Range:
 
 
 class Listing:
-    """The ranges of keys that are brought up to date before they are listed."""
+    """Brings ranges of keys up to date before they are listed, as for a Redis SCAN."""
 
     def __init__(self, member: LocalMember, acceptor: Acceptor) -> None:
         self._member = member
@@ -233,15 +269,15 @@ class Listing:
 
     @property
     def is_busy(self) -> bool:
-        """Whether an answer is on its way that may hold an older record than this member has."""
+        """Whether a request is unanswered; see `Copying.is_busy`."""
         return bool(self._ranges)
 
     def ask(self, event: RangeAsked, near: Collection[NodeName] = ()) -> None:
-        """Ask all other voters for newer records; the fastest ones are enough.
+        """Ask all other voters for newer records; the fastest majority is enough.
 
         Answers to an earlier request with the same token are still accepted, since members may be
-        slow. A member that abstains waits for all reachable voters (`near`), since any of them may
-        have changed values without a majority.
+        slow. A member that abstains from voting waits for all reachable voters (`near`), since any
+        of them may have changed values without a majority.
         """
         after = ValueKey(event.after) if event.after else None
         self._last_request += 1
@@ -249,9 +285,9 @@ class Listing:
         pull = self._acceptor.pull(self._last_request, after, limit)
         others_needed = self._member.quorum.needed - 1
         if self._member.abstains:
-            asked = self._ranges[pull.request] = _Range(event.token, pull.upto, len(near), {})
+            pending = self._ranges[pull.request] = _Range(event.token, pull.upto, len(near), {})
             for key, _ in pull.known if self._acceptor.is_voter else ():
-                asked.add(key, self._acceptor.known(key))
+                pending.add(key, self._acceptor.known(key))
             if not self._acceptor.is_voter:  # Its records may be older than forgotten deletions.
                 pull = replace(pull, known=())
             for name in near:
@@ -260,7 +296,7 @@ class Listing:
         elif others_needed:
             self._ranges[pull.request] = _Range(event.token, pull.upto, others_needed)
             self._member.send_to_voters(pull)
-        else:
+        else:  # This member is a majority by itself.
             self._member.effects.append(ChangeDone(event.token, pull.upto))
 
     def clear(self) -> None:
@@ -270,45 +306,48 @@ class Listing:
     def give_up(self, token: int) -> None:
         """Drop the requests of `token`, because nobody is waiting for them any longer."""
         self._ranges = {
-            request: each for request, each in self._ranges.items() if each.token != token
+            request: pending for request, pending in self._ranges.items() if pending.token != token
         }
 
-    def receive(self, sender: NodeName, told: Records) -> None:
+    def receive(self, sender: NodeName, answer: Records) -> None:
         """Store a voter's newer records, and request the rest of the range from it."""
-        asked = self._ranges.get(told.request)
-        if asked is None:
+        pending = self._ranges.get(answer.request)
+        if pending is None:
             return
-        for record in told.records:
-            if asked.found is None:
+        for record in answer.records:
+            if pending.found is None:
                 self._acceptor.learn(record)
             else:
-                asked.add(record.key, record)
-        if asked.found is not None:
-            asked.upto = min(filter(None, (asked.upto, told.upto)), default=None)
-        elif told.upto is not None and told.upto != asked.upto:
+                pending.add(record.key, record)
+        if pending.found is not None:
+            # A member that abstains lists only as far as all answers reach; None is no limit.
+            pending.upto = min(filter(None, (pending.upto, answer.upto)), default=None)
+        elif answer.upto is not None and answer.upto != pending.upto:
+            # The answer ends before the range does, so ask the same voter for the rest.
             known = tuple(
-                each
-                for each in self._acceptor.range_behind(told.upto, KEY_BALLOTS_PER_MESSAGE_MAX)
-                if asked.upto is None or each.key <= asked.upto
+                entry
+                for entry in self._acceptor.range_behind(answer.upto, KEY_BALLOTS_PER_MESSAGE_MAX)
+                if pending.upto is None or entry.key <= pending.upto
             )
-            number = self._member.quorum.number
-            pull = RecordsPull(told.request, number, told.upto, asked.upto, known)
+            list_number = self._member.quorum.number
+            pull = RecordsPull(answer.request, list_number, answer.upto, pending.upto, known)
             self._member.send(sender, pull)
             return
-        asked.needed -= 1
-        self._end_if_answered(told.request)
+        pending.needed -= 1
+        self._end_if_answered(answer.request)
 
     def _end_if_answered(self, request: int) -> None:
+        """Report the result for the range of `request`, if enough voters have answered."""
         if self._ranges[request].needed:
             return
-        asked = self._ranges.pop(request)
-        if asked.found is None:
-            self._member.effects.append(ChangeDone(asked.token, asked.upto))
+        pending = self._ranges.pop(request)
+        if pending.found is None:
+            self._member.effects.append(ChangeDone(pending.token, pending.upto))
             return
         expiries_ms = {
-            key: at_ms
-            for key, (_, at_ms) in sorted(asked.found.items())
-            if at_ms is not None and (asked.upto is None or key <= asked.upto)
+            key: expires_at_ms
+            for key, (_, expires_at_ms) in sorted(pending.found.items())
+            if expires_at_ms is not None and (pending.upto is None or key <= pending.upto)
         }
-        listed = ListedKeys(asked.upto, expiries_ms)
-        self._member.effects.append(ChangeDone(asked.token, listed, at_once=True))
+        listed = ListedKeys(pending.upto, expiries_ms)
+        self._member.effects.append(ChangeDone(pending.token, listed, at_once=True))

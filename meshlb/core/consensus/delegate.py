@@ -1,9 +1,9 @@
-"""The delegate: reads and changes values for members that abstain.
+"""The delegate: a voter that reads and changes values for members that have stopped voting.
 
-A member whose disk fails can neither vote nor use a ballot. So it asks a delegate for a value and
-its version, applies the changes of its clients, and has the delegate replace that version with the
-result. To the delegate these are a read and a change like those of its own clients. `Proposer` has
-the abstaining member's side.
+A member whose disk fails can neither vote nor use a ballot, so it abstains. To serve its clients,
+it asks a delegate for a value and its version, applies the changes, and has the delegate replace
+that version with the result. To the delegate these are a read and a compare-and-swap like those of
+its own clients. `Proposer` has the abstaining member's side.
 
 Spec: protocol/spec/values.md, "Sick members".
 """
@@ -28,7 +28,7 @@ ASK_AGE_MS_MAX: Final = 5_000
 
 
 class Delegate:
-    """The requests that this member carries out for others; the proposer limits and ends them."""
+    """Carries out other members' requests; `Proposer` limits their number and times them out."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class Delegate:
         self._proposer = proposer
         self._clock = clock
         self._open: dict[int, tuple[NodeName, int, ChangeAsked]] = {}
-        """The sender, the number of its request, and the change, by token."""
+        """The requests under way, by token: the sender, its request number, and the change."""
 
     def start(self, token: int, sender: NodeName, asked: DelegateAsk, now: float) -> None:
         """Start the read or change that `sender` asks for."""
@@ -52,33 +52,39 @@ class Delegate:
             self._member.send(sender, refusal, at_once=True)
             return
 
-        def change(present: Value | None) -> tuple[Value | None, object]:
-            if asked.since is None:
-                return present, present
-            if (present is not None) != asked.has_value or token not in self._open:
-                return present, ChangedError()
+        def change(current: Value | None) -> tuple[Value | None, object]:
+            if asked.since is None:  # No version is to be replaced, so this is a read.
+                return current, current
+            # The proposer compares the version. But the value may have expired under the same
+            # version, or the sender's stream may have ended.
+            if (current is not None) != asked.has_value or token not in self._open:
+                return current, ChangedError()
             return asked.value, None
 
-        own = ChangeAsked(token, asked.key, change, asked.since, is_versioned=True)
-        self._open[token] = sender, asked.request, own
-        self._proposer.start(own, now)
+        local_request = ChangeAsked(token, asked.key, change, asked.since, is_versioned=True)
+        self._open[token] = sender, asked.request, local_request
+        self._proposer.start(local_request, now)
 
     def lost(self, peer: NodeName) -> None:
-        """Drop the requests of a stream that has ended."""
-        self._open = {token: each for token, each in self._open.items() if each[0] != peer}
+        """Drop the requests of `peer`, whose stream has ended."""
+        self._open = {token: entry for token, entry in self._open.items() if entry[0] != peer}
 
     def completed(self, done: Completed) -> None:
         """Send the answer, if a peer has asked for this change."""
         if done.token not in self._open:
             return
-        sender, request, own = self._open.pop(done.token)
+        sender, request, local_request = self._open.pop(done.token)
         value = version = None
         if isinstance(done.answer, VersionedAnswer):
-            result, (value, version) = DelegateResult.DONE, done.answer
-        elif own.tried and (done.answer is None or done.is_alone):
+            result = DelegateResult.DONE
+            value, version = done.answer
+        elif local_request.tried and (done.answer is None or done.is_alone):
+            # The change was proposed, and no majority has shown that it has lost.
             result = DelegateResult.UNKNOWN
         else:
             result = DelegateResult.REFUSED if done.answer is None else DelegateResult.CHANGED
+
         size_bytes = self._records.size_bytes
         answer = DelegateAnswer(request, result, version, value, done.is_alone, size_bytes)
+        # A result without a majority rests on this member's disk, so it has to wait for the commit.
         self._member.send(sender, answer, at_once=not done.is_alone)

@@ -1,9 +1,8 @@
-"""Keys that need attention later: expiring values, deletions, and changes made by a minority.
+"""In-memory indexes of the keys that need background work: expiry, tombstone removal, repair.
 
-These in-memory indexes spare `upkeep` a scan of the whole store (a *walk*), which is needed when
-they may lack a key: after a start, when a list is full, or when distant expiries come near. A
-*deletion* is a tombstone. A *stale* key needs a read repair. An *unshared* key was created while
-this member had no peer, so no peer needs its tombstone.
+They spare `upkeep` a scan of the whole store. The indexes are bounded, so a scan is still needed
+when they may lack a key: after a start, when an index is full, or when expiries that were too
+distant to be indexed come near.
 """
 
 import math
@@ -14,27 +13,29 @@ from meshlb.core.clock.timers import KeyTimers
 from meshlb.core.consensus.value import Record
 
 EXPIRIES_MAX: Final = 262_144
-"""The most values whose expiry is remembered; a walk through the records finds the others."""
+"""The most values whose expiry is indexed; a scan of the store finds the others."""
 
 DISTANT_EXPIRIES_MAX: Final = EXPIRIES_MAX // 2
-"""Beyond so many, only expiries that come soon are remembered. Otherwise distant ones would take
-all the room, and values that are due would wait for a walk."""
+"""The size of the index from which it takes only expiries that come soon. Otherwise distant ones
+would fill it, and values that are due would wait for a scan.
+"""
 
 DELETIONS_MAX: Final = 65_536
-"""The most deletions remembered that other voters may not know of; a walk finds the others."""
+"""The most tombstones that are indexed; a scan finds the others."""
 
 STALE_MAX: Final = 65_536
-"""The most keys remembered whose record may not be the majority's; a walk finds the others."""
+"""The most keys that are indexed for a read repair; a scan finds the others."""
 
 UNSHARED_MAX: Final = EXPIRIES_MAX
-"""The most keys remembered that no peer can have; the deletions of further ones are kept."""
+"""The most keys that are tracked as unknown to all peers; the tombstones of further ones are kept.
+"""
 
 DELETION_BYTES: Final = 100
-"""The approximate room that a deletion takes on disk in addition to its key."""
+"""The approximate disk space of a tombstone, in addition to its key."""
 
 
 def deletion_bytes(key: bytes) -> int:
-    """Return the approximate room that the deletion of `key` takes on disk."""
+    """Return the approximate disk space that the tombstone of `key` takes."""
     return len(key) + DELETION_BYTES
 
 
@@ -45,41 +46,54 @@ class DueKeys:
         self.expiries = KeyTimers[bytes]()
         """The times at which values may expire, in milliseconds of the wall clock."""
         self.soon_ms = 0.0
-        """The time up to which an expiry cannot wait for the next walk."""
+        """The time up to which an expiry has to be indexed, because it cannot wait for the next
+        scan.
+        """
         self.distant_ms = math.inf
-        """The earliest expiry that was left to a later walk."""
+        """The earliest expiry that was not indexed, but left to a later scan."""
         self.deletions: dict[bytes, int] = {}
-        """Keys whose record has no value, the earliest first, with the `period` of the deletion."""
+        """The keys whose record has no value, the oldest first, each with the `period` of its
+        deletion.
+        """
         self._listed_bytes = 0
         self.unlisted_bytes = 0
-        """The size of the tombstones that a walk has found, but that did not fit `deletions`."""
+        """The size of the tombstones that a scan has found, but that did not fit into `deletions`.
+        """
         self.deletions_bytes_max = math.inf
-        """The room for deletions that are kept for absent voters."""
+        """The disk quota for tombstones, which pile up while a voter is absent."""
         self._unshared: set[bytes] | None = None
-        """Keys that were created since the last peer was lost; None while there is a peer."""
+        """Keys that no peer can have, as they were created in isolation; None while there is a
+        peer.
+        """
         self.unshared_deletions: dict[bytes, int] = {}
-        """The unshared keys that were deleted again, as in `deletions`."""
+        """The part of `deletions` whose keys are in `_unshared`, so that no peer needs the
+        tombstone.
+        """
         self.period = 0
         """A coarse clock for the age of tombstones, which grows every `upkeep.FORGET_AFTER_S`."""
         self.stale: dict[bytes, None] = {}
-        """Keys changed by a minority, and those whose last change this member refused."""
+        """The keys that need a read repair, as an ordered set: those changed in a minority, and
+        those whose last Accept this member refused.
+        """
         self.is_complete = False
-        """Whether these lists contain all such keys, except for distant expiries."""
+        """Whether the indexes contain all keys that belong there, except for distant expiries."""
         self.has_all_stale = False
-        """Whether `stale` is complete; a large store never has room for all expiries."""
+        """Whether `stale` is complete. In a large store `is_complete` is no guide to that, because
+        the expiries may never all fit.
+        """
 
     @property
     def needs_walk(self) -> bool:
-        """Whether the lists may lack a key that needs attention soon."""
+        """Whether the indexes may lack a key that needs attention soon."""
         return not self.is_complete or self.distant_ms <= self.soon_ms
 
     @property
     def has_room_for_deletions(self) -> bool:
-        """Whether the deletions on disk, as far as they were found, are within their limit."""
+        """Whether the tombstones on disk, as far as they were found, are within their quota."""
         return self._listed_bytes + self.unlisted_bytes <= self.deletions_bytes_max
 
     def set_isolated(self, *, is_isolated: bool) -> None:
-        """Set whether this member is a minority without any peer that could copy its records."""
+        """Set whether this member is in a minority, with no peer that could copy its records."""
         if not is_isolated:
             self._unshared = None
             self.unshared_deletions = {}
@@ -87,10 +101,11 @@ class DueKeys:
             self._unshared = set()
 
     def created(self, key: bytes) -> None:
-        """Note that a minority creates `key`. If no peer gets the value, none needs a tombstone.
+        """Note that this member creates `key` in a minority.
 
-        While there is room, the tombstone is kept all the same, because it outranks an earlier
-        value that another minority may have given the same key.
+        If no peer gets the value, no peer needs its tombstone. But the key is tracked only once the
+        quota for tombstones is used up. Until then its tombstone is worth keeping, because it
+        outranks an earlier value that another minority may have given the same key.
         """
         unshared = self._unshared
         if (
@@ -101,7 +116,7 @@ class DueKeys:
             unshared.add(key)
 
     def put(self, key: bytes, record: Record) -> None:
-        """Update the lists after `record` has become the record of `key`."""
+        """Update the indexes after `record` has become the record of `key`."""
         value = record.value
         if key in self.deletions or key in self.stale:
             self._unlist(key)
@@ -109,7 +124,7 @@ class DueKeys:
             self.unshared_deletions.pop(key, None)
             if value is None:
                 self.unshared_deletions[key] = self.period
-        if record.accepted.stamp:
+        if record.accepted.stamp:  # The record was changed without a majority.
             self.mark_stale(key)
         if value is None and self._has_room(self.deletions, DELETIONS_MAX):
             self.deletions[key] = self.period
@@ -125,25 +140,30 @@ class DueKeys:
             self.has_all_stale = False
 
     def _has_room(self, keys: Sized, keys_max: int) -> bool:
+        """Return whether the index `keys` can take another key; if not, clear `is_complete`."""
         self.is_complete = self.is_complete and len(keys) < keys_max
         return len(keys) < keys_max
 
     def expires(self, key: bytes, at_ms: int) -> None:
-        """Schedule a check of `key`; only the earliest time is kept.
+        """Schedule a check of whether `key` has expired; only the earliest time is kept.
 
-        Most expiries are postponed many times, so storing each of them would be wasteful.
+        Most expiries are postponed many times, so storing each new time would be wasteful.
         """
-        known = self.expiries.get(key)
-        if known is None and at_ms > self.soon_ms and len(self.expiries) >= DISTANT_EXPIRIES_MAX:
+        scheduled_ms = self.expiries.get(key)
+        if (
+            scheduled_ms is None
+            and at_ms > self.soon_ms
+            and len(self.expiries) >= DISTANT_EXPIRIES_MAX
+        ):
             self.distant_ms = min(self.distant_ms, at_ms)
             return
-        if known is None and not self._has_room(self.expiries, EXPIRIES_MAX):
+        if scheduled_ms is None and not self._has_room(self.expiries, EXPIRIES_MAX):
             return
-        if known is None or known > at_ms:
+        if scheduled_ms is None or scheduled_ms > at_ms:
             self.expiries.set(key, at_ms)
 
     def drop(self, key: bytes) -> None:
-        """Update the lists after the record of `key` was removed."""
+        """Update the indexes after the record of `key` was removed."""
         self._unlist(key)
         self.expiries.clear(key)
         if self._unshared:

@@ -1,15 +1,15 @@
-"""The events that the agreement on values receives, and the effects that it asks for.
+"""The events that the consensus on values receives, and the effects that it asks for.
 
-`Agreement(name, records, state, rng, mode=...)` is one state machine for all keys of a node, with
-the same interface as the others: `receive(event, now)` and `handle_timer(now)` return effects, and
-`next_deadline()` returns when `handle_timer` has something to do. `now` is the monotonic
-clock in seconds.
+`Agreement(name, records, state, rng, mode=...)` is one sans-I/O state machine for all keys of a
+node, with the same interface as the others in `meshlb.core`: `receive(event, now)` and
+`handle_timer(now)` return effects, and `next_deadline()` returns when `handle_timer` has something
+to do. `now` is the monotonic clock in seconds.
 
 The caller does all I/O, and has to follow these rules:
 
-* *Write, flush, then send*: whatever was put into `RecordStore` and `StateStore` before an effect
-  is on disk before the effect is carried out. An effect that is `at_once` depends on none of that,
-  and need not wait. Each of the two kinds stays in order.
+* Write, flush, then send: whatever was put into `RecordStore` and `StateStore` before an effect
+  is on disk before the effect is carried out. An effect with `at_once` set depends on none of
+  that, and need not wait. Effects that wait stay in order, and so do those that do not.
 * `Send` goes on the stream to `peer`, in order; without a stream the message is dropped. Each
   message fits a frame. No `Send` is addressed to this node itself.
 * `PeerConnected` and `PeerLost` are reported only for members that have the feature VALUES on their
@@ -35,16 +35,17 @@ from meshlb.wire.values import Agreed, Progress, RecordAnswer, ValuesMessage, Vo
 
 @dataclass(slots=True)
 class ChangeAsked:
-    """A client's request to apply `change`; its result carries the same `token`.
+    """A client's request to apply `change` to the value of `key`.
 
     A `change` that returns the very object that it was given is a read. It is given None for an
     expired value.
 
-    The agreement puts this very object into the queue of its key, and notes its progress in the
-    fields from `deadline` on. So each one is passed only once.
+    The proposer queues this very object, and tracks its progress in the fields from `deadline` on.
+    So each object may be passed only once.
     """
 
     token: int
+    """The caller's id for this request, which `ChangeDone` or `ChangeFailed` repeats."""
     key: bytes
     """The key, which has 1 to `KEY_BYTES_MAX` bytes."""
     change: Change[Any]
@@ -53,11 +54,15 @@ class ChangeAsked:
     is_versioned: bool = False
     """Whether the answer is to be a `VersionedAnswer`."""
     waits_since_ms: int = 0
-    """See `meshlb.core.consensus.value.WAITS_SINCE_MS`."""
+    """When the client began to wait; see `meshlb.core.consensus.value.WAITS_SINCE_MS`."""
     base: Ballot | None = None
-    """Set when a stray record is offered to the voters: its ballot. The change applies only if they
-    still have the attempt that this record builds on, without a later stamp."""
+    """The ballot of a record that the voters may lack, if this change offers them that record.
+
+    The change applies only if they still have the attempt that the record builds on, and no later
+    change by a minority on top of it. Its answer is False otherwise.
+    """
     deadline: float = 0.0
+    """When the change fails if it has not been completed."""
     known_until: float = 0.0
     """Until when the voters keep the tombstones that show whether the change took effect."""
     postponed_s: float = 0.0
@@ -65,22 +70,23 @@ class ChangeAsked:
     answer: Any = None
     """The answer from the last time that the change was computed."""
     tried: dict[Ballot, Any] = field(default_factory=dict)
-    """The attempts in which the change was proposed, with the answer that belongs to each."""
+    """The ballots under which the change was proposed, each with the answer that holds if it wins.
+    """
     changes: int = -1
-    """How many changes of the same attempt the answer reflects; -1 if unknown."""
+    """How many writes of the same batch the answer reflects; -1 if that is unknown."""
 
     def outcome(self, stored: Value | None) -> tuple[Value | None, Any]:
-        """Return the value that this request makes of `stored`, and its answer; must not raise."""
+        """Return the new value for `stored`, and the answer; this must not raise an exception."""
         return self.change(stored)
 
 
 @dataclass(frozen=True, slots=True)
 class RangeAsked:
-    """A request to bring this member up to date on keys that are about to be listed.
+    """A request to bring this member up to date on a range of keys that a client wants listed.
 
-    `ChangeDone` says how far it is up to date: to a key, or (None) to the end; a member that
-    abstains gets `ListedKeys` instead. If that does not come, since messages may be lost, ask
-    again. A `limit` of 0 says that nobody is waiting any longer.
+    `ChangeDone` answers with the last key that is up to date, or with None if all further keys are.
+    A member that abstains from voting stores nothing, and answers with `ListedKeys` instead.
+    Messages may be lost, so ask again if no answer comes. A `limit` of 0 cancels the request.
     """
 
     token: int
@@ -124,7 +130,10 @@ class PeerLost:
 
 @dataclass(frozen=True, slots=True)
 class FitnessChanged:
-    """The members that ought not to be waited for, which may include this one; only a hint."""
+    """The members that may be slow, so that nobody should wait for them; this is only a hint.
+
+    They have given up the duty AWAITED (protocol/spec/fitness.md), and may include this member.
+    """
 
     unfit: frozenset[NodeName]
 
@@ -169,9 +178,10 @@ class ProcessPaused:
 
 @dataclass(frozen=True, slots=True)
 class ProcessLagged:
-    """A delay of `for_s`, too short for a `ProcessPaused`; a busy machine causes one after another.
+    """A delay of `for_s` in the event loop that is too short for a `ProcessPaused`.
 
-    Report it before anything that arrived during the delay.
+    A busy machine causes one after another. Report it before anything that arrived during the
+    delay.
     """
 
     for_s: float
@@ -179,9 +189,10 @@ class ProcessLagged:
 
 @dataclass(frozen=True, slots=True)
 class DiskFlushed:
-    """The end of a flush, where commits do not wait for one; see `Agreement.before_flush`."""
+    """The end of a flush, on a disk whose commits do not wait; see `Agreement.before_flush`."""
 
     progress: Mapping[NodeName, Progress]
+    """The progress of this member's store that is durable now, as each voter is to see it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,12 +231,12 @@ class Send:
     peer: NodeName
     message: ValuesMessage
     at_once: bool = False
-    """Whether the message reveals nothing of this member that has yet to reach the disk."""
+    """Whether the message may leave before the commit, as it relies on no unwritten state."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeDone:
-    """The `answer` of the change `token`, which is on the disks of a majority."""
+    """The `answer` of the change with the id `token`; a majority has the result on disk."""
 
     token: int
     answer: Any
@@ -235,7 +246,7 @@ class ChangeDone:
 
 @dataclass(frozen=True, slots=True)
 class ChangeFailed:
-    """The failure of the change `token`: it was not made or, if `error` says so, may have been."""
+    """A change has failed: it was not made or, if `error` says so, its outcome is unknown."""
 
     token: int
     error: ValuesError
@@ -244,9 +255,10 @@ class ChangeFailed:
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """A change of this member's records of `keys`; clients that wait for news of one may read it.
+    """This member's records of `keys` have changed, so blocked clients may read them again.
 
-    The read goes through `ChangeAsked`, like any other; the new value may not be agreed on yet.
+    Such a read has to go through `ChangeAsked` like any other, because the new value may not be
+    agreed on yet.
     """
 
     keys: Sequence[bytes]
@@ -255,7 +267,7 @@ class Stored:
 
 @dataclass(frozen=True, slots=True)
 class Expired:
-    """The expiry of the value of `key`, now deleted; one member of the cluster reports it, once."""
+    """The value of `key` has expired and was deleted; only one member reports that, once."""
 
     key: bytes
     at_once: bool = False
@@ -277,9 +289,10 @@ class VotersChanged:
 
 @dataclass(frozen=True, slots=True)
 class StraysOffered:
-    """The outcome of offering the voters all values that this member had stored without them."""
+    """This member has offered the voters all values that it had stored without them."""
 
     taken: int
+    """How many of the values the voters have adopted."""
     refused: int
     """How many values were refused, because the voters had another one of the key, or the same."""
     at_once: ClassVar = False
@@ -301,19 +314,22 @@ class DiskRestored:
     is_own: bool
     """Whether it is this member's disk, which `peer` has noticed, or the disk of `peer`."""
     has_memory: bool = False
-    """Whether the snapshot included memory: this same process has passed `peer`'s check before."""
+    """Whether the snapshot included memory: this very process has passed the check of `peer`
+    before.
+    """
     at_once: ClassVar = False
 
 
 @dataclass(frozen=True, slots=True)
 class VotersProven:
-    """The current voters, and those that are present with the store id that the list names.
+    """The current voters, and those of them that have proven their identity.
 
     See `meshlb.core.membership.majority`, which counts them.
     """
 
     voters: frozenset[NodeName]
     proven: frozenset[NodeName]
+    """The voters that are present with the same store (database) that the list of voters names."""
     at_once: ClassVar = False
 
 

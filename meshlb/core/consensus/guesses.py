@@ -2,10 +2,11 @@
 
 Suppose a member restarts alone with its wall clock an hour fast. A value with ten minutes left
 seems expired, and the member cannot tell this from an hour of downtime. Until the cluster's clock
-is set (`meshlb.core.clock.cluster_clock`), the time by which it serves is only a *guess*.
+is set (`meshlb.core.clock.cluster_clock`), the member serves by a guessed clock. The downtime that
+this guess assumes, but cannot verify, is `doubt_ms`.
 
-So a value that has expired only by the guess is *hidden* from clients, and not deleted. And each
-key whose change depends on the guess gets an *undo note* in the same commit, which records what was
+So a value that has expired only by the guessed clock is hidden from clients, but not deleted. And
+for each key whose change depends on the guess, an `UndoNote` in the same commit records what was
 assumed. Once the clock is set:
 
 * If the guess was wrong about whether the key's earlier value had expired, the change is undone.
@@ -31,47 +32,53 @@ from meshlb.core.consensus.value import OWN_KEYS, Ballot, Record, RecordStore, V
 from meshlb.wire.values import KeyRecord, ValueKey, is_past
 
 NOTE_KEYS: Final = OWN_KEYS + b"undo note "
-"""The prefix of the notes. Their records have no ballot, so no member ever copies them."""
+"""The prefix of the keys that hold undo notes. Their records have no ballot, so no member ever
+copies them.
+"""
 
 KEYS_PER_STEP: Final = 256
 """How many keys are corrected at a time, so that the clients of the proxy do not wait."""
 
 STEP_S: Final = 0.001
+"""The pause between two batches of corrections."""
 
 
 class UndoNote(NamedTuple):
-    """What the changes of one key have assumed about the time."""
+    """What the changes of one key have assumed about the time, while the clock was a guess.
+
+    The `old_…` fields describe the value that the first of these changes has replaced.
+    """
 
     key: bytes
     old_expiry_ms: int = 0
-    """The expiry of the value that the first change replaced; 0 if no guess was needed for it."""
+    """The expiry of the old value; 0 if replacing it did not depend on the guess."""
     old_left_ms: int = 0
-    """The lifetime that this value had left then, not counting the downtime."""
+    """The lifetime that the old value had left then, not counting the downtime."""
     old_doubt_ms: int = 0
     """The downtime that the first change assumed."""
     hidden: bytes | None = None
-    """The data of that value, if the guess was that it had expired."""
+    """The data of the old value, if it was hidden because it had expired by the guess."""
     old_accepted: tuple[int, int, int] | None = None
-    """The ballot of that value; None if its expiry was guessed too, assuming `old_doubt_ms`."""
+    """The ballot of the old value; None if its expiry was guessed too, assuming `old_doubt_ms`."""
     new_expiry_ms: int = 0
     """The last expiry that was computed from the guess."""
     new_doubt_ms: int = 0
     """The downtime that `new_expiry_ms` assumes."""
     accepted: tuple[int, int, int] = ZERO
-    """The ballot of the last change; a record with another one is from another member."""
+    """The ballot of the last change; a record with another ballot was written by another member."""
 
 
 class Guesses:
-    """The undo notes of this member, and the corrections that it has yet to make.
+    """Keeps undo notes while the clock is a guess, and corrects the records once it is known.
 
     Attributes:
-        frame: how certain the time is.
-        count: the number of notes. They take room like values, and end with their values or
-            with the guess.
+        frame: how this member's clock relates to the date, and whether it is a guess.
+        count: the number of undo notes. They take up space like values, and are removed with
+            their values or when the clock is set.
         due_at: when to call `correct`.
         is_correcting: whether some stored expiry times do not refer to the present clock yet.
         is_apart: whether the records may refer to another clock than those of the peers.
-        has_changed: set when one of these two has changed; the caller clears it.
+        has_changed: set when one of the last two has changed; the caller clears it.
     """
 
     def __init__(self, member: LocalMember, records: RecordStore, acceptor: Acceptor) -> None:
@@ -82,128 +89,171 @@ class Guesses:
         self.count = 0
         self.due_at = math.inf
         self.is_correcting = self.is_apart = self.has_changed = False
+
+        # Count the undo notes that earlier processes have left.
         after = NOTE_KEYS
         while keys := self._keys_after(after, NOTE_KEYS):
             self.count = self.count + len(keys)
             after = keys[-1]
-            for key in () if member.state.time else keys:  # Releases up to 0.4.0 ignore them.
-                self.drop(key)
+            # Releases up to 0.4.0 drop the saved time, and change values without updating notes.
+            if not member.state.time:
+                for key in keys:
+                    self.drop(key)
 
     def use(self, frame: TimeFrame, steps: Iterable[ClockStep] = ()) -> None:
-        """Follow a change of the time, and queue the corrections for the `steps` of the clock."""
+        """Adopt the time `frame`, and queue the corrections for the `steps` of the clock."""
         self.frame = frame
         state = self._member.state
-        before = self.is_correcting, self.is_apart
+        flags_before = self.is_correcting, self.is_apart
         for step in steps:
-            is_for_all = step.cause is StepCause.OTHER_CLUSTER
-            state.has_former_clock &= not is_for_all
-            if step.by_ms if is_for_all else self.count:
+            # Joining another cluster moves every expiry. Other steps affect only keys with notes.
+            affects_all_keys = step.cause is StepCause.OTHER_CLUSTER
+            state.has_former_clock &= not affects_all_keys
+            needs_correction = step.by_ms if affects_all_keys else self.count
+            if needs_correction:
                 state.clock_steps += (step,)
                 state.has_guessed_wrong |= bool(step.by_ms)
         self.due_at = 0.0 if state.clock_steps else math.inf
+
+        # These flags last only while there is something left to correct.
         state.has_guessed_wrong &= bool(self.count or state.clock_steps)
         state.has_shared_guess &= bool(self.count)
+
         self.is_correcting = bool(state.clock_steps) and (state.has_guessed_wrong or frame.is_guess)
         self.is_apart = self.is_correcting or frame.is_disputed or state.has_former_clock
-        self.has_changed |= (self.is_correcting, self.is_apart) != before
+        self.has_changed |= (self.is_correcting, self.is_apart) != flags_before
 
-    # While the member guesses ------------------------------------------------------------
+    # While the clock is a guess ----------------------------------------------------------
 
     def doubt_ms(self, key: bytes, value: Value | None) -> int:
-        """Return for how long `value` is only hidden once it has expired by the guess."""
+        """Return how long after its expiry `value` is kept hidden, in case the guess is wrong."""
         if not (self.frame.is_guess and value and value.expires_at_ms):
             return 0
         note = self._note(_place_of(key))
         if note and note.new_expiry_ms == value.expires_at_ms:
+            # This expiry was itself computed from a guess, so only later downtime is uncertain.
             return max(0, self.frame.doubt_ms - note.new_doubt_ms)
         return max(0, self.frame.doubt_ms)
 
     def changed(
         self, key: bytes, before: Record, accepted: Ballot, value: Value | None, wall_ms: float
     ) -> None:
-        """Note that this member replaces the record `before` without asking any other."""
+        """Update the undo note of `key`, whose record this member replaces without asking others.
+
+        Args:
+            before: the record that is replaced.
+            accepted, value: the ballot and the value of the new record.
+        """
         if not self.frame.is_guess:
             return
         old = before.value
         doubt_ms = self.frame.doubt_ms
         old_expiry_ms = old.expires_at_ms if old else 0
-        note = self._note(place := _place_of(key))
+        note_key = _place_of(key)
+        note = self._note(note_key)
+
+        # Remember the old value's expiry if, without the guessed downtime, it would still be alive.
         left_ms = round(old_expiry_ms - wall_ms + self.doubt_ms(key, old))
         if old and old_expiry_ms and left_ms > 0:
-            hidden = old.data if is_past(old_expiry_ms, wall_ms) else None
-            if note is None or (hidden is not None and note.hidden is None):
-                if note and note.new_expiry_ms == old_expiry_ms:  # It is from an earlier start.
-                    note = UndoNote(key, old_expiry_ms, left_ms, note.new_doubt_ms, hidden)
+            hidden_data = old.data if is_past(old_expiry_ms, wall_ms) else None
+            # An existing note stays, unless this is the first change to replace a hidden value.
+            if note is None or (hidden_data is not None and note.hidden is None):
+                if note and note.new_expiry_ms == old_expiry_ms:
+                    # The old expiry was computed from the guess of an earlier start.
+                    note = UndoNote(key, old_expiry_ms, left_ms, note.new_doubt_ms, hidden_data)
                 else:
-                    note = UndoNote(key, old_expiry_ms, left_ms, doubt_ms, hidden, before.accepted)
+                    note = UndoNote(
+                        key, old_expiry_ms, left_ms, doubt_ms, hidden_data, before.accepted
+                    )
         note = note or UndoNote(key)
-        kept = 0, old_expiry_ms, note.old_expiry_ms, note.new_expiry_ms
-        if value and value.expires_at_ms not in kept:
+
+        # An expiry that is not carried over from an earlier value was computed from the guess.
+        carried_over = 0, old_expiry_ms, note.old_expiry_ms, note.new_expiry_ms
+        if value and value.expires_at_ms not in carried_over:
             note = note._replace(new_expiry_ms=value.expires_at_ms, new_doubt_ms=doubt_ms)
-        is_needed = note.hidden is not None or (
+
+        needs_note = note.hidden is not None or (
             value and (note.old_expiry_ms or note.new_expiry_ms)
         )
-        self._save(place, note._replace(accepted=accepted) if is_needed else None)
+        self._save(note_key, note._replace(accepted=accepted) if needs_note else None)
 
     def delete_hidden(self, key: bytes, wall_ms: float) -> None:
-        """Delete a hidden value for good, because a client has deleted its key by name."""
+        """Delete a hidden value permanently, because a client has deleted its key by name."""
         if self.is_correcting or not self.frame.is_guess:
             return
-        record, note = self._acceptor.known(key), self._note(place := _place_of(key))
+        record = self._acceptor.known(key)
+        note_key = _place_of(key)
+        note = self._note(note_key)
         if record.value is None:
-            self._save(place, None)
+            self._save(note_key, None)
         elif is_past(record.value.expires_at_ms, wall_ms):
             self._replace(key, record, None)
-            self._save(place, None)
-        elif note:
-            self._save(place, note._replace(old_expiry_ms=0, hidden=None))
+            self._save(note_key, None)
+        elif note:  # The key has a live value; the value before it must not come back.
+            self._save(note_key, note._replace(old_expiry_ms=0, hidden=None))
 
     # Corrections -------------------------------------------------------------------------
 
     def correct(self, now: float) -> None:
-        """Correct the next keys; the progress is committed with them, so a crash repeats none."""
+        """Correct the next batch of keys for the oldest step of the clock.
+
+        The progress is committed with the keys, so that none is corrected twice after a crash.
+        """
         state = self._member.state
-        step, *later = state.clock_steps
+        step, *later_steps = state.clock_steps
+        # For another cluster's clock, go through all keys; otherwise only through the undo notes.
         prefix = b"" if step.cause is StepCause.OTHER_CLUSTER else NOTE_KEYS
         keys = self._keys_after(state.corrected_upto or prefix, prefix)
         for key in keys:
             if not prefix:
                 self._move(key, step.by_ms)
             elif note := self._note(key):
-                left = self._corrected(note, step) if state.has_guessed_wrong else note
-                self._save(key, left if step.cause is StepCause.NEW_GUESS else None)
+                updated_note = self._corrected(note, step) if state.has_guessed_wrong else note
+                # If the new clock is a guess too, the note is needed again.
+                self._save(key, updated_note if step.cause is StepCause.NEW_GUESS else None)
+
         if len(keys) == KEYS_PER_STEP:
             state.corrected_upto = keys[-1]
             self.due_at = now + STEP_S
         else:
-            state.corrected_upto, state.clock_steps = b"", tuple(later)
+            state.corrected_upto = b""
+            state.clock_steps = tuple(later_steps)
             self.use(self.frame)
 
     def _move(self, key: bytes, by_ms: int) -> None:
-        """Move the expiry of a stray record, which no other member reads, under the same ballot."""
+        """Move the expiry of a record, but keep its ballot, since no other member reads it."""
         record = self._acceptor.known(key)
         if record.value and record.value.expires_at_ms:
             self._records.put(key, record._replace(value=moved(record.value, by_ms)))
 
     def _corrected(self, note: UndoNote, step: ClockStep) -> UndoNote | None:
-        """Correct the value that `note` is about, and return the note for its new record."""
+        """Correct the value that `note` is about; return the updated note, or None to drop it."""
         record = self._acceptor.known(note.key)
         doubt_ms = step.corrected(note.new_doubt_ms)
         value = record.value
-        is_own = record is NOTHING or record.accepted == note.accepted
-        if is_own and value and value.expires_at_ms == note.new_expiry_ms:
+        is_own_write = record is NOTHING or record.accepted == note.accepted
+
+        # An expiry that was computed from the guess moves with the clock.
+        if is_own_write and value and value.expires_at_ms == note.new_expiry_ms:
             value = moved(value, doubt_ms - note.new_doubt_ms)
             note = note._replace(new_expiry_ms=value.expires_at_ms, new_doubt_ms=doubt_ms)
+
+        # So does the expiry of the old value, if that was computed from a guess too.
         doubt_ms = step.corrected(note.old_doubt_ms)
         if note.old_expiry_ms and note.old_accepted is None:
             note = note._replace(old_expiry_ms=note.old_expiry_ms + doubt_ms - note.old_doubt_ms)
         note = note._replace(old_doubt_ms=doubt_ms)
-        if note.hidden is not None and note.old_expiry_ms > step.shown_ms:  # It is alive after all.
+
+        # The guess was ahead, and the hidden value is alive after all. It comes back, unless
+        # another member has written the key since. The value that loses is saved for the operator.
+        if note.hidden is not None and note.old_expiry_ms > step.shown_ms:
             old = Value(note.hidden, note.old_expiry_ms)
-            self._set_aside(note.key, value if is_own else old)
-            return self._put_back(note, record, old) if is_own else None
-        is_final = step.cause is StepCause.CLOCK_SET
-        if is_final and is_own and value and _has_revived(note):
+            self._set_aside(note.key, value if is_own_write else old)
+            return self._put_back(note, record, old) if is_own_write else None
+
+        # The guess was behind, and clients have changed an expired value: it gets its expiry back.
+        is_clock_set = step.cause is StepCause.CLOCK_SET
+        if is_clock_set and is_own_write and value and _has_revived(note):
             self._set_aside(note.key, value)
             value = Value(value.data, note.old_expiry_ms)
         if value == record.value:
@@ -222,8 +272,11 @@ class Guesses:
             )
         accepted = Ballot(*note.old_accepted)
         if self._member.state.has_shared_guess or base_of(accepted) != base_of(record.accepted):
+            # Others may have the wrong record, so the old value has to outrank it.
             self._replace(note.key, record, old)
-        else:  # The stamp of a fast clock would outrank a deletion by another minority.
+        else:
+            # Restore the old ballot too. The wrong record's timestamp is from a fast clock, and
+            # would outrank a deletion by another minority.
             record = record._replace(accepted=accepted, value=old)
             self._records.put(note.key, record)
             self._member.notes.put(note.key, record)
@@ -234,32 +287,37 @@ class Guesses:
             self._acceptor.set_aside(key, Record(ZERO, ZERO, value))
 
     def _replace(self, key: bytes, record: Record, value: Value | None) -> Ballot:
-        """Change a record as a minority does, so that it outranks the copies at other members."""
+        """Store `value` in place of `record`, and return its ballot.
+
+        As for a change in a minority, the ballot only gets a greater stamp. That makes it outrank
+        the copies of `record` at other members.
+        """
         accepted = record.accepted._replace(stamp=record.accepted.stamp + 1)
         self._acceptor.learn(KeyRecord(ValueKey(key), accepted, value, record.earlier))
         return accepted
 
-    # Notes as records --------------------------------------------------------------------
+    # Undo notes are stored as records ----------------------------------------------------
 
-    def drop(self, place: bytes) -> None:
-        """Remove the undo note that is stored under the key `place`."""
-        self._save(place, None)
+    def drop(self, note_key: bytes) -> None:
+        """Remove the undo note that is stored under `note_key`."""
+        self._save(note_key, None)
 
     def _keys_after(self, after: bytes, prefix: bytes) -> list[bytes]:
         found = self._records.scan_ballots(after or None, KEYS_PER_STEP)
         return [key for key, _ in found if key.startswith(prefix)]
 
-    def _note(self, place: bytes) -> UndoNote | None:
-        value = self._acceptor.known(place).value if self.count else None
+    def _note(self, note_key: bytes) -> UndoNote | None:
+        value = self._acceptor.known(note_key).value if self.count else None
         return value and UndoNote(*msgpack.unpackb(value.data, use_list=False))
 
-    def _save(self, place: bytes, note: UndoNote | None) -> None:
-        exists = self._records.get(place) is not None
+    def _save(self, note_key: bytes, note: UndoNote | None) -> None:
+        """Store `note` under `note_key`, or remove the note there if it is None."""
+        exists = self._records.get(note_key) is not None
         self.count += (note is not None) - exists
         if note is not None:
-            self._records.put(place, Record(ZERO, ZERO, Value(msgpack.packb(note))))
+            self._records.put(note_key, Record(ZERO, ZERO, Value(msgpack.packb(note))))
         elif exists:
-            self._records.remove(place)
+            self._records.remove(note_key)
 
 
 def _has_revived(note: UndoNote) -> bool:
@@ -270,4 +328,5 @@ def _has_revived(note: UndoNote) -> bool:
 
 
 def _place_of(key: bytes) -> bytes:
+    """Return the key under which the undo note for `key` is stored."""
     return NOTE_KEYS + blake2b(key, digest_size=16).digest()

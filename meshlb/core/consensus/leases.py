@@ -2,7 +2,8 @@
 
 A sticky proxy brings a client back to the application that has its session, and so to the member
 that wrote the session last. This member has the value, but cannot know whether another one has
-written since. So voters grant it a *lease* on all values that it wrote last.
+written since. So the voters (the Paxos acceptors) grant it one lease on all values that it wrote
+last. A ballot names its writer by the random id of the writer's database, its store id.
 
 Suppose A wrote a key, and has leases from a majority: it answers reads from its own record. If B
 wants to write the key, the promise of at least one voter mentions A's lease. B then waits until A
@@ -34,7 +35,9 @@ SURE_PART: Final = 0.9
 slower."""
 
 RENEW_S: Final = 0.2
-"""The age of a lease from which a read renews it. So there are never more renewals than reads."""
+"""The age from which a lease is renewed. Only a read renews it, so there are never more renewals
+than reads.
+"""
 
 ASKS_ALL_S: Final = 5.0
 """How long all voters are asked for leases, once the nearest ones have been slower than others."""
@@ -49,7 +52,7 @@ class GrantedLeases:
     def __init__(self, member: LocalMember) -> None:
         self._member = member
         self._until: dict[int, float] = {}
-        """When each lease ends, by the store of its holder."""
+        """When each lease ends, by the store id of its holder."""
         self._unknown_until = -math.inf
         """Until when there may be leases that this member does not know of.
 
@@ -57,19 +60,22 @@ class GrantedLeases:
         """
 
     def connected(self, now: float) -> None:
+        """On the first connection, assume that leases from before a restart are still in force."""
         if self._unknown_until == -math.inf:
             self._unknown_until = now + LEASE_S
 
     def voters_changed(self, now: float) -> None:
+        """Forget the granted leases, and assume for a while that any member may hold one."""
         self._until.clear()
         self._unknown_until = now + LEASE_S
 
     def grant(self, store: int, now: float) -> bool:
-        """Grant the member with `store` a lease on the values it wrote last, or return False.
+        """Grant the member with the id `store` a lease on its own writes, or return False.
 
-        No lease is granted while the voters decide on the next list, because others might write
-        under that list. Nor is one granted to an outdated voter, whose ballots name another store
-        than the list does, so that writers would not wait for its lease.
+        No lease is granted while the voters decide on the next list of voters, because others might
+        already write under that list. Nor is one granted to a voter that is marked as `OUTDATED`.
+        The mark changes its id in the list but not in its ballots, so writers would not wait for
+        its lease.
         """
         state = self._member.state
         if store & OUTDATED or state.following.accepted != ZERO or state.founding.accepted != ZERO:
@@ -78,11 +84,11 @@ class GrantedLeases:
         return True
 
     def has_granted(self, store: int) -> bool:
-        """Return whether the member with `store` may rely on a lease from this one."""
+        """Return whether the member with the id `store` has got a lease, even an expired one."""
         return store in self._until
 
     def left_s(self, accepted: Ballot, now: float) -> float:
-        """Return how long the member that made the attempt `accepted` may serve its value."""
+        """Return how long the writer of the ballot `accepted` may still read that value locally."""
         if accepted == ZERO:
             return 0.0
         until = max(self._until.get(accepted.proposer, now), self._unknown_until)
@@ -99,41 +105,47 @@ class _Lease:
 class ReadLeases:
     """The leases that this member holds, and the values that it may serve from them."""
 
-    def __init__(self, member: LocalMember, lender: GrantedLeases) -> None:
-        """Take `lender`, the leases that this member grants as a voter, to itself as well."""
+    def __init__(self, member: LocalMember, granted_leases: GrantedLeases) -> None:
+        """Start without leases; this member grants itself one through `granted_leases`."""
         self._member = member
-        self._lender = lender
+        self._lender = granted_leases
         self._store = member.state.store
         self._leases: dict[NodeName, _Lease] = {}
-        """The leases of the other voters that have ever granted one on their present streams."""
+        """The lease from each other voter that has granted one on its current stream."""
         self._own_until = -math.inf
+        """When the lease ends that this member has granted to itself."""
         self._held: OrderedDict[bytes, tuple[Ballot, tuple[_Lease, ...]]] = OrderedDict()
-        """The attempt that each value is from, and the leases that keep others from writing it."""
+        """The keys that may be read locally, each with the ballot of its value and the leases that
+        keep others from writing it.
+        """
         self._request = 0
+        """The number of the latest request for leases."""
         self._asked_at = self._asks_all_until = -math.inf
         self._nearest: Sequence[NodeName] = ()
-        """The voters that were enough for a majority with this member at the last renewal."""
+        """The nearest voters at the last renewal; just enough for a majority with this member."""
         self._silent: set[NodeName] = set()
         """The voters in `_nearest` that have not answered the last renewal."""
         self.due_at = math.inf
-        """When a read has made it necessary to call `renew`."""
+        """When to call `renew`; infinite until a read has used a lease that is due for renewal."""
 
     # Values ------------------------------------------------------------------------------
 
     def hold(self, key: ValueKey, record: Record, voters: Collection[NodeName], now: float) -> None:
-        """Remember that `voters`, a majority, have `record` and have promised no later attempt.
+        """Allow local reads of `record`, which `voters` have, without a promise to a later attempt.
 
-        Only voters that have granted a lease before count: the others do not tell this member when
-        they take part in somebody else's attempt. Each read checks this member's own record.
+        The `voters` are a majority. Of them, only those that have granted a lease before count: the
+        others do not notify this member when they take part in somebody else's attempt. This
+        member's own record is checked at each read.
         """
         accepted = record.accepted
+        # A lease covers only this member's own writes, and none made in a minority (with a stamp).
         if accepted.proposer != self._store or accepted.stamp or record.value is None:
             return
         for name in self._nearest:
-            if name not in voters:
+            if name not in voters:  # Another voter has answered faster.
                 self._asks_all_until = now + ASKS_ALL_S
         leases = tuple([self._leases[name] for name in voters if name in self._leases])
-        if len(leases) + 1 >= self._member.quorum.needed:
+        if len(leases) + 1 >= self._member.quorum.needed:  # Including this member.
             self._held[key] = accepted, leases
             if len(self._held) > HELD_MAX:
                 self._held.popitem(last=False)
@@ -147,12 +159,12 @@ class ReadLeases:
         self._held.pop(key, None)
 
     def attempt_of(self, key: bytes, now: float) -> Ballot | None:
-        """Return the attempt that changed `key` last, or None if no lease guarantees that."""
-        held = self._held.get(key)
-        if held is None or self._own_until <= now:
+        """Return the ballot of the last write of `key`, or None if no lease guarantees that."""
+        entry = self._held.get(key)
+        if entry is None or self._own_until <= now:
             return None
-        accepted, leases = held
-        votes = 1
+        accepted, leases = entry
+        votes = 1  # This member's own lease.
         for lease in leases:
             votes += lease.until > now
         if votes < self._member.quorum.needed:
@@ -178,40 +190,48 @@ class ReadLeases:
         self._nearest, self._silent, self.due_at = (), set(), math.inf
 
     def request(self, known: Record, near: list[NodeName], now: float) -> None:
-        """Ask for leases, because a client's read of `known` has to wait for other members."""
+        """Ask for leases if they could make the next read of the record `known` a local one."""
         if (
             known.accepted.proposer == self._store
             and now >= self._asked_at + RENEW_S
+            # A member that may be slow takes no lease, since other writers would wait for it.
             and self._member.name not in self._member.unfit
-            and self._store in self._member.quorum.by_store  # 0.4.1 would lease to an outdated one.
+            # An outdated voter must not ask, because release 0.4.1 would grant it a lease.
+            and self._store in self._member.quorum.by_store
         ):
             self.renew(near, now)
 
     def renew(self, near: list[NodeName], now: float) -> None:
-        """Ask the first voters of `near` for leases, or all if those have lately been slow.
+        """Ask the nearest voters for leases, or all voters if the nearest have lately been slow.
 
-        Each of the others is asked once, so that it can take over the values that it confirms.
-        Silent voters move to the end of `near`: one whose disk hangs would still answer reads.
+        `near` has the reachable voters, the nearest first. A more distant voter is asked until it
+        has granted a first lease, so that its votes can back local reads too.
         """
         quorum = self._member.quorum
         if self._silent:
+            # Move the voters that did not answer to the end of the caller's list, so that reads
+            # avoid them too. A voter whose disk hangs would still answer reads, but grant no lease.
             self._asks_all_until = now + ASKS_ALL_S
-            sick = self._member.unfit.union(self._member.abstainers)
-            near.sort(key=lambda name: (name in sick, name in self._silent))
+            sick_members = self._member.unfit.union(self._member.abstainers)
+            near.sort(key=lambda name: (name in sick_members, name in self._silent))
         self._nearest = near[: quorum.needed - 1]
         self._silent = set(self._nearest)
+
         self._request += 1
         self._asked_at = now
         self.due_at = math.inf
-        asked = LeaseAsk(self._request, quorum.number)
+        message = LeaseAsk(self._request, quorum.number)
         for name in near:
             if name in self._nearest or name not in self._leases or now < self._asks_all_until:
-                self._member.send(name, asked, at_once=True)
+                self._member.send(name, message, at_once=True)
         if self._lender.grant(self._store, now):
             self._own_until = now + LEASE_S * SURE_PART
 
     def granted(self, voter: NodeName, request: int) -> bool:
-        """Store a lease, which began when it was asked for; return whether it is a first one."""
+        """Store a lease from `voter`; return whether it is the first one on the current stream.
+
+        The lease counts from the time at which it was requested.
+        """
         if request != self._request:
             return False
         self._silent.discard(voter)

@@ -12,33 +12,28 @@ and the last writer of a key skips PREPARE.
       │                         ▲ ◀── outbid: BACKOFF ─────────────┘
       └─ a write, and this node wrote the value last ───────────▶ ACCEPT
 
-An *attempt* is one run through this diagram, and each key has one at a time. Changes of a key that
-are queued together are made in one attempt, in order (see `changes`).
+An attempt is one run through this diagram, and each key has one at a time. Changes of a key that
+are queued together are made as one batch, in order (see `changes`). `start` queues a change,
+`_begin` chooses its path, and `_ask` sends the request of a phase. `_voted` counts the answers, and
+passes a majority to `_looked`, `_prepared` or `_accepted`. `_finish` or `_give_up` then ends the
+changes.
 
-If too few voters can be reached, a member is *alone*. With `mode = "available"` it then changes its
-own records, and marks their ballots with a timestamp, the *stamp*; otherwise it refuses.
+If too few voters can be reached, this member is in a minority. With `mode = "available"` it then
+changes its own records, and marks their ballots with a timestamp (`Ballot.stamp`); otherwise it
+refuses.
 
-A member *abstains* from voting if, for example, its disk fails. It then uses no ballots, and asks
-another voter, its `delegate`, for a compare-and-swap. Without a delegate it can only read.
+A member abstains from voting if, for example, its disk fails. It then uses no ballots, and asks
+another voter, its `delegate`, for a compare-and-swap. Without a delegate it can only read, by a
+LOOK at all voters (see `Abstentions`).
 
     begun ──▶ FETCH ── the changes leave the value as it is ─────────────────────────▶ done
                 ▲ ╲──▶ REPLACE ──────────────────────────────────────────────────────▶ done
                 └─────────┘ the value has changed meanwhile
 
-`start` queues a change, `_begin` chooses its path, and `_ask` sends the request of a phase.
-`_voted` counts the answers, and passes a majority to `_looked`, `_prepared` or `_accepted`.
-`_finish` or `_give_up` then ends the changes. Further terms:
-
-* The `REGISTERS` are two internal keys whose value is the next list of voters (see `electorate`).
-  They always need a vote, so leases, delegates and changes made alone do not apply to them.
-* A *survey* is a LOOK at all voters, by a member that cannot hold a vote (see `Abstentions`).
-* The *machine* is the `Agreement`, which makes changes of its own, such as expiry.
-* A member is *apart* (`Guesses.is_apart`) while its expiry times may refer to another clock than
-  those of its peers. It then starts no vote on a value; see `awaits_clock`.
-* An *unfit* member still votes, but may be slow, so others avoid waiting for it (`FitnessChanged`).
-* The *keepers* are the voters whose records are valid, that is, not marked as outdated.
-* A *stray* record is one that a member holds but may not vote with, such as one from another
-  cluster (see `state`). It is offered to the voters as a change whose `base` is its ballot.
+Not all changes come from clients. `Agreement` starts internal ones to expire values, to offer the
+voters records that they may lack (see `upkeep`), and to change the list of voters. That list is
+agreed on under the two keys in `REGISTERS` (see `electorate`). They always need a vote, so leases,
+delegates and changes in a minority do not apply to them.
 
 Spec: protocol/spec/values.md, "Proposers" and "Sick members".
 """
@@ -87,7 +82,8 @@ RESEND_S: Final = 1.0
 """How long to wait before asking a silent voter again.
 
 It may have dropped the request because it could not write to its disk. But if it is only busy,
-asking again gives it more to do. A new stream starts with all open requests.
+asking again gives it more to do. A lost stream needs no time-out, since all open requests are sent
+again on the new one.
 """
 
 STRAGGLER_TIMEOUT_S: Final = 0.02
@@ -100,7 +96,7 @@ FAR_S: Final = 0.002
 """After a read that took longer than this, another one asks all voters, to find nearer ones."""
 
 LOOKS_ALL_EVERY_S: Final = 1.0
-"""The least time between two such reads, since all voters may be far away or busy."""
+"""The least time between two reads that ask all voters, since all may be far away or busy."""
 
 PREPARES_ALL_S: Final = 1.0
 """How long Prepares for new keys go to all voters, once the usually quickest ones were late."""
@@ -125,7 +121,8 @@ LEAD: Final = 8
 LEAD_MAX: Final = 64
 """How many ballot counts a proposer skips for each back-off so far, and the most that it skips.
 
-The winner's ballots grow while a bid is on its way, so the loser would often lose again.
+The winner's ballots keep growing while the loser's next Prepare is on its way, so without a lead
+the loser would often lose again.
 """
 
 ATTEMPTS_MAX: Final = 16_384
@@ -139,14 +136,16 @@ OWNED_MAX: Final = 65_536
 
 
 STAMP_RANDOM_BITS: Final = 20
-"""The random bits of a stamp, below 43 bits of milliseconds."""
+"""The random bits of a `Ballot.stamp`, below its 43 bits of milliseconds."""
 
 
 AGREED: Final = RecordAnswer(0, Vote.DONE, ZERO, ZERO, None, ())
-"""The answer of a voter that has done or confirmed what it was asked for; see `Agreed`."""
+"""Stands for a plain yes in `_Attempt.answers`: the voter has accepted the value, or has the same
+record as the reader. On the wire that is an `Agreed`.
+"""
 
 NO_VERSION: Final = Ballot(0, 0, 1)
-"""Stands for a version or an attempt at a delegate that this member does not know."""
+"""A placeholder for the ballot of a version or an attempt that only a delegate knows."""
 
 _ACCEPTED: Final = attrgetter("accepted")
 _TRIED: Final = attrgetter("tried")
@@ -172,11 +171,15 @@ class AttemptPhase(enum.Enum):
     """What an attempt is waiting for."""
 
     LOOK = enum.auto()
+    """The answers to a read that makes no promise."""
     PREPARE = enum.auto()
     ACCEPT = enum.auto()
     BACKOFF = enum.auto()
+    """A timer; no request is open."""
     FETCH = enum.auto()
+    """The value and its version, from a delegate."""
     REPLACE = enum.auto()
+    """The result of a compare-and-swap at a delegate."""
 
 
 LOOK, PREPARE, ACCEPT, BACKOFF, FETCH, REPLACE = AttemptPhase
@@ -186,25 +189,28 @@ DONE: Final = Vote.DONE
 
 @dataclass(slots=True)
 class _Attempt:
+    """The queued changes of one key, and the state of the Paxos round that carries them out."""
+
     key: ValueKey
     waiting: list[ChangeAsked]
     phase: AttemptPhase = BACKOFF
     request: int = 0
+    """The number of the latest request, which its answers repeat."""
     quorum: Quorum = NO_QUORUM
     message: Prepare | Accept | Look | None = None
     """The request that the voters are asked to answer now."""
     asked: Sequence[NodeName] = ()
-    """The few voters that were asked first; empty if all were."""
+    """The few voters that were asked first, or the delegate; empty if all voters were asked."""
     answers: dict[NodeName, RecordAnswer] = field(default_factory=dict)
     is_refused: bool = False
-    """Whether any voter has ever answered something else than `DONE`."""
+    """Whether any voter has ever answered anything other than `DONE`."""
     leased_until: dict[Ballot, float] = field(default_factory=dict)
-    """Until when the writer of each attempt may still serve its value from a lease.
+    """For each accepted ballot, until when its writer may still read that value under a lease.
 
     Until then, promises are valid only together with the promise of that writer.
     """
     may_lease: bool = True
-    """Whether the answers can back a read lease; False once a voter may have revoked its own."""
+    """Whether the answers can back a read lease; False once a voter may have ended its lease."""
     known: Record = NOTHING
     """The record that this node had when it asked."""
     computed: int = 0
@@ -212,6 +218,7 @@ class _Attempt:
     changes: int = 0
     """How many of the queued changes modified the value, each on top of the one before."""
     proposed: Record = NOTHING
+    """The record that results from the queued changes."""
     made_from: Ballot = ZERO
     """The ballot of the record from which `proposed` was computed."""
     covered: int = 0
@@ -223,11 +230,11 @@ class _Attempt:
     awaits_until: float = math.inf
     """When to stop waiting for promises beyond a majority; see `_also_awaited`."""
     is_end: bool = False
-    """Whether the next proposal replaces an expired value; "end" means expiry in these fields."""
+    """Whether `proposed` replaces a value that has expired."""
     ends: set[Ballot] = field(default_factory=set)
-    """The ballots that proposed such a replacement."""
+    """The ballots under which an expired value was proposed to be replaced."""
     has_ended: bool = False
-    """Whether one of `ends` took effect, so that the expiry has to be reported."""
+    """Whether one of `ends` has taken effect, so that the expiry has to be reported."""
     passed_over: tuple[NodeName, ...] = ()
     """The delegates that have failed in this attempt."""
 
@@ -240,23 +247,26 @@ class Abstentions(NamedTuple):
     is_read_only: bool = False
     """Whether this member can change no value itself."""
     must_look: bool = False
-    """Whether this member is alone, and must first ask connected voters for newer records."""
+    """Whether this member is in a minority, and must first ask connected voters for newer records.
+    """
     delegates: tuple[NodeName, ...] = ()
     """The voters that can act for this member, if it abstains; the best one first."""
 
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    """The end of a change that the machine itself asked for; `answer` is None if it failed."""
+    """The result of an internal change, which `Agreement` has started and not a client."""
 
     token: int
     key: bytes
     answer: Any
+    """The answer of the change; None if it has failed."""
     is_alone: bool = False
+    """Whether this member was in a minority when the change ended."""
 
 
 class Proposer:
-    """All attempts of this node."""
+    """Runs this node's reads and writes, with one attempt at a time for each key."""
 
     def __init__(
         self,
@@ -281,19 +291,23 @@ class Proposer:
         self._is_strict = is_strict
         self._attempts: dict[ValueKey, _Attempt] = {}
         self._requests: dict[int, _Attempt] = {}
+        """The attempts by the number of their open request."""
         self._last_request = 0
         self._outbid_after_s = 0.0
         """The round trip of the last outbid request; it takes two slow ones to raise back-offs."""
         self.timers = KeyTimers[ValueKey]()
         self._owned: OrderedDict[ValueKey, Ballot] = OrderedDict()
-        """The keys that this node has written, with the ballot; the next write may skip PREPARE."""
+        """The keys that this node wrote last, with that ballot; the next write may skip PREPARE."""
         self._unanswered: dict[ValueKey, tuple[Ballot, Ballot, float]] = {}
         """The ballot, `made_from` and time of each key's last Accept, until a majority answers.
-        An entry outlasts a change that fails. Beyond `ATTEMPTS_MAX`, the oldest is dropped."""
+
+        A later change in a minority supersedes that Accept (see `_stamp_alone`), so an entry
+        outlasts a change that fails. Beyond `ATTEMPTS_MAX`, the oldest is dropped.
+        """
         self.founders = NO_QUORUM
         """The members that decide on the next list of voters when the voters cannot."""
         self.near: list[NodeName] = []
-        """The other voters that can be reached; a read asks the first ones."""
+        """The other voters that can be reached, the nearest first; a read asks the first ones."""
         self._was_look_slow = False
         self._looked_at_all_at = -math.inf
         self._quickest: Iterable[NodeName] = ()
@@ -301,22 +315,25 @@ class Proposer:
         self._accepted_after_s = 0.0
         """How long a majority took to accept the latest value."""
         self._prepares_all_until = -math.inf
+        """Until when even the Prepare for a new key goes to all voters; see `PREPARES_ALL_S`."""
         self.is_alone = False
         """Whether too few voters can be reached."""
         self.abstentions = Abstentions()
         self._asks_all = False
-        """Whether a Look goes to all voters, and ends in `_surveyed`."""
+        """Whether abstentions prevent a normal vote, so that an attempt has to use a delegate, or
+        read from all voters (`_surveyed`).
+        """
         self.last_delegated: DelegateAnswer | None = None
         """The latest answer of a delegate while this member abstains."""
         self._postponed_until = -math.inf
         """Until when changes that a pause of this process has delayed may still be under way."""
         self.agreed_here: list[RequestNumber] = []
-        """Requests that this member itself agreed to in this step, but has yet to write.
+        """The requests that this member's own acceptor has agreed to, but has yet to write to disk.
 
-        `Agreement` takes them from here.
+        `Agreement` empties this list, and returns the votes after the commit.
         """
         self.completed: list[Completed] = []
-        """Changes with negative tokens that have ended; `Agreement` takes them from here."""
+        """The internal changes that have ended; `Agreement` empties this list."""
 
     def __len__(self) -> int:
         return len(self._attempts)
@@ -324,16 +341,16 @@ class Proposer:
     def is_busy(self, key: bytes) -> bool:
         return key in self._attempts
 
-    def awaits(self, told: RecordAnswer | Agreed) -> bool:
-        """Return whether `told` answers an open request, or may name a later ballot."""
-        if isinstance(told, Agreed):
-            return not self._requests.keys().isdisjoint(told.requests)
-        return told.request in self._requests or told.vote is not DONE
+    def awaits(self, answer: RecordAnswer | Agreed) -> bool:
+        """Return whether `answer` is for an open request, or a refusal with a ballot to note."""
+        if isinstance(answer, Agreed):
+            return not self._requests.keys().isdisjoint(answer.requests)
+        return answer.request in self._requests or answer.vote is not DONE
 
     def start(self, change: ChangeAsked, now: float) -> None:
         """Queue a change behind the other changes of its key.
 
-        The changes that the machine itself asks for have negative tokens, see `completed`.
+        An internal change has a negative token, and its result goes to `completed`.
         """
         key = ValueKey(change.key)
         change.deadline = change.known_until = now + CHANGE_TIMEOUT_S
@@ -349,11 +366,14 @@ class Proposer:
 
     def leased(self, key: bytes, now: float) -> Value | None:
         """Return the value of `key` if a lease guarantees that it is the latest."""
-        last = self._leases.attempt_of(key, now)
-        if last is None or key in self._attempts or self._guesses.is_apart:
+        leased_ballot = self._leases.attempt_of(key, now)
+        # A read must not overtake queued changes, nor use an expiry time that may be wrong.
+        if leased_ballot is None or key in self._attempts or self._guesses.is_apart:
             return None
         record = self._acceptor.known(key)
-        if not _is_untouched(record, last) or has_expired(record.value, self._clock.wall_ms(now)):
+        if not _is_untouched(record, leased_ballot) or has_expired(
+            record.value, self._clock.wall_ms(now)
+        ):
             return None
         return record.value
 
@@ -361,16 +381,18 @@ class Proposer:
 
     @property
     def awaits_clock(self) -> bool:
-        """Whether changes have to wait, because they would mix the times of two clocks."""
+        """Whether changes have to wait, because they would mix expiry times of two clocks."""
         return self._guesses.is_correcting if self.is_alone else self._guesses.is_apart
 
     def _begin(self, attempt: _Attempt, now: float) -> None:
         """Start or restart an attempt, and choose its first phase."""
-        if attempt.phase is REPLACE:  # Only the delegate knows whether that has taken effect.
+        if attempt.phase is REPLACE:
+            # Only the delegate knows whether the write has taken effect, so it cannot be repeated.
             attempt.phase = BACKOFF
             self._give_up(attempt, [change for change in attempt.waiting if change.tried], now)
             return
         if self._guesses.is_apart and self.awaits_clock and attempt.key not in REGISTERS:
+            # Park the attempt until the clock is settled (`begin_again`), or its deadline passes.
             self._forget_request(attempt)
             attempt.phase = BACKOFF
             self.timers.set(attempt.key, attempt.waiting[0].deadline)
@@ -381,22 +403,27 @@ class Proposer:
         if self.is_alone and attempt.key not in REGISTERS:
             self._do_alone(attempt, now)
             return
+
+        # Try the changes on the local record, to see whether they are likely to write.
         attempt.quorum = self._quorum_of(attempt.key)
-        known = attempt.known = self._acceptor.known(attempt.key)
-        is_changed = self._compute(attempt, known, now)
+        record = attempt.known = self._acceptor.known(attempt.key)
+        is_write = self._compute(attempt, record, now)
+
         # This is a plain read, unless an earlier ACCEPT of these changes may still take effect.
-        if not is_changed and not any(map(_TRIED, attempt.waiting)):
+        if not is_write and not any(map(_TRIED, attempt.waiting)):
             attempt.computed = len(attempt.waiting)
-            if _is_untouched(known, self._leases.attempt_of(attempt.key, now)):
+            if _is_untouched(record, self._leases.attempt_of(attempt.key, now)):
+                # A lease guarantees that the local record is the latest.
                 attempt.covered = attempt.computed
-                self._finish(attempt, known.accepted, now)
+                self._finish(attempt, record.accepted, now)
             else:
-                self._leases.request(known, self.near, now)
+                self._leases.request(record, self.near, now)
                 self._look(attempt, now)
-        elif self._owned.get(attempt.key) == known.accepted and self._is_recent(attempt, known):
-            self._accept(attempt, next_of(known.accepted), now)
+        elif self._owned.get(attempt.key) == record.accepted and self._is_recent(attempt, record):
+            # With this node's last write, the voters have promised it the next ballot.
+            self._accept(attempt, next_of(record.accepted), now)
         elif self._is_sole_voter(attempt, now):
-            self._ballots.observe(known.promised)
+            self._ballots.observe(record.promised)
             self._accept(attempt, self._ballots.new(attempt.quorum.number), now)
         elif self._should_yield(attempt):
             self._look(attempt, now)
@@ -404,9 +431,9 @@ class Proposer:
             self._prepare(attempt, now)
 
     def _should_yield(self, attempt: _Attempt) -> bool:
-        """Return whether this member's last attempt has won, and another's is under way.
+        """Return whether this member's last attempt has won, and another member's is under way.
 
-        A Prepare would outbid that one, however long it has waited. A Look lets it finish.
+        A Prepare would outbid the other member, however long it has waited. A Look lets it finish.
         """
         promised, accepted, _, _ = attempt.known
         return (
@@ -417,7 +444,7 @@ class Proposer:
         )
 
     def _is_sole_voter(self, attempt: _Attempt, now: float) -> bool:
-        """Return whether this member is the only voter, and so needs no promise and no flush."""
+        """Return whether this is the only voter and no lease is open, so it needs no PREPARE."""
         return (
             attempt.quorum.names == (self._name,)
             and attempt.key not in REGISTERS
@@ -435,30 +462,34 @@ class Proposer:
         attempt.looks += 1
         attempt.covered = len(attempt.waiting)
         request = self._next_request(attempt)
-        number = attempt.quorum.number
-        message = Look(request, number, attempt.key, attempt.known.accepted)
+        list_number = attempt.quorum.number
+        message = Look(request, list_number, attempt.key, attempt.known.accepted)
         self._ask(attempt, LOOK, message, now)
 
     def _prepare(self, attempt: _Attempt, now: float) -> None:
-        if self._asks_all and attempt.key not in REGISTERS:
+        if self._asks_all and attempt.key not in REGISTERS:  # A Prepare needs votes.
             self._give_up(attempt, list(attempt.waiting), now)
             return
         self._owned.pop(attempt.key, None)
-        attempt.looks = LOOKS_MAX
+        attempt.looks = LOOKS_MAX  # After a back-off, prepare again instead of reading.
         attempt.awaits_until = math.inf
         attempt.known = self._acceptor.known(attempt.key)
         self._ballots.observe(attempt.known.promised)
         request = self._next_request(attempt)
-        number = attempt.quorum.number
-        ballot = self._ballots.new(number, min(attempt.backoffs * LEAD, LEAD_MAX))
-        message = Prepare(request, number, attempt.key, ballot, attempt.known.accepted)
+        list_number = attempt.quorum.number
+        extra_counts = min(attempt.backoffs * LEAD, LEAD_MAX)
+        ballot = self._ballots.new(list_number, extra_counts)
+        message = Prepare(request, list_number, attempt.key, ballot, attempt.known.accepted)
         self._ask(attempt, PREPARE, message, now)
 
     def _accept(self, attempt: _Attempt, ballot: Ballot, now: float) -> None:
         """Propose the value that was computed last."""
         self._owned.pop(attempt.key, None)
-        self._leases.drop(attempt.key)  # It may take effect without this member hearing of it.
+        # The new value may take effect without this member hearing of it, so stop local reads.
+        self._leases.drop(attempt.key)
         self._ballots.observe(ballot)
+
+        # Remember the proposal, so that a retry can find out whether it has won after all.
         attempt.covered = len(attempt.waiting)
         for change in attempt.waiting:
             change.tried[ballot] = change.answer
@@ -467,14 +498,19 @@ class Proposer:
             del self._unanswered[next(iter(self._unanswered))]
         if attempt.is_end:
             attempt.ends.add(ballot)
+
         _, _, value, earlier = attempt.proposed
         proposed = attempt.proposed = Record(ZERO, ballot, value, earlier)
         if attempt.quorum.names == (self._name,):
+            # A sole voter may write while its clock is only a guess, and may have to undo that.
             before = self._acceptor.known(attempt.key)
             self._guesses.changed(attempt.key, before, ballot, value, self._clock.wall_ms(now))
+
         request = self._next_request(attempt)
-        number = attempt.quorum.number
-        message = Accept(request, number, attempt.key, ballot, proposed.value, proposed.earlier)
+        list_number = attempt.quorum.number
+        message = Accept(
+            request, list_number, attempt.key, ballot, proposed.value, proposed.earlier
+        )
         self._ask(attempt, ACCEPT, message, now)
 
     def _back_off(self, attempt: _Attempt, now: float) -> None:
@@ -484,66 +520,74 @@ class Proposer:
         longest_s = min(BACKOFF_S * (1 << min(attempt.backoffs, 16)), BACKOFF_S_MAX)
         attempt.backoffs += 1
         wait_s = self._rng.uniform(longest_s / 4, longest_s)
-        latest_s = now - attempt.asked_at
-        trip_s = min(latest_s, self._outbid_after_s)
-        self._outbid_after_s = latest_s
+
+        # Wait for at least a round trip. Take the shorter of the last two, to ignore an outlier.
+        latest_trip_s = now - attempt.asked_at
+        trip_s = min(latest_trip_s, self._outbid_after_s)
+        self._outbid_after_s = latest_trip_s
         wait_s = max(wait_s, trip_s * self._rng.uniform(*BACKOFF_TRIPS))
         self.timers.set(attempt.key, min(now + wait_s, attempt.waiting[0].deadline))
 
     def _ask(
         self, attempt: _Attempt, phase: AttemptPhase, message: Prepare | Accept | Look, now: float
     ) -> None:
+        """Enter `phase`, and send its request to the voters."""
         attempt.phase = phase
         attempt.message = message
         attempt.asked_at = now
         attempt.answers = {}
         attempt.leased_until = {}
         attempt.may_lease = True
-        names = attempt.quorum.names
-        is_asked = self._name in names and self._acceptor.votes_on(attempt.key)
+        voters = attempt.quorum.names
+        has_vote = self._name in voters and self._acceptor.votes_on(attempt.key)
+
+        # A read, and the Prepare for a new key, first go to just enough voters for a majority.
         attempt.asked = ()
         wait_s = LOOK_TIMEOUT_S
         if phase is LOOK and attempt.key not in REGISTERS and not self._asks_all:
-            is_slow = self._name in self._member.unfit  # Its own answer may wait for its disk.
-            few = attempt.quorum.needed - (is_asked and not is_slow)
-            attempt.asked = self._nearest(few, now)
-        elif phase is PREPARE and is_asked and attempt.known is NOTHING:
+            # This member's own answer counts towards the majority, unless its disk may be slow.
+            is_slow = self._name in self._member.unfit
+            others_needed = attempt.quorum.needed - (has_vote and not is_slow)
+            attempt.asked = self._nearest(others_needed, now)
+        elif phase is PREPARE and has_vote and attempt.known is NOTHING:
             attempt.asked = self._promisers(attempt, now)
             wait_s = min(wait_s, STRAGGLER_TIMEOUT_S + 2 * self._accepted_after_s)
         attempt.resend_at = now + (wait_s if attempt.asked else RESEND_S)
         self.timers.set(attempt.key, min(attempt.resend_at, attempt.waiting[0].deadline))
-        for name in attempt.asked or names:
+
+        for name in attempt.asked or voters:
             if name != self._name:
                 self._member.send(name, message, at_once=True)
-        if is_asked and (phase is not ACCEPT or attempt.quorum.needed == 1):
+        # This member accepts last (see `_vote_too`), unless it is a majority by itself.
+        if has_vote and (phase is not ACCEPT or attempt.quorum.needed == 1):
             self._vote_too(attempt, message, now)
 
-    def _nearest(self, few: int, now: float) -> Sequence[NodeName]:
-        """Return the `few` voters that a read asks first; none to ask all."""
+    def _nearest(self, count: int, now: float) -> Sequence[NodeName]:
+        """Return the `count` voters that a read asks first; empty if it is to ask all."""
         if self._was_look_slow and now >= self._looked_at_all_at + LOOKS_ALL_EVERY_S:
             self._looked_at_all_at = now
             return ()
-        return self.near[:few] if few <= len(self.near) else ()
+        return self.near[:count] if count <= len(self.near) else ()
 
     def _rank_voters(self, attempt: _Attempt, now: float) -> None:
         """Learn from the first majority that has answered a Look which voters are the nearest."""
         self._was_look_slow = bool(attempt.asked) and now - attempt.asked_at > FAR_S
-        if not attempt.asked:
+        if not attempt.asked:  # All were asked, so those that have answered are the nearest.
             sick = self._member.unfit.union(self._member.abstainers)
             self.near.sort(key=lambda name: name in sick or name not in attempt.answers)
 
     def _promisers(self, attempt: _Attempt, now: float) -> Sequence[NodeName]:
-        """Return the other voters whose promises are enough for a new key; none to ask all."""
+        """Return the voters that the Prepare for a new key goes to first; empty for all."""
         member = self._member
-        few = attempt.quorum.needed - 1
-        is_troubled = member.unfit or member.abstainers or now < self._prepares_all_until
-        if is_troubled or attempt.key in REGISTERS:
+        others_needed = attempt.quorum.needed - 1
+        some_may_be_slow = member.unfit or member.abstainers or now < self._prepares_all_until
+        if some_may_be_slow or attempt.key in REGISTERS:
             return ()
         quickest = [name for name in self._quickest if name in self.near]
-        return quickest[:few] if few <= len(quickest) else ()
+        return quickest[:others_needed] if others_needed <= len(quickest) else ()
 
     def _prepare_at_others(self, attempt: _Attempt, now: float) -> None:
-        """Send a Prepare that only a few voters have got to the others as well."""
+        """Send the Prepare to the remaining voters, after only a few were asked first."""
         assert attempt.message is not None
         for name in attempt.quorum.names:
             if name != self._name and name not in attempt.asked:
@@ -551,30 +595,32 @@ class Proposer:
         self._wait_for_all(attempt, now)
 
     def _wait_for_all(self, attempt: _Attempt, now: float) -> None:
+        """Note that all voters have been asked now, and set the timer for asking again."""
         attempt.asked = ()
         attempt.resend_at = now + RESEND_S
         self.timers.set(attempt.key, min(attempt.resend_at, attempt.waiting[0].deadline))
 
     def _vote_too(self, attempt: _Attempt, message: Prepare | Accept | Look, now: float) -> None:
-        """Ask this node's own acceptor.
+        """Ask this node's own acceptor, whose vote counts once it is on disk, like any other.
 
-        It accepts a value only once no other voter is needed. Otherwise a change that was reported
-        to a client as failed would be found here when a partition heals, and take effect after all.
-        This member's vote counts once it is on disk, like those of the others, which may be
-        quicker.
+        An Accept comes here only once no other voter is needed. Otherwise a change that was
+        reported to a client as failed would be found here when a partition heals, and take effect
+        after all.
         """
         answer = self._acceptor.vote(message, now)
-        is_written = self._acceptor.is_written(message.key) or self._member.abstains
-        if answer is None and is_written:
+        # A member that abstains only answers reads, and does not wait for its disk.
+        counts_now = self._acceptor.is_written(message.key) or self._member.abstains
+        if answer is None and counts_now:
             self._voted(self._name, attempt, AGREED, now)
         elif answer is None:
             self.agreed_here.append(RequestNumber(message.request))
-        elif is_written:
+        elif counts_now:
             self.answered(self._name, answer, now)
         else:
             self._member.effects.append(OwnVote(answer))
 
     def _next_request(self, attempt: _Attempt) -> int:
+        """Give `attempt` a new request number, so that answers to its last one are ignored."""
         self._requests.pop(attempt.request, None)
         self._last_request += 1
         attempt.request = self._last_request
@@ -591,82 +637,88 @@ class Proposer:
         self._ballots.observe(answer.promised)
         attempt = self._requests.get(answer.request)
         if attempt is None or voter not in attempt.quorum.names:
-            return  # the attempt has moved on
+            return  # The attempt has moved on.
+
+        # A few promises are enough only for a key that is really new.
         is_contested = answer.vote is not DONE or answer.accepted != ZERO
         if is_contested and attempt.asked and attempt.phase is PREPARE:
             self._prepare_at_others(attempt, now)
         if is_contested and answer.vote is Vote.OTHER_VOTERS:
-            return  # once both have the same list, the attempt restarts or is asked again
+            # The voter has another list of voters. Once both have the same list, the attempt
+            # restarts, or the voter is asked again.
+            return
+
         attempt.is_refused |= answer.vote is not DONE
         if answer.leased_ms:
-            known = attempt.leased_until
+            lease_ends = attempt.leased_until
             until = now + answer.leased_ms / 1000
-            known[answer.accepted] = max(known.get(answer.accepted, until), until)
+            lease_ends[answer.accepted] = max(lease_ends.get(answer.accepted, until), until)
         self._voted(voter, attempt, answer, now)
 
-    def agreed(self, voter: NodeName, told: Agreed, now: float) -> None:
+    def agreed(self, voter: NodeName, message: Agreed, now: float) -> None:
         """Handle a voter's agreement to several requests."""
-        for request in told.requests:
+        for request in message.requests:
             attempt = self._requests.get(request)
             if attempt is not None and voter in attempt.quorum.names:
                 self._voted(voter, attempt, AGREED, now)
 
     def _voted(self, voter: NodeName, attempt: _Attempt, answer: RecordAnswer, now: float) -> None:
+        """Count a voter's answer, and go on if it decides the phase."""
         attempt.answers[voter] = answer
         quorum = attempt.quorum
-        done = _done(attempt) if attempt.is_refused else [*attempt.answers.values()]
-        if len(done) >= quorum.needed:
+        yes_votes = _done(attempt) if attempt.is_refused else [*attempt.answers.values()]
+        if len(yes_votes) >= quorum.needed:
             if attempt.phase is LOOK:
-                if len(done) == quorum.needed:
+                if len(yes_votes) == quorum.needed:
                     self._rank_voters(attempt, now)
-                self._looked(attempt, done, now)
+                self._looked(attempt, yes_votes, now)
             elif attempt.phase is PREPARE:
-                self._prepared(attempt, done, now)
+                self._prepared(attempt, yes_votes, now)
             else:
                 self._accepted(attempt, now)
-        elif self._is_last_needed(attempt, len(done)):
+        elif self._is_last_needed(attempt, len(yes_votes)):
             assert attempt.message is not None
             self._vote_too(attempt, attempt.message, now)
         elif not attempt.is_refused:
-            pass
+            pass  # Wait for more answers.
         # Back off once so many have refused that no majority is left.
-        elif len(attempt.answers) - len(done) > len(quorum.names) - quorum.needed:
+        elif len(attempt.answers) - len(yes_votes) > len(quorum.names) - quorum.needed:
             self._back_off(attempt, now)
         elif answer.vote is Vote.OUTBID:  # The others may stay silent.
             self.timers.expedite(attempt.key, now + STRAGGLER_TIMEOUT_S)
 
-    def _is_last_needed(self, attempt: _Attempt, done: int) -> bool:
+    def _is_last_needed(self, attempt: _Attempt, yes_count: int) -> bool:
         """Return whether this member's vote completes the majority that accepts a value."""
         return (
             attempt.phase is ACCEPT
-            and done + 1 == attempt.quorum.needed
+            and yes_count + 1 == attempt.quorum.needed
             and self._name in attempt.quorum.names
             and self._name not in attempt.answers
             and not self._member.abstains
             and self._acceptor.votes_on(attempt.key)
         )
 
-    def _looked(self, attempt: _Attempt, done: list[RecordAnswer], now: float) -> None:
+    def _looked(self, attempt: _Attempt, answers: list[RecordAnswer], now: float) -> None:
         """Use the newest record if a majority has it with no write pending; else keep asking."""
         quorum = attempt.quorum
         record = attempt.known
-        count = sum([answer is AGREED for answer in done])
-        is_survey = self._asks_all and attempt.key not in REGISTERS
-        if count >= quorum.needed and not is_survey:
+        settled_count = sum([answer is AGREED for answer in answers])
+        needs_all_voters = self._asks_all and attempt.key not in REGISTERS
+        if settled_count >= quorum.needed and not needs_all_voters:
             # A majority has confirmed this node's own record.
             self._hold(attempt, record, now)
         else:
             # `AGREED` has no ballot, so fill in the one that it confirms before comparing.
-            known = RecordAnswer(0, DONE, record.accepted, record.accepted, None, ())
-            done = [known if answer is AGREED else answer for answer in done]
-            newest = max(done, key=_ACCEPTED)
+            confirmation = RecordAnswer(0, DONE, record.accepted, record.accepted, None, ())
+            answers = [confirmation if answer is AGREED else answer for answer in answers]
+            newest = max(answers, key=_ACCEPTED)
             record = _record(newest, record)
-            count = sum(
-                [is_at_rest(each.accepted, each.promised, newest.accepted) for each in done]
+            settled_count = sum(
+                [is_at_rest(it.accepted, it.promised, newest.accepted) for it in answers]
             )
-        if is_survey:
-            self._surveyed(attempt, record, count, now)
-        elif count >= quorum.needed:
+        if needs_all_voters:
+            self._surveyed(attempt, record, settled_count, now)
+        elif settled_count >= quorum.needed:
             self._found(attempt, record, now)
         elif len(attempt.answers) == len(quorum.names):
             # No further answer can complete a majority; a write is probably under way.
@@ -675,7 +727,7 @@ class Proposer:
             # The few that were asked first disagree, but the others may complete a majority.
             self._resend(attempt, now)
             self.timers.expedite(attempt.key, now + STRAGGLER_TIMEOUT_S)
-        elif len(done) == quorum.needed:
+        elif len(answers) == quorum.needed:
             # The first majority disagrees. The rest may be down, so wait for them only briefly.
             self.timers.set(
                 attempt.key, min(now + STRAGGLER_TIMEOUT_S, attempt.waiting[0].deadline)
@@ -684,33 +736,39 @@ class Proposer:
     def _found(self, attempt: _Attempt, record: Record, now: float) -> None:
         """Answer with `record`, which a majority has accepted; nothing else is under way."""
         if not _is_agreed(record.accepted, attempt.quorum.number):
-            self._prepare(attempt, now)
+            self._prepare(attempt, now)  # Have the voters agree on it first.
             return
         if record is attempt.known and attempt.computed == attempt.covered:
+            # The answers that `_begin` has computed from the local record are right.
             self._finish(attempt, record.accepted, now)
             return
+
         if record.accepted > attempt.known.accepted:
             if rank(attempt.known, record.accepted) > record.accepted:
+                # The local record was made in a minority and supersedes the majority's record, so
+                # the voters have to accept it.
                 self._prepare(attempt, now)
                 return
             self._unanswered.pop(attempt.key, None)
             self._acceptor.repair(attempt.key, record)
-        if self._compute(attempt, record, now, attempt.covered):
+
+        is_write = self._compute(attempt, record, now, attempt.covered)
+        if is_write:
             self._prepare(attempt, now)
         else:
             self._finish(attempt, record.accepted, now)
 
     def _look_again(self, attempt: _Attempt, now: float) -> None:
-        """Back off so that another proposer's write can end; after `LOOKS_MAX`, take it over."""
+        """Back off so that another proposer's write can end; after `LOOKS_MAX`, finish it here."""
         if attempt.looks < LOOKS_MAX:
             self._back_off(attempt, now)
         else:
             self._prepare(attempt, now)
 
-    def _prepared(self, attempt: _Attempt, done: list[RecordAnswer], now: float) -> None:
-        """Propose on top of the newest record, once its writer can no longer read it by lease."""
+    def _prepared(self, attempt: _Attempt, promises: list[RecordAnswer], now: float) -> None:
+        """Handle a majority of promises: propose on top of the newest record among them."""
         assert isinstance(attempt.message, Prepare)
-        newest = max(done, key=_ACCEPTED)
+        newest = max(promises, key=_ACCEPTED)
         if awaited := self._also_awaited(attempt, newest, now):
             if not awaited.isdisjoint(attempt.answers):  # An awaited voter has refused.
                 self._back_off(attempt, now)
@@ -720,33 +778,38 @@ class Proposer:
                 self.timers.set(attempt.key, min(attempt.resend_at, attempt.waiting[0].deadline))
             return
         if attempt.key == FOUNDING_KEY:
-            newest = _chosen(attempt, done) or newest
+            newest = _chosen(attempt, promises) or newest
+
+        # The last writer may still read its value under a lease. Go on only once that lease has run
+        # out, or the writer has promised too.
         leased_until = attempt.leased_until.get(newest.accepted, now)
         writer = attempt.quorum.by_store.get(newest.accepted.proposer)
-        consent = None if writer is None else attempt.answers.get(writer)
-        if now >= leased_until or (consent is not None and consent.vote is DONE):
-            if attempt.known.accepted.stamp:
+        writer_answer = None if writer is None else attempt.answers.get(writer)
+        if now >= leased_until or (writer_answer is not None and writer_answer.vote is DONE):
+            if attempt.known.accepted.stamp:  # The local record was changed in a minority.
                 _rank_offers(attempt, newest.accepted)
-            is_changed = self._compute(attempt, _latest(attempt, newest, done), now)
-            if is_changed or newest.accepted != ZERO or attempt.key in REGISTERS:
+            is_write = self._compute(attempt, _latest(attempt, newest, promises), now)
+            if is_write or newest.accepted != ZERO or attempt.key in REGISTERS:
                 self._accept(attempt, attempt.message.ballot, now)
-            else:  # Leave an unknown key alone: a member may be about to bring its value.
+            else:
+                # A read of an unknown key leaves no accepted record. A member from another cluster
+                # may be about to offer its value, which is adopted only if the key has none.
                 attempt.covered = len(attempt.waiting)
                 self._finish(attempt, ZERO, now)
-        elif consent is None:
+        elif writer_answer is None:
             self.timers.set(attempt.key, min(leased_until, attempt.waiting[0].deadline))
-        else:
+        else:  # The writer has refused.
             self._back_off(attempt, now)
 
     def _also_awaited(self, attempt: _Attempt, newest: RecordAnswer, now: float) -> set[NodeName]:
-        """Return the members that have yet to promise, because a majority may know too little.
-
-        Founders may have lost their stores, and a change of a minority may be at one voter only.
-        """
+        """Return the members whose promises are still needed in addition to those of a majority."""
         is_from_minority = newest.accepted.stamp or attempt.known.accepted.stamp
         if attempt.key == FOUNDING_KEY and attempt.quorum.number:
+            # The cluster is founded again, and a majority may have lost their stores: wait for all.
             names = set(attempt.quorum.names)
         elif is_from_minority:
+            # A change that was made in a minority may be at one voter only. Wait for this member's
+            # own promise, and for a limited time for those of the other healthy voters.
             names = {self._name} if self._acceptor.is_voter else set()
             attempt.awaits_until = min(attempt.awaits_until, now + RESEND_S / 2)
             if now < attempt.awaits_until:
@@ -757,6 +820,7 @@ class Proposer:
         return names.difference(promised, self._member.abstainers)
 
     def _accepted(self, attempt: _Attempt, now: float) -> None:
+        """End the batch of changes, now that a majority has accepted its result."""
         self._unanswered.pop(attempt.key, None)
         self._owned[attempt.key] = attempt.proposed.accepted
         if len(self._owned) > OWNED_MAX:
@@ -767,7 +831,7 @@ class Proposer:
         self._finish(attempt, attempt.proposed.accepted, now)
 
     def _hold(self, attempt: _Attempt, record: Record, now: float) -> None:
-        """Let `record` be served from leases: a majority has it, and has promised nothing else."""
+        """Allow local reads of `record`, which a majority has without a later promise."""
         if self._leases.may_hold(record) and attempt.may_lease and attempt.key not in REGISTERS:
             voters = [voter for voter, answer in attempt.answers.items() if answer is AGREED]
             self._leases.hold(attempt.key, record, voters, now)
@@ -776,8 +840,8 @@ class Proposer:
 
     def set_abstentions(self, abstentions: Abstentions, *, is_alone: bool, now: float) -> None:
         """Set how attempts are made from now on, and whether too few voters can be reached."""
-        is_news = abstentions != self.abstentions
-        if not is_news and is_alone == self.is_alone:
+        has_changed = abstentions != self.abstentions
+        if not has_changed and is_alone == self.is_alone:
             return
         self.abstentions = abstentions
         self.is_alone = is_alone
@@ -786,9 +850,12 @@ class Proposer:
             self.last_delegated = None
         self._owned.clear()
         self._leases.clear()
+
         # The other voters can finish without this member what it has already proposed.
         may_finish = not (is_alone or abstentions.is_short) and self._member.may_ask
-        for attempt in list(self._attempts.values()) if is_news or is_alone else ():
+        # If this member has merely regained the majority, the open attempts can go on.
+        affected = list(self._attempts.values()) if has_changed or is_alone else []
+        for attempt in affected:
             if attempt.key in REGISTERS:
                 if self._member.abstains:
                     self._give_up(attempt, list(attempt.waiting), now)
@@ -799,52 +866,72 @@ class Proposer:
     def can_survey(self) -> bool:
         """Whether enough voters are connected to find the latest value without their votes."""
         quorum = self._member.quorum
-        there = len(self.near) + self._acceptor.is_voter
-        return there >= max(quorum.needed, len(quorum.keepers) if self._takes_newest else 0)
+        reachable_count = len(self.near)
+        if self._acceptor.is_voter:
+            reachable_count += 1
+        return reachable_count >= max(
+            quorum.needed, len(quorum.keepers) if self._takes_newest else 0
+        )
 
     @property
     def _takes_newest(self) -> bool:
-        """Whether any voter may have changed values alone, and no delegate knows of it."""
-        state = self.abstentions
-        may_be_alone = not self._is_strict and len(self._member.quorum.names) > 1
-        return may_be_alone and state.is_short and state.is_read_only and not state.delegates
+        """Whether a read needs the answers of all valid voters, and then takes the newest record.
+
+        That is so if any voter may have changed values as a minority, and there is no delegate.
+        """
+        mode = self.abstentions
+        allows_minority = not self._is_strict and len(self._member.quorum.names) > 1
+        return allows_minority and mode.is_short and mode.is_read_only and not mode.delegates
 
     def _begin_without_votes(self, attempt: _Attempt, now: float) -> None:
-        """Start with a delegate, or else with a survey; give up if neither is possible."""
-        state = self.abstentions
-        # Settling an earlier ACCEPT needs a new ballot, and so does offering a stray record.
-        stuck = [change for change in attempt.waiting if change.tried or change.base is not None]
-        if stuck and state.is_read_only:
-            self._give_up(attempt, stuck, now)
+        """Start with a delegate, or else with a read from all voters; fail if neither works."""
+        mode = self.abstentions
+        # Settling an earlier ACCEPT needs a new ballot, and so does offering the voters a record.
+        need_ballot = [
+            change for change in attempt.waiting if change.tried or change.base is not None
+        ]
+        if need_ballot and mode.is_read_only:
+            self._give_up(attempt, need_ballot, now)
         elif delegates := self._delegates(attempt):
-            attempt.asked, attempt.covered = delegates[:1], len(attempt.waiting)
+            attempt.asked = delegates[:1]
+            attempt.covered = len(attempt.waiting)
             self._delegate(attempt, None, now)
-        elif self.can_survey and not state.delegates:
-            attempt.quorum, attempt.known = self._member.quorum, self._acceptor.known(attempt.key)
+        elif self.can_survey and not mode.delegates:
+            attempt.quorum = self._member.quorum
+            attempt.known = self._acceptor.known(attempt.key)
             self._look(attempt, now)
         else:
             self._give_up(attempt, list(attempt.waiting), now)
 
-    def _surveyed(self, attempt: _Attempt, newest: Record, count: int, now: float) -> None:
-        """Continue with the `newest` record seen; `count` voters have it with no write pending."""
+    def _surveyed(self, attempt: _Attempt, newest: Record, settled_count: int, now: float) -> None:
+        """Handle the answers so far to a Look at all voters, while some voters abstain.
+
+        Args:
+            newest: the newest record in the answers.
+            settled_count: how many voters have that record, with no write under way.
+        """
         quorum = attempt.quorum
         accepted = newest.accepted
-        has_all = attempt.answers.keys() >= set(self.near)
+        all_have_answered = attempt.answers.keys() >= set(self.near)
         if self.abstentions.must_look:
-            if has_all:
+            # This member acts as a minority, but on top of the newest record that it can reach.
+            if all_have_answered:
                 self._acceptor.learn(KeyRecord(attempt.key, accepted, newest.value, newest.earlier))
                 self._do_alone(attempt, now)
             return
+
         if self._takes_newest:
             is_latest = attempt.answers.keys() >= set(quorum.keepers)
         elif _is_agreed(accepted, quorum.number):
-            is_latest = count >= quorum.needed
-        else:
-            is_latest = count == len(quorum.names) and not accepted.stamp
+            is_latest = settled_count >= quorum.needed
+        else:  # A record from an old list of voters is final only if all voters have it.
+            is_latest = settled_count == len(quorum.names) and not accepted.stamp
         if not is_latest:
-            if has_all:
+            if all_have_answered:
                 self._look_again(attempt, now)
             return
+
+        # This member cannot write, so it answers the reads, and fails each change that would write.
         wall_ms = self._clock.wall_ms(now)
         attempt.changes = 0
         for change in attempt.waiting[: attempt.covered]:
@@ -853,64 +940,78 @@ class Proposer:
         self._finish(attempt, accepted, now)
 
     def _delegates(self, attempt: _Attempt) -> list[NodeName]:
+        """Return the delegates that have not failed in this attempt, the best first."""
         return [name for name in self.abstentions.delegates if name not in attempt.passed_over]
 
     def _delegate(self, attempt: _Attempt, fetched: DelegateAnswer | None, now: float) -> None:
-        """Ask the delegate for the value, or to replace the one that was `fetched`."""
-        # A slow delegate may answer a request of an earlier process, so numbers must not repeat.
+        """Ask the delegate for the value; or, once that is `fetched`, to replace it."""
+        # A slow delegate may answer a request of an earlier process, so the number is random. Its
+        # top bit keeps it apart from the counted ones.
         self._forget_request(attempt)
         attempt.request = self._rng.getrandbits(62) | 1 << 62
         attempt.message = None
         self._requests[attempt.request] = attempt
-        head = attempt.request, attempt.key, int(self._clock.wall_ms(now))
+
+        common_fields = attempt.request, attempt.key, int(self._clock.wall_ms(now))
         self.timers.set(attempt.key, attempt.waiting[0].deadline)
         if fetched is None:
-            attempt.phase, message = FETCH, DelegateAsk(*head, None, False, None)
+            attempt.phase = FETCH
+            message = DelegateAsk(*common_fields, since=None, has_value=False, value=None)
+            # If this delegate stays silent, leave time to try the next one.
             if len(self._delegates(attempt)) > 1:
                 self.timers.expedite(attempt.key, now + RESEND_S)
         else:
             attempt.phase = REPLACE
             has_value = fetched.value is not None
-            message = DelegateAsk(*head, fetched.version, has_value, attempt.proposed.value)
+            message = DelegateAsk(
+                *common_fields, fetched.version, has_value, attempt.proposed.value
+            )
+            # From now on, these changes may take effect.
             for change in attempt.waiting[: attempt.covered]:
                 change.tried[NO_VERSION] = change.answer
         self._member.send(attempt.asked[0], message, at_once=True)
 
-    def delegated(self, sender: NodeName, told: DelegateAnswer, now: float) -> None:
+    def delegated(self, sender: NodeName, answer: DelegateAnswer, now: float) -> None:
         """Handle the answer of a delegate."""
-        attempt = self._requests.get(told.request)
+        attempt = self._requests.get(answer.request)
         if attempt is None or attempt.phase not in (FETCH, REPLACE) or sender not in attempt.asked:
             return
-        is_done = told.result is DelegateResult.DONE
+        is_done = answer.result is DelegateResult.DONE
         if is_done and self._member.abstains:
-            self.last_delegated = told
+            self.last_delegated = answer
+
         if attempt.phase is REPLACE:
-            self._replaced(attempt, told, now)
-        elif not is_done or (told.is_alone and not self._may_follow_alone(attempt)):
+            self._replaced(attempt, answer, now)
+        elif not is_done or (answer.is_alone and not self._may_follow_alone(attempt)):
+            # The fetch has failed, or the delegate has no majority: try the next delegate.
             attempt.passed_over += (sender,)
             self._begin(attempt, now)
         else:
-            record = Record(ZERO, told.version or NO_VERSION, told.value)
+            record = Record(ZERO, answer.version or NO_VERSION, answer.value)
             self._compute(attempt, record, now, attempt.covered)
             if not attempt.changes:
-                self._finish(attempt, told.version, now)
+                self._finish(attempt, answer.version, now)
             else:
-                self._delegate(attempt, None if told.version is None else told, now)
+                # Without a version, the value has changed again already, so fetch it once more.
+                self._delegate(attempt, None if answer.version is None else answer, now)
 
     def _may_follow_alone(self, attempt: _Attempt) -> bool:
         """Return whether to accept a delegate without a majority, because no other one is left."""
         return not self._is_strict and len(self._delegates(attempt)) == 1
 
-    def _replaced(self, attempt: _Attempt, told: DelegateAnswer, now: float) -> None:
-        if told.result is DelegateResult.DONE:
+    def _replaced(self, attempt: _Attempt, answer: DelegateAnswer, now: float) -> None:
+        """Handle the result of a compare-and-swap at the delegate."""
+        if answer.result is DelegateResult.DONE:
             attempt.phase = BACKOFF
-            self._finish(attempt, told.version, now)
+            self._finish(attempt, answer.version, now)
             return
-        if told.result is not DelegateResult.UNKNOWN:
+        # If nothing was changed, the changes can be tried again. If that is unknown, the phase
+        # stays REPLACE, and `_begin` fails them.
+        if answer.result is not DelegateResult.UNKNOWN:
             attempt.phase = BACKOFF
             for change in attempt.waiting:
                 change.tried.clear()
-        if told.result is DelegateResult.REFUSED:
+        if answer.result is DelegateResult.REFUSED:
             attempt.passed_over += tuple(attempt.asked)
         self._begin(attempt, now)
 
@@ -926,33 +1027,40 @@ class Proposer:
     def _compute(
         self, attempt: _Attempt, record: Record, now: float, count: int | None = None
     ) -> bool:
-        """Apply the queued changes to `record`; return whether that changes the value."""
+        """Apply the queued changes to `record`; return whether the result has to be written.
+
+        The result goes to `attempt.proposed`, and each answer to its change. With `count`, only the
+        first so many changes are applied.
+        """
         attempt.computed = 0
         attempt.made_from = record.accepted
+        # An earlier proposal to replace the expired value may have won, although it seemed to fail.
         if attempt.ends and not attempt.ends.isdisjoint(came_from(record)):
             attempt.has_ended = True
-        waiting = attempt.waiting[:count]
+        batch = attempt.waiting[:count]
         wall_ms = self._clock.wall_ms(now)
         store = self._ballots.store
         doubt_ms = self._guesses.doubt_ms(attempt.key, record.value)
-        made = apply(waiting, record, now, wall_ms=wall_ms, store=store, doubt_ms=doubt_ms)
-        attempt.changes = made.changes
-        attempt.is_end = made.is_end
-        attempt.proposed = made.record
-        return made.changes > 0 or made.record.value is not record.value
+        result = apply(batch, record, now, wall_ms=wall_ms, store=store, doubt_ms=doubt_ms)
+        attempt.changes = result.changes
+        attempt.is_end = result.is_end
+        attempt.proposed = result.record
+        # Even a read has to write if it finds an expired value, in order to delete that.
+        return result.changes > 0 or result.record.value is not record.value
 
     def _finish(self, attempt: _Attempt, version: Ballot | None, now: float) -> None:
-        """End the covered changes, which resulted in `version`, and continue with later ones."""
-        done = attempt.waiting[: attempt.covered]
+        """Answer the current batch of changes, which resulted in `version`, and start the next."""
+        batch = attempt.waiting[: attempt.covered]
         del attempt.waiting[: attempt.covered]
         if attempt.has_ended or (attempt.ends and attempt.proposed.accepted in attempt.ends):
             self._member.effects.append(Expired(attempt.key, at_once=not self.is_alone))
         attempt.has_ended = False
         attempt.ends.clear()
-        for change in done:
+        for change in batch:
             if change.is_versioned and not isinstance(change.answer, Exception):
-                is_last = change.changes == attempt.changes
-                change.answer = VersionedAnswer(change.answer, version if is_last else None)
+                # The version fits an answer only if no later change of the batch has written.
+                saw_last_write = change.changes == attempt.changes
+                change.answer = VersionedAnswer(change.answer, version if saw_last_write else None)
             self._report_result(change)
         self._continue(attempt, now)
 
@@ -966,62 +1074,84 @@ class Proposer:
 
     @property
     def refuses_alone(self) -> bool:
-        """Whether this member refuses everything without the majority.
+        """Whether this member refuses all reads and writes while it is in a minority.
 
-        A non-voter that still reaches a voter refuses: it has no records, and would tell clients
-        that values are gone which that voter has. And a member that is restored or behind knows
-        that its own values are outdated.
+        Strict mode does so. So does a non-voter that still reaches a voter: it has no records, and
+        would tell clients that values are gone which that voter has. And a member whose disk was
+        restored, or which has missed writes, knows that its own values are out of date.
         """
         if self._member.state.has_restored_records or self.awaited_voters:
             return True
         return self._is_strict or (bool(self.near) and not self._acceptor.is_voter)
 
     def _do_alone(self, attempt: _Attempt, now: float) -> None:
-        """Change this member's own records provisionally, or refuse."""
-        refused = [a for a in attempt.waiting if self.refuses_alone or a.base is not None]
+        """Change this member's own records provisionally, without a majority, or refuse."""
+        # Offering a record to the voters needs a majority in any case.
+        refused = [it for it in attempt.waiting if self.refuses_alone or it.base is not None]
         if refused:
             self._give_up(attempt, refused, now)
             return
-        known = self._acceptor.known(attempt.key)
-        accepted = known.accepted
-        if self._compute(attempt, known, now):
-            stamp, superseded = self._stamp_alone(attempt, known, now)
-            accepted = known.accepted._replace(stamp=stamp)
-            earlier = superseded + known.earlier
-            told = KeyRecord(attempt.key, accepted, attempt.proposed.value, earlier)
-            self._guesses.changed(told.key, known, accepted, told.value, self._clock.wall_ms(now))
-            if known is NOTHING and not superseded:
-                self._member.notes.created(told.key)
-            self._acceptor.learn(told)
+
+        old_record = self._acceptor.known(attempt.key)
+        accepted = old_record.accepted
+        is_write = self._compute(attempt, old_record, now)
+        if is_write:
+            # The new record keeps the ballot of the old one, but with a later timestamp.
+            stamp, superseded = self._stamp_alone(attempt, old_record, now)
+            accepted = old_record.accepted._replace(stamp=stamp)
+            earlier = superseded + old_record.earlier
+            new_record = KeyRecord(attempt.key, accepted, attempt.proposed.value, earlier)
+            self._guesses.changed(
+                new_record.key, old_record, accepted, new_record.value, self._clock.wall_ms(now)
+            )
+            if old_record is NOTHING and not superseded:
+                self._member.notes.created(new_record.key)
+            self._acceptor.learn(new_record)
+
+            # Send the record to the voters in this minority, unless its expiry time may be wrong.
             if not self._guesses.is_apart:
                 self._member.state.has_shared_guess |= bool(self.near and self._guesses.count)
                 for name in self._member.quorum.names:
+                    # A voter that abstains may have said that it takes no records.
                     if name != self._name and self._member.abstainers.get(name, True):
-                        self._member.send(name, Records(0, None, (told,)))
+                        self._member.send(
+                            name, Records(request=0, upto=None, records=(new_record,))
+                        )
             attempt.has_ended = attempt.has_ended or attempt.is_end
+
         attempt.covered = len(attempt.waiting)
         self._finish(attempt, accepted, now)
 
     def _stamp_alone(
-        self, attempt: _Attempt, known: Record, now: float
+        self, attempt: _Attempt, record: Record, now: float
     ) -> tuple[int, tuple[Ballot, ...]]:
-        """Return the stamp for a change of `known`, and the Accept that it supersedes, if any."""
-        least = known.accepted.stamp + 1
-        if not attempt.changes:  # An expiry must lose to a renewal that this member has missed.
-            return least + self._rng.getrandbits(STAMP_RANDOM_BITS), ()
+        """Return the `Ballot.stamp` for a change of `record` that is made in a minority.
+
+        The second result has the ballot of this member's unanswered Accept, if the change
+        supersedes one (see `changes.rank`), and is empty otherwise.
+        """
+        stamp_min = record.accepted.stamp + 1
+        if not attempt.changes:
+            # Only an expired value is deleted. That must lose to a renewal which this member has
+            # missed, so the stamp grows just a little.
+            return stamp_min + self._rng.getrandbits(STAMP_RANDOM_BITS), ()
+
         superseded: tuple[Ballot, ...] = ()
         changed_at = now
         if attempt.key in self._unanswered:
             ballot, made_from, sent_at = self._unanswered.pop(attempt.key)
             # An Accept that was made from a newer record may carry changes of others, and must win.
-            has_source = base_of(known.accepted) <= made_from <= known.accepted
-            if has_source and len(known.earlier) < EARLIER_MAX - 1:
+            has_same_source = base_of(record.accepted) <= made_from <= record.accepted
+            if has_same_source and len(record.earlier) < EARLIER_MAX - 1:
                 superseded = (ballot,)
-                if _only_repeats(attempt):  # Others may have written on top of it since.
+                # A mere repetition keeps the time of the Accept, so that it loses to what others
+                # may have written on top of that since.
+                if _only_repeats(attempt):
                     changed_at = sent_at
-        return max(self._clock.stamp(changed_at, self._rng), least), superseded
+        return max(self._clock.stamp(changed_at, self._rng), stamp_min), superseded
 
     def _continue(self, attempt: _Attempt, now: float) -> None:
+        """Start over for the changes that are still queued, or end the attempt if none are."""
         self._forget_request(attempt)
         if attempt.waiting:
             attempt.looks = attempt.backoffs = 0
@@ -1034,25 +1164,27 @@ class Proposer:
     def _report_result(self, change: ChangeAsked, error: ValuesError | None = None) -> None:
         if error is None and isinstance(change.answer, ValuesError):
             error = change.answer
-        if change.token < 0:
+        if change.token < 0:  # It is an internal change.
             self.completed.append(
                 Completed(change.token, change.key, None if error else change.answer, self.is_alone)
             )
         elif error is not None:
             self._member.effects.append(ChangeFailed(change.token, error))
         else:
-            at_once = not self.is_alone or bool(self._member.abstains)
-            self._member.effects.append(ChangeDone(change.token, change.answer, at_once))
+            # In a minority, the result rests on this member's own disk, so the client waits for the
+            # commit. A member that abstains has written nothing itself.
+            before_commit = not self.is_alone or bool(self._member.abstains)
+            self._member.effects.append(ChangeDone(change.token, change.answer, before_commit))
 
-    # Time and trouble --------------------------------------------------------------------
+    # Time-outs and failures --------------------------------------------------------------
 
     def handle_timer(self, now: float) -> None:
         """Ask again, continue after a back-off, or give up, whichever is due."""
         while (key := self.timers.pop_due(now)) is not None:
             attempt = self._attempts[key]
-            late = [change for change in attempt.waiting if change.deadline <= now]
-            if late:
-                self._give_up(attempt, late, now)
+            overdue = [change for change in attempt.waiting if change.deadline <= now]
+            if overdue:
+                self._give_up(attempt, overdue, now)
             elif attempt.phase is FETCH and len(self._delegates(attempt)) > 1:
                 # The delegate is silent. A fetch changes nothing, so it is safe to ask the next.
                 attempt.passed_over += tuple(attempt.asked)
@@ -1060,13 +1192,14 @@ class Proposer:
             elif attempt.phase in (FETCH, REPLACE):  # The deadline was postponed.
                 self.timers.set(key, attempt.waiting[0].deadline)
             elif self.awaits_clock and key not in REGISTERS:
-                # `_begin` parks the attempt until the clocks agree.
+                # `_begin` parks the attempt until the clock is settled.
                 self._begin(attempt, now)
             elif attempt.phase is PREPARE and len(_done(attempt)) >= attempt.quorum.needed:
                 # A majority has promised, and the wait was for a lease or for `_also_awaited`.
                 self._prepared(attempt, _done(attempt), now)
             elif attempt.phase is BACKOFF:
-                # `_prepare` uses up `looks`, so an attempt that has prepared does so again.
+                # `_prepare` sets `looks` to its limit, so an attempt that has prepared does so
+                # again.
                 if attempt.looks < LOOKS_MAX and self._asks_all:
                     self._begin(attempt, now)
                 elif attempt.looks < LOOKS_MAX:
@@ -1087,22 +1220,24 @@ class Proposer:
                 self._back_off(attempt, now)
 
     def _failure(self, change: ChangeAsked) -> ValuesError:
-        about = "the change may still take effect" if change.tried else "nothing was changed"
+        """Return the error for a change that cannot be completed, with the likeliest cause."""
+        outcome = "the change may still take effect" if change.tried else "nothing was changed"
         if self.awaits_clock and not change.tried:
-            return ValuesError("TRYAGAIN", f"the clocks of the nodes disagree; {about}")
+            return ValuesError("TRYAGAIN", f"the clocks of the nodes disagree; {outcome}")
         if self._member.abstains:
-            return ValuesError("MISCONF", f"{self._member.abstains}; {about}")
+            return ValuesError("MISCONF", f"{self._member.abstains}; {outcome}")
         if self.awaited_voters:
-            return MissedWritesError(self.awaited_voters, about)
+            return MissedWritesError(self.awaited_voters, outcome)
         if self.abstentions.is_short:
             names = ", ".join(sorted(self._member.abstainers))
-            return NoMajorityError(f"too few members can vote without {names}; {about}")
-        return NoMajorityError(f"too few members answer; {about}")
+            return NoMajorityError(f"too few members can vote without {names}; {outcome}")
+        return NoMajorityError(f"too few members answer; {outcome}")
 
-    def _give_up(self, attempt: _Attempt, late: list[ChangeAsked], now: float) -> None:
-        for change in late:
+    def _give_up(self, attempt: _Attempt, failed: list[ChangeAsked], now: float) -> None:
+        """Fail the given changes of `attempt`, and continue with its other ones."""
+        for change in failed:
             self._report_result(change, error=self._failure(change))
-        tokens = {change.token for change in late}
+        tokens = {change.token for change in failed}
         attempt.waiting = [change for change in attempt.waiting if change.token not in tokens]
         self._continue(attempt, now)
 
@@ -1120,33 +1255,38 @@ class Proposer:
     def ask_again(self, peer: NodeName) -> None:
         """Repeat open requests to `peer`: they may be lost, or it did not know the voters yet."""
         for attempt in self._attempts.values():
-            attempt.may_lease = False  # A message that withdrew an answer may be lost as well.
+            # A `LeaseEnd` from that peer may have been lost as well.
+            attempt.may_lease = False
             is_open = attempt.phase is not BACKOFF and peer not in attempt.answers
             if is_open and peer in attempt.quorum.names and attempt.message is not None:
                 self._member.send(peer, attempt.message, at_once=True)
 
     def lease_granted(self, voter: NodeName, request: int) -> None:
-        """Store a lease. Answers from before a voter's first lease cannot back a local read."""
+        """Store a lease that `voter` has granted.
+
+        Its answers from before its first lease cannot back a local read, because it did not yet
+        notify this member of other writers.
+        """
         if self._leases.granted(voter, request):
             for attempt in self._attempts.values():
                 attempt.may_lease &= voter not in attempt.answers
 
     def lease_ended(self, key: ValueKey) -> None:
-        """Stop relying on leases of `key`, which another member is about to write."""
+        """Stop reading `key` locally, because another member is about to write it."""
         self._leases.drop(key)
         if key in self._attempts:
             self._attempts[key].may_lease = False
 
     def stood_still(self, for_s: float, now: float) -> None:
-        """Call `postpone` after a pause of this process, and keep all tombstones for a while."""
+        """Extend the deadlines after a pause of this process, and keep tombstones for a while."""
         self._postponed_until = now + CHANGE_TIMEOUT_S
         self.postpone(for_s)
 
     def postpone(self, for_s: float) -> None:
         """Give queued changes `for_s` more time, because this member has lost that much itself.
 
-        Whether a change took effect is known for longer, too, because voters forget no deletion
-        without this one. This does not apply if this member has no vote.
+        If this member is a voter, it can also find out for longer whether a change took effect,
+        because no tombstone is removed without its consent.
         """
         for attempt in self._attempts.values():
             for change in attempt.waiting:
@@ -1156,7 +1296,7 @@ class Proposer:
                     change.postponed_s += for_s
 
     def needs_deletions(self, now: float) -> bool:
-        """Return whether a change may be under way for longer than deletions are remembered."""
+        """Return whether a change may be under way for longer than tombstones are usually kept."""
         oldest = (attempt.waiting[0] for attempt in self._attempts.values())
         return now < self._postponed_until or any(
             change.postponed_s and now >= change.known_until - change.postponed_s
@@ -1167,18 +1307,22 @@ class Proposer:
         """Restart all attempts, because answers under the old list are no longer valid."""
         self._owned.clear()
         for attempt in self._attempts.values():
-            for change in attempt.waiting:  # Others may have forgotten deletions without this one.
+            # Undo `postpone`: the new voters may have removed tombstones without this member.
+            for change in attempt.waiting:
                 change.known_until -= change.postponed_s
                 change.postponed_s = 0.0
         for attempt in list(self._attempts.values()):
-            if attempt.key in REGISTERS:  # These decided on the list now in force.
+            if attempt.key in REGISTERS:  # It was about the list that has now been decided.
                 self._give_up(attempt, list(attempt.waiting), now)
             elif attempt.phase is not REPLACE:
                 self._forget_request(attempt)
                 self._begin(attempt, now)
 
     def give_up_all(self, now: float) -> None:
-        """Fail all changes: a restored memory snapshot brings back some that were made long ago."""
+        """Fail all changes, because this member was restored from a snapshot.
+
+        A snapshot with memory brings back queued changes that were made long ago.
+        """
         self._owned.clear()
         self._unanswered.clear()
         for attempt in list(self._attempts.values()):
@@ -1197,53 +1341,58 @@ def _done(attempt: _Attempt) -> list[RecordAnswer]:
 
 def _only_repeats(attempt: _Attempt) -> bool:
     """Return whether all queued changes that modify the value have been proposed before."""
-    return any(each.tried and each.changes == attempt.changes for each in attempt.waiting)
+    return any(change.tried and change.changes == attempt.changes for change in attempt.waiting)
 
 
-def _latest(attempt: _Attempt, newest: RecordAnswer, done: list[RecordAnswer]) -> Record:
-    """Return the record of `newest`, or that of a minority which supersedes it."""
+def _latest(attempt: _Attempt, newest: RecordAnswer, promises: list[RecordAnswer]) -> Record:
+    """Return the record of `newest`, or one that was made in a minority and supersedes it."""
     latest = _record(newest, attempt.known)
-    for answer in done:
+    for answer in promises:
         if answer.accepted.stamp:
             latest = later_of(latest, _record(answer, attempt.known))
     return latest
 
 
 def _rank_offers(attempt: _Attempt, rival: Ballot) -> None:
-    """Let an offer of this member's stray record also replace the attempt that it supersedes."""
+    """Let offers of this member's own record compete with the ballot `rival` of the voters.
+
+    If that record supersedes the rival's attempt, the offer has to be valid on top of that attempt.
+    """
     for change in attempt.waiting:
         if change.base == attempt.known.accepted:
             change.base = rank(attempt.known, rival)
 
 
-def _chosen(attempt: _Attempt, done: list[RecordAnswer]) -> RecordAnswer | None:
-    """Return an answer with the list that a majority of the founders has accepted, if any.
+def _chosen(attempt: _Attempt, promises: list[RecordAnswer]) -> RecordAnswer | None:
+    """Return an answer with the list of voters that a majority has accepted, if there is one.
 
-    The others may name a later ballot from the register of the next list, which has not seen it.
+    This is for `FOUNDING_KEY`. Such a list wins whatever the ballots are, because other answers may
+    carry a later ballot from `acceptor.LIST_KEY`, whose attempt has not seen this list.
     """
-    lists = [_record(answer, attempt.known).value for answer in done]
-    for answer, each in zip(done, lists, strict=True):
-        if each is not None and lists.count(each) >= attempt.quorum.needed:
+    lists = [_record(answer, attempt.known).value for answer in promises]
+    for answer, voter_list in zip(promises, lists, strict=True):
+        if voter_list is not None and lists.count(voter_list) >= attempt.quorum.needed:
             return answer
     return None
 
 
-def _is_untouched(record: Record, last: Ballot | None) -> bool:
-    """Return whether `record` is from the attempt `last`, and no other one is under way."""
-    return record.accepted == last and record.promised == next_of(last)
+def _is_untouched(record: Record, leased_ballot: Ballot | None) -> bool:
+    """Return whether `record` has the ballot `leased_ballot`, and no other attempt is under way."""
+    return record.accepted == leased_ballot and record.promised == next_of(leased_ballot)
 
 
 def _is_agreed(accepted: Ballot, number: int) -> bool:
-    """Return whether no attempt can miss what a majority of the list `number` has accepted.
+    """Return whether a record that a majority has is final, so that a read may return it.
 
-    If it was accepted under a list two or more before that one, an attempt that did not see it may
-    still be under way. And a change made by a minority gives way to an attempt that did not see it.
+    `number` is that of the current list of voters. If the record was accepted under a list two or
+    more before that one, an attempt that did not see it may still be under way. And a change made
+    in a minority (with a stamp) loses to an attempt that did not see it.
     """
     return accepted == ZERO or (accepted.stamp == 0 and list_of(accepted) >= number - 1)
 
 
-def _record(answer: RecordAnswer, known: Record) -> Record:
-    """Return what a voter has accepted; its answer leaves the value out if that is `known`."""
-    if answer.accepted == known.accepted:
-        return known
+def _record(answer: RecordAnswer, local_record: Record) -> Record:
+    """Return a voter's record from its answer, which omits the value if the proposer has it."""
+    if answer.accepted == local_record.accepted:
+        return local_record
     return Record(answer.promised, answer.accepted, answer.value, answer.earlier)

@@ -1,13 +1,13 @@
-"""Notices that the disk of a voter has gone back in time, as after a snapshot was restored.
+"""Detects that the disk of a voter has gone back in time, as after a snapshot was restored.
 
 Suppose voter C is restored from yesterday's snapshot. It has lost writes that it acknowledged, and
-has values whose tombstones all others have dropped. So voters tell each other the `Progress` of
-their stores, and remember it. A store that is behind what a peer remembers is an earlier copy. Only
-progress that is on disk is remembered, so neither a crash nor a power cut looks like that, and no
-clock is involved.
+has values whose tombstones all others have dropped. So each voter tells the others the `Progress`
+of its store (its database), a few counters that only grow, and the others remember it. A store that
+is behind what a peer remembers is an earlier copy. Only progress that is on disk is remembered, so
+neither a crash nor a power cut looks like a restore, and no clock is involved.
 
-A peer's messages are held back until that comparison is made. `Electorate` handles a restored
-voter.
+On each new stream, the peer's messages are held back until its store has passed this check.
+`Electorate` handles a voter that fails it.
 
 Spec: protocol/spec/values.md, "Restored disks".
 """
@@ -40,78 +40,91 @@ The peer that it meets first may know nothing, because it was away or runs a rel
 """
 
 HELD_MAX: Final = 256
-"""The most messages of a peer that wait for the comparison.
+"""The most messages of a peer that are held back until its store has passed the check.
 
-Earlier ones are dropped, as if the stream had opened later, and their senders ask again.
+The oldest ones are dropped, as if the stream had opened later, and their senders ask again.
 """
 
 
-def is_behind(present: Progress, remembered: Progress) -> bool:
-    """Return whether `present` is an earlier state of the store than `remembered`."""
-    if present.store != remembered.store:
+def is_behind(current: Progress, remembered: Progress) -> bool:
+    """Return whether `current` is an earlier state of the store than `remembered`."""
+    if current.store != remembered.store:
         return False
     return (
-        (present.series == remembered.series and present.changes < remembered.changes)
-        or present.number < remembered.number
-        or present.floor < remembered.floor
+        (current.series == remembered.series and current.changes < remembered.changes)
+        or current.number < remembered.number
+        or current.floor < remembered.floor
     )
 
 
 class RestoreCheck:
-    """The comparison of this member's store and those of its peers with what they were before."""
+    """Checks this member's store and its peers' stores against the progress seen earlier."""
 
     def __init__(self, member: LocalMember, *, is_flushed_late: bool) -> None:
-        """`is_flushed_late`: a commit survives a power cut only after `DiskFlushed`."""
+        """Start the check; with `is_flushed_late`, commits are durable only at `DiskFlushed`."""
         self._member = member
         self._flushed: dict[NodeName, Progress] | None = {} if is_flushed_late else None
+        """The progress that survives a power cut, for each peer; None if every commit does."""
         self._peers: dict[NodeName, Progress | None] = {}
-        """The connected members, with their progress if it has passed the comparison."""
+        """The connected members, each with its progress, or None until it has passed the check."""
         self._is_recognised = False
-        """Whether a peer has remembered this store since the first of the present streams."""
+        """Whether any peer has remembered this store, since this member was last without peers."""
         self._reported: set[NodeName] = set()
+        """The peers for which `DiskRestored` has been emitted on their current stream."""
         self._counted_at = self._awaits_until = -math.inf
         self._counted_floor = member.state.floor
         self.due_at = math.inf
-        """When `count` has to be called, because records have changed since it last counted."""
+        """When to call `count`; infinite unless records have changed since it last counted."""
         self.held: dict[NodeName, deque[ValuesMessage]] = {}
-        """The peers whose messages have to wait, with these messages."""
+        """The messages that are held back, by their sender; a peer without an entry need not wait.
+        """
         self.met: set[NodeName] = set()
-        """The voters that have passed the comparison at some time in this process."""
+        """The voters that have passed the check at some time in this process."""
         self.live: frozenset[NodeName] = frozenset()
-        """See `MembersChanged.live`."""
+        """The members that membership considers alive or suspect."""
 
-    # What this member says ---------------------------------------------------------------
+    # This member's progress --------------------------------------------------------------
 
     def _progress(self, peer: NodeName) -> Progress:
-        """Return the progress of this store as `peer` gets to see it.
+        """Return the progress of this store as it is reported to `peer`.
 
-        The change count shown to a peer grows only while that peer is connected and has compared.
-        Otherwise a restored member could catch up with what the peer remembers before the two meet.
+        The change count for a peer grows only while that peer is connected and has passed the
+        check. Otherwise a restored member could catch up with what the peer remembers before the
+        two meet, and the restore would go unnoticed.
         """
         state = self._member.state
+        # `history.told` has the count that is reported to each peer.
         changes = dict(state.history.told).get(peer)
         series = 0 if changes is None else state.history.series
         return Progress(state.store, series, changes or 0, state.number, state.floor.counter)
 
     def _remembered(self, peer: NodeName) -> tuple[Progress, ...]:
-        heard = self._member.state.history.heard
-        return tuple(each for name, each in heard if name == peer)[-VALUES_PER_FIELD_MAX:]
+        """Return the last known progress of the stores that `peer` has had, the latest last."""
+        peer_progress = self._member.state.history.heard
+        return tuple(progress for name, progress in peer_progress if name == peer)[
+            -VALUES_PER_FIELD_MAX:
+        ]
 
-    def addressed(self, mine: VotersState, peer: NodeName) -> VotersState:
-        """Return this member's state, with what `peer` needs for the comparison."""
+    def addressed(self, own_state: VotersState, peer: NodeName) -> VotersState:
+        """Return this member's state, with the fields added that `peer` needs for the check."""
         progress = self._progress(peer)
         flushed = progress if self._flushed is None else self._flushed.get(peer, NO_PROGRESS)
-        if self._member.abstains:  # Its state does not wait for the disk.
+        # While this member abstains from voting, its messages do not wait for the disk.
+        if self._member.abstains:
             flushed = NO_PROGRESS
-        return replace(mine, progress=progress, flushed=flushed, remembered=self._remembered(peer))
+        return replace(
+            own_state, progress=progress, flushed=flushed, remembered=self._remembered(peer)
+        )
 
     def count(self, now: float, *, has_changed: bool) -> list[NodeName]:
-        """Count changes of the records if it is time; return the voters that have to be told.
+        """Raise the change count if that is due; return the voters that need the new count.
 
-        If possible, the count shares the commit of a change.
+        `has_changed` says that records have changed during the current event. If possible, the
+        count is raised then, so that it shares the commit of that change.
         """
         state = self._member.state
         is_due = now >= (self._counted_at + COUNT_EVERY_S if has_changed else self.due_at)
+        # The floor, which rises when records are removed, is part of the progress too.
         if is_due or state.floor is not self._counted_floor:
             self.due_at = math.inf
             self._counted_at = now
@@ -123,20 +136,27 @@ class RestoreCheck:
         return []
 
     def catch_up(self, peer: NodeName) -> bool:
-        """Raise the change count shown to `peer`, once it has compared; return whether it grew."""
+        """Update the change count for a `peer` that has passed; return whether it grew."""
         state = self._member.state
         history = state.history
         if not self._votes_with(peer) or (peer, history.changes) in history.told:
             return False
-        told = (*(each for each in history.told if each[0] != peer), (peer, history.changes))
-        state.history = history._replace(told=told[-REMEMBERED_MAX:])
+        peer_counts = (
+            *(entry for entry in history.told if entry[0] != peer),
+            (peer, history.changes),
+        )
+        state.history = history._replace(told=peer_counts[-REMEMBERED_MAX:])
         return True
 
     def _votes_with(self, peer: NodeName) -> bool:
-        """Return whether both are voters, and `peer` has passed the comparison."""
-        theirs = self._peers.get(peer)
-        voters = self._member.quorum.by_store
-        return theirs is not None and theirs.store in voters and self._member.state.store in voters
+        """Return whether this member and `peer` are voters, and `peer` has passed the check."""
+        peer_progress = self._peers.get(peer)
+        voter_stores = self._member.quorum.by_store
+        return (
+            peer_progress is not None
+            and peer_progress.store in voter_stores
+            and self._member.state.store in voter_stores
+        )
 
     def before_flush(self) -> DiskFlushed:
         """Return the event for the end of a flush that begins now."""
@@ -144,71 +164,88 @@ class RestoreCheck:
         return DiskFlushed({name: self._progress(name) for name in names})
 
     def flushed(self, event: DiskFlushed) -> list[NodeName]:
-        """Note what survives a power cut from now on; return the voters that have to be told."""
+        """Note the progress that now survives a power cut; return the voters to send it to."""
         before = self._flushed or {}
         self._flushed = dict(event.progress)
-        news = [name for name, progress in event.progress.items() if before.get(name) != progress]
-        return [name for name in news if self._votes_with(name)]
+        changed = [
+            name for name, progress in event.progress.items() if before.get(name) != progress
+        ]
+        return [name for name in changed if self._votes_with(name)]
 
-    # What peers say ----------------------------------------------------------------------
+    # Reports from peers ------------------------------------------------------------------
 
-    def is_own_disk_restored(self, peer: NodeName, said: VotersState) -> bool:
+    def is_own_disk_restored(self, peer: NodeName, peer_state: VotersState) -> bool:
         """Return whether `peer` remembers a later state of this member's store."""
         state = self._member.state
-        mine = self._progress(peer)
-        if self._peers.get(peer) is None:  # Later states repeat what this member has just said.
-            self._is_recognised |= any(each.store == mine.store for each in said.remembered)
-        has_begun_again = state.origin != said.origin and state.number > said.number
-        return not has_begun_again and any(is_behind(mine, each) for each in said.remembered)
+        own_progress = self._progress(peer)
+        # Only the first report on a stream counts: later ones echo what this member has just sent.
+        if self._peers.get(peer) is None:
+            self._is_recognised |= any(
+                progress.store == own_progress.store for progress in peer_state.remembered
+            )
+        # If this member has founded the cluster again from a backup, its older disk is intended.
+        has_refounded = state.origin != peer_state.origin and state.number > peer_state.number
+        return not has_refounded and any(
+            is_behind(own_progress, progress) for progress in peer_state.remembered
+        )
 
-    def passes(self, peer: NodeName, said: VotersState) -> bool:
-        """Return whether the store of `peer` is not behind; if it is, its messages are dropped.
+    def passes(self, peer: NodeName, peer_state: VotersState) -> bool:
+        """Check the store of `peer`; return False, and drop its messages, if it was restored.
 
-        A peer that has founded the cluster again from a backup, without this member, passes.
+        A peer that has founded the cluster again from a backup, without this member, passes. Its
+        list of voters then has another origin and a greater number.
         """
         state = self._member.state
-        has_begun_again = state.origin != said.origin and said.number > state.number
-        has_passed = self._peers.get(peer) is not None  # No stream outlasts a restore.
-        later = [each for each in self._remembered(peer) if is_behind(said.progress, each)]
-        is_earlier = bool(later) and not (has_begun_again or has_passed)
-        if is_earlier:  # The same snapshot may be restored again and again.
-            self._keep_as_latest(peer, later[0])
-        if not (is_earlier or said.is_restored):
+        has_refounded = state.origin != peer_state.origin and peer_state.number > state.number
+        # A restore ends the peer's stream, so one check for each stream is enough.
+        has_passed = self._peers.get(peer) is not None
+        later_progress = [
+            progress
+            for progress in self._remembered(peer)
+            if is_behind(peer_state.progress, progress)
+        ]
+        is_restored = bool(later_progress) and not (has_refounded or has_passed)
+        if is_restored:  # Keep the evidence, as the same snapshot may be restored again and again.
+            self._keep_as_latest(peer, later_progress[0])
+
+        # Report each restore once on a stream.
+        if not (is_restored or peer_state.is_restored):
             self._reported.discard(peer)
         elif peer not in self._reported:
             self._reported.add(peer)
             self._member.effects.append(DiskRestored(peer, is_own=False))
-        if peer in self._peers:
-            self._peers[peer] = None if is_earlier else said.progress
-            if is_earlier:
-                self.held[peer] = deque(maxlen=0)
-        return not is_earlier
 
-    def remember(self, peer: NodeName, said: VotersState) -> None:
-        """Store how far the disk of `peer` has got, if both are voters."""
+        if peer in self._peers:
+            self._peers[peer] = None if is_restored else peer_state.progress
+            if is_restored:
+                self.held[peer] = deque(maxlen=0)  # This queue drops whatever is appended.
+        return not is_restored
+
+    def remember(self, peer: NodeName, peer_state: VotersState) -> None:
+        """Store the progress that `peer` has flushed to its disk, if both members are voters."""
         state = self._member.state
-        latest = said.flushed
+        latest = peer_state.flushed
         self.met = {*self.met, peer}.intersection(self._member.quorum.names)
-        heard = state.history.heard
-        if latest.store and self._votes_with(peer) and (peer, latest) not in heard:
+        known_progress = state.history.heard
+        if latest.store and self._votes_with(peer) and (peer, latest) not in known_progress:
             self._keep_as_latest(peer, latest)
 
     def _keep_as_latest(self, peer: NodeName, progress: Progress) -> None:
-        """Remember `progress` of a store, which will be the last one to be dropped."""
+        """Remember a store's `progress` as the newest entry, which is the last to be evicted."""
         state = self._member.state
-        others = (each for each in state.history.heard if each[1].store != progress.store)
+        others = (entry for entry in state.history.heard if entry[1].store != progress.store)
         state.history = state.history._replace(heard=(*others, (peer, progress))[-REMEMBERED_MAX:])
 
-    # Messages that wait ------------------------------------------------------------------
+    # Messages that are held back ---------------------------------------------------------
 
     def connected(self, peer: NodeName, now: float) -> None:
-        """Keep back the messages of a new stream, because some overtake the peer's state."""
+        """Hold back the messages of a new stream, since some may arrive before the peer's state."""
         self.lost(peer)
         if not self._peers:
             self._awaits_until = now + OTHERS_AWAITED_S
             self._is_recognised = False
         self._peers[peer] = None
-        if self._member.state.history.heard:
+        if self._member.state.history.heard:  # Else there is no earlier progress to compare with.
             self.held[peer] = deque(maxlen=HELD_MAX)
 
     def lost(self, peer: NodeName) -> None:
@@ -220,8 +257,12 @@ class RestoreCheck:
         """Yield the messages that need not wait any longer, with their senders."""
         passed = {name for name, progress in self._peers.items() if progress is not None}
         if now < self._awaits_until:
-            knowing = dict(self._member.state.history.told).keys() & self._member.quorum.names
-            awaited = knowing & self.live if self._is_recognised else knowing
+            # Wait for the voters that know this member's progress: one of them may reveal that this
+            # very disk was restored. Once a peer has recognised the store, the live ones suffice.
+            informed_voters = (
+                dict(self._member.state.history.told).keys() & self._member.quorum.names
+            )
+            awaited = informed_voters & self.live if self._is_recognised else informed_voters
             if awaited - passed:
                 return
             self._awaits_until = now

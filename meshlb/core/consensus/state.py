@@ -1,12 +1,11 @@
-"""The state that a member keeps on disk besides its records: the voters, and its own commitments.
+"""The state that a member keeps on disk besides its records: the voters, and its promises.
 
 A Paxos acceptor has to keep its promises across a restart, so `VoteState` is committed with the
-records. A *store* is one life of a member's database, and has a random id: a wiped disk gets a new
-one. *Stray* records are not covered by the present voters, such as those from a former cluster.
-`LocalMember` holds this state, and all else that the parts of `Agreement` share.
+records. `LocalMember` holds this state, and all else that the parts of `Agreement` share.
 
-The *list* is the numbered list of voters, and its *origin* identifies the cluster; see
-`electorate`.
+A member's database is called its store, and has a random id. A wiped disk gets a new id, so that it
+is not mistaken for the acceptor that it was. The list of voters names each voter with its store id.
+Each list has a number, and an origin that identifies the cluster; see `electorate`.
 
 Spec: protocol/spec/values.md.
 """
@@ -33,31 +32,37 @@ from meshlb.wire.parts import cut, is_large
 from meshlb.wire.values import Progress, ValuesMessage, Voter, VotersState
 
 STORE_BITS: Final = 63
-"""The size of the random number that tells a store from those that its member had before."""
+"""The size of a store id, the random number that tells a member's database from its earlier ones.
+"""
 
 OUTDATED: Final = 1 << STORE_BITS
-"""The bit that a list sets in a voter's store id once tombstones are no longer kept for it.
+"""The bit that is set in an absent voter's store id once tombstones are no longer kept for it.
 
-No real store has that id. So the voter still counts for the size of a majority, but in every
-release it has to remove its records before it votes again.
+The bit is set only in the list of voters, and no real store has such an id. So the voter still
+counts for the size of a majority. But whatever release it runs, it finds that it is not on the
+list, and removes its records before it votes again.
 """
 
 ANCESTORS_MAX: Final = VALUES_PER_FIELD_MAX - 1
-"""The most origins that a list descends from; beyond that, the oldest is forgotten.
+"""The most former origins (cluster ids) that a list remembers; the oldest is forgotten first.
 
-A handshake has them in one field with the list's own origin, and is refused if that is too long.
-A member that still has the oldest one was away while the majority was permanently lost that many
-times, and is treated as a member of another cluster.
+A handshake has them in one field with the list's own origin, and is refused if that is too long. A
+member whose origin is forgotten was away while the majority was permanently lost that many times,
+and is treated as a member of another cluster.
 """
 
 FORMAT: Final = 1
+"""The version of the layout in which `VoteState` is stored."""
 
 NOTHING: Final = Record(ZERO, ZERO, None)
 """The record of a key that an acceptor knows nothing of."""
 
 
 class StrayState(enum.IntEnum):
-    """The standing of a member's records; stray ones are offered to the voters, then removed."""
+    """Whether a member's records are stray, which means that it may not vote with them, and why.
+
+    Stray records are offered to the voters if these may lack them, and then removed.
+    """
 
     NOT = 0
     STALE = 1
@@ -70,7 +75,7 @@ class StrayState(enum.IntEnum):
     Only the others know whether that voter still exists, as it does if its directory was copied.
     """
     RESTORED = 4
-    """The records are an earlier copy of this member's own, and none was removed yet.
+    """The records are from a restored snapshot of this member's disk, and none was removed yet.
 
     They are needed if most voters turn out to be restored, too.
     """
@@ -82,12 +87,14 @@ class StoreHistory(NamedTuple):
     name: str = ""
     """The name under which this member has talked to its peers."""
     series: int = 0
+    """A random id for this run of `changes`; counts of different series cannot be compared."""
     changes: int = 0
-    """`series` and `changes` are the fields of the same names in `Progress`."""
+    """A count that grows after records have changed; see `Progress`."""
     told: tuple[tuple[NodeName, int], ...] = ()
-    """The count of changes that each peer gets to see."""
+    """For each peer, the value of `changes` that is reported to it."""
     heard: tuple[tuple[NodeName, Progress], ...] = ()
-    """The last progress of other voters' stores, the most recent one last."""
+    """The last progress that other voters have reported of their stores, the most recent one last.
+    """
 
 
 NO_HISTORY: Final = StoreHistory()
@@ -98,43 +105,46 @@ class VoteState:
     """The state of this member as an acceptor."""
 
     store: int
-    """The number of the store, drawn at random when the store was made; see `Voter`."""
+    """The id of this member's store, drawn at random when the store was made; see `Voter`."""
     number: int = 0
     """The number of the list of voters that this member has adopted; 0 if it knows none."""
     origin: int = 0
-    """See `VotersState.origin`."""
+    """The id of the cluster that this list belongs to; see `VotersState.origin`."""
     voters: tuple[Voter, ...] = ()
     is_whole: bool = False
-    """Whether this member has compared its records with a majority since it adopted `voters`."""
+    """Whether this member has caught up: it has compared its records with a majority of `voters`.
+    """
     stray: StrayState = StrayState.NOT
-    """Whether this member has records that no list of voters including it has agreed on."""
+    """Whether this member has records that it may not vote with."""
     reserved: int = 0
-    """See `Ballots`."""
+    """The greatest ballot count that this member may have used; see `Ballots`."""
     floor: Ballot = ZERO
     """The greatest ballot of a removed record; for unknown keys, nothing below it is accepted."""
     following: Record = NOTHING
-    """The register in which the voters decide on the next list."""
+    """This member's Paxos record for the decision on the next list of voters."""
     founding: Record = NOTHING
-    """The register in which all members decide on the next list when the voters cannot."""
+    """Its record for the decision on the first list, or on a new one after most voters were lost.
+    """
     ancestors: tuple[int, ...] = ()
-    """See `VotersState.ancestors`."""
+    """The origins of the clusters that this one descends from, the latest first."""
     former: int = 0
-    """The store of the voter that this member was under another name; 0 if there was none."""
+    """The store id that this member had as a voter under another name; 0 if it was not renamed."""
     history: StoreHistory = NO_HISTORY
     is_restored: bool = False
-    """See `VotersState.is_restored`."""
+    """Whether this member has given up its vote because its disk was restored from a snapshot."""
     time: StoredTime | None = None
-    """The clock that the expiry times refer to; releases up to 0.4.0 drop this and what follows."""
+    """The clock that expiry times refer to. Releases up to 0.4.0 drop this field and those below.
+    """
     has_former_clock: bool = False
     """Whether this member has joined another cluster, but does not have its clock yet."""
     has_guessed_wrong: bool = False
-    """Whether the clock has stepped under records that may still need a correction."""
+    """Whether the guessed clock was off, and records may still need a correction for that."""
     has_shared_guess: bool = False
     """Whether a peer may have received a record that depends on a guessed time; see `guesses`."""
     clock_steps: tuple[ClockStep, ...] = ()
     """The steps of the clock for which records have yet to be corrected."""
     corrected_upto: bytes = b""
-    """The last key that is corrected for the first of these steps."""
+    """The last key that has been corrected for the first of `clock_steps`."""
 
     @property
     def has_restored_records(self) -> bool:
@@ -144,8 +154,8 @@ class VoteState:
     def fields(self) -> tuple[Any, ...]:
         """Return all fields in the order in which they are written to disk.
 
-        Releases up to 0.3.1 skip the first one, or its first part, and do not know all kinds of
-        strays.
+        Fields that were added over time are nested in the first item. Releases up to 0.3.1 skip
+        that item, or its first part.
         """
         is_renamed = self.stray is StrayState.RENAMED
         corrections = (
@@ -163,6 +173,7 @@ class VoteState:
             self.origin,
             self.voters,
             self.is_whole,
+            # Releases up to 0.3.1 do not know all kinds, so RENAMED and RESTORED are flags above.
             StrayState.STALE if self.stray > StrayState.FOREIGN else self.stray,
             self.reserved,
             self.floor,
@@ -171,7 +182,7 @@ class VoteState:
         )
 
 
-_contents: Final = operator.attrgetter(*(each.name for each in dataclasses.fields(VoteState)))
+_contents: Final = operator.attrgetter(*(it.name for it in dataclasses.fields(VoteState)))
 """Returns all attributes of a `VoteState`, to tell cheaply whether it has changed."""
 
 _vote: Final = operator.attrgetter("number", "origin", "store", "stray", "is_whole")
@@ -180,14 +191,14 @@ _vote: Final = operator.attrgetter("number", "origin", "store", "stray", "is_who
 
 @dataclass(frozen=True, slots=True)
 class Quorum:
-    """The members that are asked, and how many of them decide."""
+    """The members that vote on a value, and how many of their votes are a majority."""
 
     number: int
     """The number of the list of voters."""
     names: tuple[NodeName, ...]
     needed: int
     by_store: Mapping[int, NodeName] = dataclasses.field(default_factory=dict)
-    """The voters by their stores, which ballots name."""
+    """The voters' names by their store ids; a ballot identifies its proposer by that id."""
 
     @property
     def keepers(self) -> list[NodeName]:
@@ -205,24 +216,26 @@ NO_QUORUM: Final = Quorum(0, (), 1)
 
 
 class LocalMember:
-    """This member, as all parts of the agreement share it.
+    """This member's state, which all parts of `Agreement` share, and their queue of effects.
 
     Attributes:
         name, state: the member's name, and what it keeps on disk.
         quorum: the members that vote on values and on the next list of voters.
         notes: the keys that await expiry, repair, or the removal of their tombstones.
         effects: the effects that `Agreement` will return at the end of the present call.
-        abstains: why this member does not vote on changes; empty while it does.
-        abstainers: the connected members that abstain, and whether each still takes records.
-        unfit: see `FitnessChanged`.
+        abstains: why this member does not vote on changes, such as a full disk; empty if it votes.
+        abstainers: the connected members that abstain, each with whether it still stores the
+            changes that are made in a minority.
+        unfit: the members that may be slow, so that nobody should wait for them.
         is_behind: whether this member knows that it has missed changes, and has yet to compare its
             records with a majority.
     """
 
     def __init__(self, store: StateStore, rng: random.Random, name: NodeName) -> None:
-        """Load the state; a new store gets its number, on disk before any message leaves.
+        """Load the state, or create it with a new store id if the store is empty.
 
-        A copy of another member's store also gets a new number: its promises are that member's.
+        The id is on disk before any message leaves. A copy of another member's store also gets a
+        new id, because the promises in it were made by that member.
         """
         self.name = name
         self.quorum = NO_QUORUM
@@ -236,52 +249,60 @@ class LocalMember:
         self._rng = rng
         self._written = (-1, 0, 0, 0)
         """The fields that `may_ask` needs, as it last saw them on disk."""
+
         packed = store.load_state()
-        new_store = rng.getrandbits(STORE_BITS) | 1
-        self.state = _unpack(packed) if packed else VoteState(new_store)
+        new_store_id = rng.getrandbits(STORE_BITS) | 1  # Never 0, which stands for "no store".
+        self.state = _unpack(packed) if packed else VoteState(new_store_id)
         self._saved: tuple[Any, ...] = _contents(self.state) if packed else ()
+        """The contents of `state` when it was last passed to the store."""
         self._saved_vote = self._written_vote = _vote(self.state) if packed else ()
-        self._name_store(new_store)
-        if self.state.history.name != name:
-            self.state.history = StoreHistory(name, series=new_store)
+        """The result of `_vote` as last passed to the store, and as last known to be on disk."""
+
+        self._name_store(new_store_id)
+        if self.state.history.name != name:  # Peers remember this member's progress by its name.
+            self.state.history = StoreHistory(name, series=new_store_id)
 
     def replace_store(self, evidence: VotersState) -> None:
-        """Take a new store number, because the restored disk has lost promises.
+        """Take a new store id, because the restored disk has lost promises.
 
-        The number also depends on the peer's `evidence`, because a snapshot with memory draws the
-        same random numbers each time that it is restored.
+        The id also depends on `evidence`, the peer's message that has revealed the restore, because
+        a snapshot with memory draws the same random numbers each time that it is restored.
         """
-        now = self.state
+        state = self.state
         salt = zlib.crc32(repr(evidence).encode())
-        now.store = (self._rng.getrandbits(STORE_BITS) ^ salt) | 1
-        now.former = 0
-        now.stray = StrayState.RESTORED
-        now.is_restored = True
-        now.is_whole = False
+        state.store = (self._rng.getrandbits(STORE_BITS) ^ salt) | 1
+        state.former = 0
+        state.stray = StrayState.RESTORED
+        state.is_restored = True
+        state.is_whole = False
 
     @property
     def is_saved(self) -> bool:
         """Whether the state is committed."""
         return self._store.is_state_written and self._saved == _contents(self.state)
 
-    def _name_store(self, new_store: int) -> None:
-        """Find out which voter this store belongs to, if the member was renamed."""
-        now = self.state
+    def _name_store(self, new_store_id: int) -> None:
+        """Switch to another store id if the store belongs to a voter with another name."""
+        state = self.state
         name = self.name
-        names = {voter.store: voter.name for voter in now.voters}
-        if now.stray is StrayState.RENAMED and names.get(now.former) == name:
-            now.store = now.former
-            now.former = 0
-            now.stray = StrayState.NOT
-        elif names.get(now.store, name) != name:
-            now.store, now.former, now.stray = new_store, now.store, StrayState.RENAMED
+        names_by_store = {voter.store: voter.name for voter in state.voters}
+        if state.stray is StrayState.RENAMED and names_by_store.get(state.former) == name:
+            # The member has its former name back, so it votes as before.
+            state.store = state.former
+            state.former = 0
+            state.stray = StrayState.NOT
+        elif names_by_store.get(state.store, name) != name:
+            # The member was renamed, or its directory is a copy of another member's.
+            state.former = state.store
+            state.store = new_store_id
+            state.stray = StrayState.RENAMED
 
     @property
     def may_ask(self) -> bool:
-        """Whether everything that requests to others depend on is on disk.
+        """Whether everything that this member's requests to others depend on is on disk.
 
-        This covers the list of voters, and the ballots that no later start may use again. The rest
-        only concerns this member's answers.
+        That is the list of voters, and the reservation of ballots, which no later process may use
+        again. The rest of the state only concerns this member's answers.
         """
         state = self.state
         needed = state.number, state.origin, state.reserved, state.store
@@ -291,7 +312,7 @@ class LocalMember:
 
     @property
     def is_vote_written(self) -> bool:
-        """Whether the list of voters, and the standing of this member under it, are on disk."""
+        """Whether the list of voters, and this member's status as a voter, are on disk."""
         written = self._saved_vote if self._store.is_state_written else self._written_vote
         return bool(written == _vote(self.state))
 
@@ -301,7 +322,8 @@ class LocalMember:
         if contents != self._saved:
             if self._store.is_state_written:
                 self._written_vote = self._saved_vote
-            self._saved, self._saved_vote = contents, _vote(self.state)
+            self._saved = contents
+            self._saved_vote = _vote(self.state)
             self._store.save_state(msgpack.packb(self.state.fields()))
 
     def send(self, peer: NodeName, message: ValuesMessage, at_once: bool = False) -> None:
@@ -311,20 +333,32 @@ class LocalMember:
         else:
             self.effects.append(Send(peer, message, at_once))
 
-    def send_to_voters(self, message: ValuesMessage, at_once: bool = False) -> None:
+    def send_to_voters(self, message: ValuesMessage, before_commit: bool = False) -> None:
         """Queue `message` for all other voters."""
         for name in self.quorum.names:
             if name != self.name:
-                self.send(name, message, at_once)
+                self.send(name, message, before_commit)
 
 
 def _unpack(packed: bytes) -> VoteState:
     """Read what `VoteState.fields` has written; fields added later are nested in the first one."""
-    added, store, number, origin, voters, is_whole, stray, reserved, floor, following, founding = (
-        msgpack.unpackb(packed, use_list=False)
-    )
+    (
+        added_fields,
+        store,
+        number,
+        origin,
+        voters,
+        is_whole,
+        stray,
+        reserved,
+        floor,
+        following,
+        founding,
+    ) = msgpack.unpackb(packed, use_list=False)
     # Releases up to 0.2.0.dev0 wrote only the format.
-    first, ancestors, former, is_renamed = added if type(added) is tuple else (added, (), 0, False)
+    restore_fields, ancestors, former, is_renamed = (
+        added_fields if type(added_fields) is tuple else (added_fields, (), 0, False)
+    )
     state = VoteState(
         store,
         number,
@@ -339,15 +373,21 @@ def _unpack(packed: bytes) -> VoteState:
         ancestors,
         former,
     )
-    if type(first) is tuple:
-        _, (name, series, changes, told, heard), state.is_restored, is_untouched, *rest = first
+    if type(restore_fields) is tuple:  # Releases up to 0.3.1 wrote only the format here.
+        (
+            _,
+            (name, series, changes, told, heard),
+            state.is_restored,
+            has_all_restored_records,
+            *rest,
+        ) = restore_fields
         heard = tuple((peer, Progress(*progress)) for peer, progress in heard)
         state.history = StoreHistory(name, series, changes, told, heard)
-        if is_untouched:
+        if has_all_restored_records:
             state.stray = StrayState.RESTORED
-        if rest and rest[0]:
-            (known, certain_ms, doubt_ms), state.has_former_clock, corrections, *_ = rest[0]
-            state.time = StoredTime(SavedClock(*known), certain_ms, doubt_ms)
+        if rest and rest[0]:  # The time, which releases up to 0.4.0 did not write.
+            (saved_clock, certain_ms, doubt_ms), state.has_former_clock, corrections, *_ = rest[0]
+            state.time = StoredTime(SavedClock(*saved_clock), certain_ms, doubt_ms)
             state.has_guessed_wrong, state.has_shared_guess, steps, state.corrected_upto = (
                 corrections
             )

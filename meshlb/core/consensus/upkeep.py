@@ -1,20 +1,19 @@
 """Background work on values: expiry, removal of tombstones, and repair after a partition.
 
 A key that no client uses again still needs work. Suppose a client deletes a value while voter C is
-down. That leaves a *deletion* (a tombstone). Keeping it for ever would fill the disk, but dropping
-it too early would let C bring its old record back. This module decides when a key is processed, and
-by which member:
+down. That leaves a tombstone. Keeping it for ever would fill the disk, but dropping it too early
+would let C bring its old record back. This module decides when a key is processed, and by which
+member:
 
 * An expired value is deleted by one voter; the others do it if that one does not.
-* A deletion is remembered until every voter has it, and then forgotten by all. If too many pile up
-  for an absent voter, `Electorate` marks it as outdated, and nobody waits for it any longer.
-* Changes made by a minority are agreed on once a majority can be reached.
-* Records of a member without a vote are offered to the voters if these may lack them, and then
-  removed, because such a member would not hear of deletions. These records are *stray*.
+* A tombstone is kept until every voter has it, and then removed by all. If too many pile up for an
+  absent voter, `Electorate` marks that voter as outdated, and nobody waits for it any longer.
+* Changes that were made in a minority are agreed on once a majority can be reached.
+* A member without a vote would not hear of deletions, so its records are stray. They are offered
+  to the voters if these may lack them, and then removed.
 
-`Upkeep.run` works through the to-do lists in `DueKeys` (the *notes*). They are bounded, so a scan
-of all records (a *walk*) refills them. A key is *stale* if its record may differ from the
-majority's. `Deletions` forgets tombstones in three messages: `DeletionsCheck`, `DeletionsKnown`,
+`Upkeep.run` works through the indexes in `DueKeys`. They are bounded, so a scan of all records
+refills them. `Deletions` removes tombstones in three messages: `DeletionsCheck`, `DeletionsKnown`,
 and `Forget`.
 
 Spec: protocol/spec/values.md, "Copies and upkeep".
@@ -43,37 +42,41 @@ STEP_S: Final = 0.1
 """How often the background work runs, unless it is idle; see `Upkeep.rest`."""
 
 KEYS_PER_STEP: Final = 128
-"""How many keys are processed at a time, so that clients do not wait."""
+"""How many keys are processed in one run, so that clients do not wait."""
 
 LOOKS_PER_STEP: Final = 512
-"""How many keys are looked at in a step; most of them need nothing yet, which is cheap."""
+"""How many keys are inspected in one run; most of them need nothing yet, which is cheap."""
 
 TURN_MS: Final = 2_000
 """How much longer each further voter waits for the others to delete an expired value."""
 
 WALK_AGAIN_S: Final = 300.0
-"""How often a scan of all records (a *walk*) begins, if `DueKeys` had no room for all keys."""
+"""How often a scan of all records begins, if `DueKeys` could not hold all keys."""
 
 WALK_MARGIN: Final = 1.2
-"""The slack for walks: a long one is followed by a pause of a fifth of its duration, and `DueKeys`
-covers expiries up to a fifth of the interval beyond the next walk."""
+"""The slack for scans: a long one is followed by a pause of a fifth of its duration, and `DueKeys`
+covers expiries up to a fifth of the interval beyond the next scan.
+"""
 
 WALK_S_MAX: Final = 1_800.0
-"""The cap on a walk's measured duration; one that took longer was probably interrupted."""
+"""The cap on a scan's measured duration; a scan that took longer was probably interrupted."""
 
 FORGET_AFTER_S: Final = 6.0
-"""How long a deletion is remembered at least.
+"""How long a tombstone is kept at least.
 
-This is longer than a change is attempted (`CHANGE_TIMEOUT_S`), because the record of the deletion
-can show a proposer that its change took effect before it.
+This is longer than a change is attempted (`CHANGE_TIMEOUT_S`), because the tombstone can show a
+proposer that its change took effect before the deletion.
 """
 
 CHECK_EVERY_S: Final = 2.0
-"""How often the first voter asks which deletions are known; each further one asks more rarely."""
+"""How often the first voter asks which tombstones the others have; later voters ask more rarely."""
 
 
 Start = Callable[[float, ValueKey, Change[Any], Ballot | None], int]
-"""Starts a change on behalf of the machine itself, and returns its token; see `Proposer.start`."""
+"""Starts an internal change, which no client has asked for, and returns its token.
+
+The arguments are the time, the key, the change, and the ballot of the record if one is offered.
+"""
 
 
 class Upkeep:
@@ -104,15 +107,15 @@ class Upkeep:
         self._walk_every_s = WALK_AGAIN_S
         self._is_walking = False
         self._walked: bytes | None = None
-        """The last key that the walk through all records has reached."""
+        """The last key that the scan of all records has reached."""
         self._unlisted_bytes = 0
-        """The size of the deletions in this walk for which `DueKeys` had no room."""
+        """The size of the tombstones in this scan that did not fit into `DueKeys`."""
         self._offered: dict[int, tuple[bytes, Record]] = {}
-        """Stray records, by the token of the change that offers them."""
+        """The stray records that are being offered to the voters, by the token of that change."""
         self.taken = self.refused = 0
-        """How many offered values were taken and refused since the counts were last reported."""
+        """How many offered values were adopted and refused since the counts were last reported."""
         self._read_repairs: dict[int, bytes] = {}
-        """Stale keys that are being read, by the token of the read."""
+        """The keys whose read repair is under way, by the token of the read."""
         self.deletions = Deletions(member, acceptor)
 
     def run(
@@ -122,26 +125,30 @@ class Upkeep:
         is_alone: bool,
         may_clear: bool,
     ) -> bool:
-        """Do what is due; return whether all stray records are gone.
+        """Do the work that is due; return True when this member's stray records are all gone.
 
-        `is_alone`: this member acts without a majority.
-        `may_clear`: others have everything that this member may remove.
+        Args:
+            is_alone: whether this member acts without a majority.
+            may_clear: whether the voters have caught up, so that stray records may be removed.
         """
         self.due_at = now + STEP_S
         state = self._member.state
         voters = self._member.quorum.names
+
+        # A non-voter that is back with the majority has to hand over what it has changed meanwhile.
         if not is_alone and self._notes.stale and voters and self._name not in voters:
             state.stray = state.stray or StrayState.STALE
         if state.stray and may_clear:
             if state.stray is StrayState.RENAMED:
+                # Without its records, this member can no longer replace the voter that it was.
                 state.stray = StrayState.STALE
             return self._clear(now)
-        if state.stray in (StrayState.STALE, StrayState.FOREIGN) and not self._records.scan(
-            None, 1
-        ):
-            return True
+        is_stale_or_foreign = state.stray in (StrayState.STALE, StrayState.FOREIGN)
+        if is_stale_or_foreign and not self._records.scan(None, 1):
+            return True  # The store is empty, so there is nothing to clear.
+
         if self._has_spared and not self._guesses.frame.is_guess:
-            # The clock is reliable now, so walk again to find the values that were kept.
+            # The clock is reliable now, so scan again to find the values that were kept.
             self._has_spared = self._is_walking = self._notes.is_complete = False
             self._notes.has_all_stale = False
             self._walked = None
@@ -149,63 +156,74 @@ class Upkeep:
         self._notes.soon_ms = self._clock.wall_ms(now + WALK_MARGIN * self._walk_every_s)
         if self._is_walking or (self._notes.needs_walk and now >= self._walk_at):
             self._walk(now)
+
         if not is_alone and not self._read_repairs:
             # Read repair: a read has the voters agree on what it finds, if they have not yet.
-            stale = list(islice(self._notes.stale, KEYS_PER_STEP))
+            stale_keys = list(islice(self._notes.stale, KEYS_PER_STEP))
             self._read_repairs = {
-                self._start(now, ValueKey(key), _read, None): key for key in stale
+                self._start(now, ValueKey(key), _read, None): key for key in stale_keys
             }
-        started = 0
+
+        deletion_count = 0
         for _ in range(LOOKS_PER_STEP):
-            expired = self._notes.expiries.pop_due(self._clock.wall_ms(now))
-            if expired is None:
+            due_key = self._notes.expiries.pop_due(self._clock.wall_ms(now))
+            if due_key is None:
                 break
-            started += self._end(expired, self._acceptor.known(expired), now)
-            if started == KEYS_PER_STEP:
+            if self._end(due_key, self._acceptor.known(due_key), now):
+                deletion_count += 1
+            if deletion_count == KEYS_PER_STEP:
                 break
         return False
 
     def rest(self, now: float) -> None:
-        """Put `run` off until the next tick, if nothing will be due before."""
-        notes = self._notes
-        until = next_tick(now)
-        has_work = self._member.state.stray or self._is_walking or notes.stale or notes.deletions
-        if not has_work and notes.expiries.due_at > self._clock.wall_ms(until):
-            self.due_at = until
+        """Put `run` off until the next idle tick of the process, if nothing is due before that."""
+        due_keys = self._notes
+        tick_at = next_tick(now)
+        has_work = (
+            self._member.state.stray or self._is_walking or due_keys.stale or due_keys.deletions
+        )
+        if not has_work and due_keys.expiries.due_at > self._clock.wall_ms(tick_at):
+            self.due_at = tick_at
 
     def wake(self, now: float) -> None:
-        """End a `rest`, because there may be work."""
+        """Return to running every `STEP_S`, because there may be work."""
         if self.due_at > now + STEP_S:
             self.due_at = now + STEP_S
 
-    # Records that earlier starts have left ------------------------------------------------
+    # Scanning the store ------------------------------------------------------------------
 
     @property
     def has_repaired_all(self) -> bool:
-        """Whether no record waits for the majority, not even one of an earlier start."""
+        """Whether no record needs a read repair, not even one from before a restart."""
         return self._notes.has_all_stale and not (self._is_walking or self._notes.stale)
 
     def _walk(self, now: float) -> None:
         """Scan the next batch of records for keys that `DueKeys` may lack."""
         if not self._is_walking:
-            self._is_walking = self._notes.is_complete = True  # unless there is no room again
+            # The indexes count as complete, unless one overflows again during the scan.
+            self._is_walking = self._notes.is_complete = True
             self._notes.has_all_stale = True
             self._notes.distant_ms = math.inf
             self._unlisted_bytes = 0
             self._walk_began_at = now
+
         wall_ms = self._clock.wall_ms(now)
         examined = 0
-        for key, at_ms in self._records.scan_expiries(self._walked, LOOKS_PER_STEP):
-            before = self._walked
+        for key, expires_at_ms in self._records.scan_expiries(self._walked, LOOKS_PER_STEP):
+            previous_key = self._walked
             self._walked = key
-            if at_ms is None or 0 < at_ms <= wall_ms:
-                for found in self._records.scan(before, 1):  # `get` would fill the cache.
+            # Load only tombstones and minorities' changes (both None), and expired values.
+            if expires_at_ms is None or 0 < expires_at_ms <= wall_ms:
+                for found in self._records.scan(previous_key, 1):  # `get` would fill the cache.
                     self._examine(*found, now)
-                if (examined := examined + 1) == KEYS_PER_STEP:
+                examined += 1
+                if examined == KEYS_PER_STEP:
                     break
-            elif at_ms:
-                self._notes.expires(key, at_ms)
+            elif expires_at_ms:
+                self._notes.expires(key, expires_at_ms)
+
         self._is_walking = bool(self._records.scan_ballots(self._walked, 1))
+        # Until the scan ends, its sum is only a lower bound.
         if not self._is_walking or self._unlisted_bytes > self._notes.unlisted_bytes:
             self._notes.unlisted_bytes = self._unlisted_bytes
         if not self._is_walking:
@@ -225,20 +243,28 @@ class Upkeep:
     # Expired values ----------------------------------------------------------------------
 
     def _end(self, key: bytes, record: Record, now: float) -> bool:
-        """Delete an expired value if it is this member's turn; return whether a deletion began."""
+        """Delete an expired value if that is due at this member; return whether a deletion began.
+
+        The key is scheduled for another check, unless it has no value with an expiry.
+        """
         if record.value is None or not record.value.expires_at_ms:
             return False
         voters = self._member.quorum.names
         wall_ms = int(self._clock.wall_ms(now))
-        ends_ms = record.value.expires_at_ms + EXPIRED_KEPT_MS
-        ends_ms += self._turn(key, voters) * TURN_MS
-        if ends_ms <= wall_ms and (doubt_ms := self._guesses.doubt_ms(key, record.value)):
-            ends_ms = ends_ms + doubt_ms
+        delete_at_ms = record.value.expires_at_ms + EXPIRED_KEPT_MS
+        delete_at_ms += self._turn(key, voters) * TURN_MS
+        # While the clock is only a guess, the value may not have expired at all.
+        if delete_at_ms <= wall_ms and (doubt_ms := self._guesses.doubt_ms(key, record.value)):
+            delete_at_ms = delete_at_ms + doubt_ms
             self._has_spared = True
-        if is_due := ends_ms <= wall_ms:
-            self._start(now, ValueKey(key), _read, None)  # Reading an expired value deletes it.
-            ends_ms = wall_ms + TURN_MS * (len(voters) + 1)
-        self._notes.expires(key, ends_ms)
+
+        is_due = delete_at_ms <= wall_ms
+        if is_due:
+            # Reading an expired value deletes it.
+            self._start(now, ValueKey(key), _read, None)
+            # If that fails, try again after all other voters have had their chance.
+            delete_at_ms = wall_ms + TURN_MS * (len(voters) + 1)
+        self._notes.expires(key, delete_at_ms)
         return is_due
 
     def _turn(self, key: bytes, voters: tuple[NodeName, ...]) -> int:
@@ -250,43 +276,60 @@ class Upkeep:
     # Stray records -----------------------------------------------------------------------
 
     def _clear(self, now: float) -> bool:
-        """Offer the voters what they may lack, remove the rest; return whether none are left."""
+        """Get rid of a batch of stray records; return whether none are left.
+
+        Those that the voters may lack are offered to them first, and removed in `completed`.
+        """
         if self._offered:
-            return False
-        found = self._records.scan(None, KEYS_PER_STEP)
+            return False  # Wait for the answers to the previous batch.
+        batch = self._records.scan(None, KEYS_PER_STEP)
         is_foreign = self._member.state.stray is StrayState.FOREIGN
-        for key, record in found:
-            if key.startswith(NOTE_KEYS):  # No voter contradicts the guess.
+        for key, record in batch:
+            # An undo note is no longer needed, since no voter contradicts the guessed clock.
+            if key.startswith(NOTE_KEYS):
                 self._guesses.drop(key)
-            elif record.value is not None if is_foreign else record.accepted.stamp:
-                # The voters may lack it: it is from another cluster, or a minority's change.
+                continue
+            # The voters may lack a value from another cluster, or a change made in a minority.
+            voters_may_lack = record.value is not None if is_foreign else record.accepted.stamp
+            if voters_may_lack:
+                # A foreign value is adopted only if the voters have never had a value of that key.
                 base = ZERO if is_foreign else record.accepted
                 token = self._start(now, ValueKey(key), _put(record.value), base)
                 self._offered[token] = key, record
             else:
                 self._acceptor.remove(key, record)
-        return not found
+        return not batch
 
     def completed(self, change: Completed) -> None:
-        """Handle the end of a change that this member itself has asked for."""
-        stale = self._read_repairs.pop(change.token, None)
-        if stale is not None and change.answer and not self._acceptor.known(stale).accepted.stamp:
-            self._notes.stale.pop(stale, None)
+        """Handle the end of an internal change, if it was a read repair or an offer."""
+        repaired_key = self._read_repairs.pop(change.token, None)
+        # A record that still has a stamp is not agreed on yet, and is read again.
+        if (
+            repaired_key is not None
+            and change.answer
+            and not self._acceptor.known(repaired_key).accepted.stamp
+        ):
+            self._notes.stale.pop(repaired_key, None)
+
         key, record = self._offered.pop(change.token, (b"", NOTHING))
         if record is NOTHING or change.answer is None:
-            return
-        if change.answer is True or self._acceptor.set_aside(key, record):
+            return  # It was not an offer, or it has failed and will be repeated.
+        # A value that the voters have refused is removed only once the operator has a copy.
+        is_adopted = change.answer is True
+        if is_adopted or self._acceptor.set_aside(key, record):
             self._acceptor.remove(key, record)
-            self.taken += change.answer is True
-            self.refused += change.answer is not True
+            if is_adopted:
+                self.taken += 1
+            else:
+                self.refused += 1
 
 
 class Deletions:
-    """The search for deletions that all voters know of, and can therefore forget.
+    """Finds the tombstones that all voters have, and has them removed everywhere.
 
-    A voter that has missed a deletion could bring the value back, so every voter has to be asked,
-    unless it is outdated. Such a voter still offers the keys that a minority has created, so their
-    deletions are kept until it is back.
+    A voter that has missed a deletion could bring the value back, so every voter has to be asked.
+    The exception is an outdated voter, which has to drop its records when it returns. But it first
+    offers the keys that were created in a minority, so their tombstones are kept until it is back.
     """
 
     def __init__(self, member: LocalMember, acceptor: Acceptor) -> None:
@@ -297,13 +340,15 @@ class Deletions:
         self._request = 0
         self._due_at = self._period_ends_at = 0.0
         self._common: dict[ValueKey, KeyBallot] = {}
-        """The deletions of the current check that all voters that have answered know of."""
+        """The tombstones of the current check that every voter which has answered so far knows of.
+        """
         self._silent: set[NodeName] = set()
-        """Voters that have not answered yet."""
+        """The voters that have not answered the current check yet."""
         self.unresponsive: set[NodeName] = set()
         """Voters that have left a check unanswered, as they do while their disk fails."""
         self._has_kept = False
-        """Whether tombstones were dropped from `DueKeys`, to stay on disk for an outdated voter."""
+        """Whether tombstones were dropped from `DueKeys`, but stay on disk for an outdated voter.
+        """
 
     def _is_kept(self, key: bytes) -> bool:
         """Return whether a tombstone must stay because an outdated voter may offer its key."""
@@ -316,54 +361,65 @@ class Deletions:
             self._notes.period += 1
 
     def wait(self, now: float) -> None:
-        """Forget only the deletions of keys that no peer has got, because a voter is missing."""
+        """Remove the old tombstones of keys that no peer has ever got.
+
+        This is called in place of `check` while not all voters can be asked.
+        """
         self._age(now)
-        self._silent, self.unresponsive = set(), set()
+        self._silent = set()
+        self.unresponsive = set()
         oldest = islice(self._notes.unshared_deletions.items(), KEY_BALLOTS_PER_MESSAGE_MAX)
+        # A tombstone from two periods ago is at least one full period old.
         for key in [key for key, period in oldest if period <= self._notes.period - 2]:
             self._acceptor.remove(key, self._acceptor.known(key))
 
     def check(self, now: float) -> None:
-        """Ask the other voters, all of which are connected, if a check is due."""
+        """Ask the other voters which old tombstones they have, if due; all must be connected."""
         self._age(now)
         if now < self._due_at:
             return
         quorum = self._member.quorum
+        # The first voter usually does the work, so each further one checks much more rarely.
         self._due_at = now + CHECK_EVERY_S * (1 + 4 * quorum.keepers.index(self._name))
         self.unresponsive = self._silent if self._common else set()
         self._common = {}
         if self._has_kept and not quorum.has_outdated:
-            self._has_kept = self._notes.is_complete = False  # The next walk finds them.
+            # No voter is outdated any more, so have the next scan index the kept tombstones again.
+            self._has_kept = self._notes.is_complete = False
+
         for key, period in [*islice(self._notes.deletions.items(), KEY_BALLOTS_PER_MESSAGE_MAX)]:
             if period > self._notes.period - 2:
-                break
+                break  # This tombstone and all later ones may be less than a full period old.
             if self._is_kept(key):
-                if key not in self._notes.stale:  # Only an agreed deletion refuses an offer.
+                # Drop it from the index, unless it awaits a read repair: only a deletion that is
+                # agreed on makes the voters refuse an offer.
+                if key not in self._notes.stale:
                     self._notes.drop(key)
                     self._has_kept = True
                 continue
             record = self._acceptor.known(key)
             self._common[ValueKey(key)] = KeyBallot(ValueKey(key), record.accepted)
+
         self._silent = set(quorum.keepers) - {self._name}
         self._request += 1
         if self._common and self._silent:
-            asked = DeletionsCheck(self._request, quorum.number, tuple(self._common.values()))
-            self._member.send_to_voters(asked)
+            message = DeletionsCheck(self._request, quorum.number, tuple(self._common.values()))
+            self._member.send_to_voters(message)
         else:
             self._forget()
 
     def answer(self, asked: DeletionsCheck, *, needs_all: bool) -> DeletionsKnown:
-        """Return the deletions known here, or none while all have to be remembered."""
+        """Return the checked tombstones that may be removed here; none if `needs_all` is set."""
         known = [] if needs_all else filter(self._acceptor.knows_deletion, asked.deletions)
         return DeletionsKnown(asked.request, tuple(it for it in known if not self._is_kept(it.key)))
 
-    def answered(self, voter: NodeName, told: DeletionsKnown) -> None:
-        """Handle a voter's answer; once all have answered, forget the deletions known to all."""
+    def answered(self, voter: NodeName, answer: DeletionsKnown) -> None:
+        """Handle a voter's answer; after the last answer, remove the tombstones that all have."""
         self.unresponsive.discard(voter)
-        if told.request != self._request or voter not in self._silent:
+        if answer.request != self._request or voter not in self._silent:
             return
         self._silent.remove(voter)
-        known = {deletion.key: deletion for deletion in told.deletions}
+        known = {deletion.key: deletion for deletion in answer.deletions}
         self._common = {
             key: deletion for key, deletion in self._common.items() if known.get(key) == deletion
         }
@@ -371,6 +427,7 @@ class Deletions:
             self._forget()
 
     def _forget(self) -> None:
+        """Remove the tombstones that all voters know of, and have the others do the same."""
         deletions = tuple(self._common.values())
         if not deletions:
             return
@@ -381,9 +438,9 @@ class Deletions:
             self._acceptor.forget(deletion)
 
 
-def _read(present: Value | None) -> tuple[Value | None, bool]:
-    return present, True
+def _read(current: Value | None) -> tuple[Value | None, bool]:
+    return current, True
 
 
 def _put(offered: Value | None) -> Change[bool]:
-    return lambda present: (offered, True)
+    return lambda current: (offered, True)

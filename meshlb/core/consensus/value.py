@@ -1,12 +1,12 @@
-"""Stored values, and the interfaces between the agreement, the store and the callers.
+"""The types of replicated values, and the interfaces between consensus, storage and callers.
 
 A Redis command such as INCR passes a `Change`, a function from the old value to the new one, to
-`SharedValues`. Each voter keeps the result as a `Record` in its `RecordStore`. An *attempt* is one
-round of Paxos, identified by its ballot.
+`SharedValues`. Each voter (a Paxos acceptor) keeps the result as a `Record` in its `RecordStore`.
+An attempt is one round of Paxos, identified by its ballot.
 
-A change normally needs a majority of the voters. But a *minority*, members that cannot reach a
+A change normally needs a majority of the voters. But members in a minority, which cannot reach a
 majority, can also create and change keys. Such a change is not final: it is agreed on once a
-majority can be reached, and gives way to an attempt that did not see it (see `upkeep`).
+majority can be reached, and loses to an attempt that did not see it (see `upkeep`).
 """
 
 from collections.abc import Callable, Mapping
@@ -26,17 +26,21 @@ VALUE_BYTES_MAX: Final = 1024 * 1024
 """The largest value; a larger one is refused. Sessions take a few KiB."""
 
 OWN_KEYS: Final = b"\x50"
-"""The prefix of keys that belong to the nodes themselves. No database of Redis clients, nor
-anything stored for one, has this number. Their values are stored even if clients have no room
-left."""
+"""The prefix of the keys that meshlb uses for its own data.
+
+The first byte of a client's key is the number of its Redis database. No database, and nothing else
+that is stored for clients, uses this number. Values under this prefix are stored even if the
+clients' quota is used up.
+"""
 
 T = TypeVar("T")
 
 
 class VotersList(NamedTuple):
-    """The voters as one member knows them, for other users of leases, such as addresses."""
+    """The list of voters as one member knows it, for leases such as those on floating addresses."""
 
     number: int
+    """The number of the list, which grows with each change of the voters."""
     origin: int
     """An id that is chosen when the cluster is founded, and again after it has lost most voters.
 
@@ -44,9 +48,9 @@ class VotersList(NamedTuple):
     """
     names: tuple[NodeName, ...]
     may_lease: bool
-    """Whether this member has a vote, and no next list is being decided on.
+    """Whether this member may grant leases: it has a vote, and no next list is being decided on.
 
-    Others might already use that next list.
+    While a next list is being decided on, other members might already be using it.
     """
 
 
@@ -60,23 +64,27 @@ class Record(NamedTuple):
     promised: Ballot
     """The ballot below which the acceptor takes part in no attempt."""
     accepted: Ballot
-    """The attempt that `value` came with."""
+    """The ballot of the attempt in which `value` was accepted."""
     value: Value | None
     """The value; None: the key was deleted, or never had one."""
     earlier: tuple[Ballot, ...] = ()
-    """The attempts that `value` builds on, the newest of each other proposer; at most eight.
+    """The ballots of the attempts that `value` builds on: the newest of each other proposer, and at
+    most eight.
 
-    They show a member whether a change took effect although its answers were lost. So the store has
-    to keep them with the rest. A zero ballot among them marks a key that a minority has created.
-    A ballot above `accepted` is an attempt that this record supersedes; see `changes.rank`.
+    They show a proposer whether its change took effect although the answers were lost, so they have
+    to be stored with the rest of the record. Two kinds of entries are special:
+
+    * The zero ballot marks a key that was created in a minority.
+    * A ballot above `accepted` is an unanswered attempt that this record supersedes; see
+      `changes.rank`.
     """
 
 
 class ValueRange(NamedTuple):
-    """The live keys of a range, in order, with every change that was confirmed before."""
+    """The live keys of a range in order, reflecting every change confirmed before the read."""
 
     values: list[tuple[bytes, Value | None]]
-    """None stands for a value that has to be read from the cluster."""
+    """Each key with its value, or with None if the value still has to be read from the cluster."""
     upto: bytes | None
     """The last key that the range covers; None if it covers all further keys."""
 
@@ -101,13 +109,13 @@ class RecordStore(Protocol):
         """Remove the record of `key`."""
 
     def set_aside(self, key: bytes, record: Record) -> bool:
-        """Keep `record` for the operator, because it is to be removed and nobody else has it.
+        """Save a copy of `record` for the operator; it is to be removed, and nobody else has it.
 
         Return False if that is not possible now.
         """
 
     def scan(self, after: bytes | None, limit: int) -> list[tuple[bytes, Record]]:
-        """Return at most `limit` records with keys above `after`, in order; none at the end."""
+        """Return at most `limit` records with keys above `after`, in order; empty at the end."""
 
     def scan_newer(
         self, after: bytes | None, upto: bytes | None, limit: int, known: Mapping[bytes, Ballot]
@@ -121,20 +129,21 @@ class RecordStore(Protocol):
         """Return only the accepted ballots of the records that `scan` would return."""
 
     def scan_packed(self, after: bytes | None, limit: int) -> dict[bytes, PackedBallot]:
-        """Return the same as `scan_ballots`, but packed, which is much faster."""
+        """Return the result of `scan_ballots` with undecoded ballots, which is much faster."""
 
     def scan_expiries(self, after: bytes | None, limit: int) -> list[tuple[bytes, int | None]]:
-        """Return at most `limit` keys above `after` with their `expires_at_ms`; none at the end.
+        """Return at most `limit` keys above `after`, each with its `expires_at_ms`.
 
-        None stands for a deletion, or a change by a minority.
+        The time is None for a tombstone, and for a change made in a minority. The list is empty at
+        the end of the store.
         """
 
 
 class StateStore(Protocol):
-    """A few hundred bytes that the agreement stores together with this member's records.
+    """Stores this member's consensus state, a few hundred bytes, together with its records.
 
-    They are written in the same transaction as the records: both survive a kill, or neither does.
-    If the records are lost, these bytes have to be lost as well, and vice versa.
+    The state is written in the same transaction as the records: both survive a kill, or neither
+    does. If the records are lost, the state has to be lost as well, and vice versa.
     """
 
     @property
@@ -149,11 +158,11 @@ class StateStore(Protocol):
 
 
 class ChangedError(MeshlbError):
-    """The value of a key is not the version that the caller has seen; nothing was done."""
+    """A compare-and-swap has failed: the value no longer has the version that the caller saw."""
 
 
 class VersionedAnswer(NamedTuple, Generic[T]):
-    """An answer, and the version that the value had after it."""
+    """The answer of a change, and the version (ballot) that the value had after that change."""
 
     answer: T
     version: Ballot | None
@@ -172,18 +181,18 @@ Resolve = Callable[[Value], Value | None]
 
 
 ASKER: Final[ContextVar[Callable[[], bool] | None]] = ContextVar("asker", default=None)
-"""A function that tells whether the client still waits for the changes of this context.
+"""A function that returns whether the client of the current context still waits for its changes.
 
-None: the changes are to be made in any case.
+If it is None, the changes are made whether or not anybody waits.
 """
 
 
 WAITS_SINCE_MS: Final[ContextVar[int]] = ContextVar("waits_since_ms", default=0)
-"""Since when a client has been waiting for what is requested in this context.
+"""The time at which the client of the current context began to wait for its answer.
 
-The time is in milliseconds since 1970, by the clock that all members share. A value that has
-expired since then still exists for this client, as long as nobody has deleted or replaced it,
-because a faster node would have returned it in time. 0: an expired value is treated as absent.
+It is in milliseconds since 1970, by the clock that all members share. A value that has expired
+since then still exists for this client, as long as nobody has deleted or replaced it, because a
+faster node would have returned it in time. With 0, an expired value is treated as absent.
 """
 
 
@@ -206,7 +215,7 @@ class SharedValues(Protocol):
 
     @property
     def room_bytes(self) -> int:
-        """The most that all values may take; beyond it, writes are refused."""
+        """The quota for `size_bytes`; beyond it, writes are refused."""
 
     @property
     def may_divide(self) -> bool:
@@ -214,19 +223,20 @@ class SharedValues(Protocol):
 
     @property
     def is_final(self) -> bool:
-        """Whether answers are final; otherwise a majority may have newer values later."""
+        """Whether answers are final; if not, a majority may override them later."""
 
     def known(self, key: bytes) -> Value | None:
-        """Return the value of `key` if it is certain now; None may also mean that it is not.
+        """Return the value of `key` if this member is certain of it without asking any other.
 
-        It is the value that `change_soon` would return, and this is treated as a read.
+        None means that there is no value, or that the voters have to be asked. The call is treated
+        as a read, and returns the value that `change_soon` would see.
         """
 
     def delete_hidden(self, key: bytes) -> None:
-        """Delete the value of `key` for good if it is hidden.
+        """Permanently delete the value of `key` if it is hidden because it seems to have expired.
 
-        Until the cluster's clock is set, a value that seems expired is only *hidden* from clients,
-        and comes back if this member's clock turns out to be fast (see `guesses`).
+        Until the cluster's clock is set, such a value is only hidden from clients, and comes back
+        if this member's clock turns out to be fast (see `guesses`).
 
         Call this when a client has deleted `key` by name, even if it seemed to have no value.
         """
@@ -235,44 +245,46 @@ class SharedValues(Protocol):
         self,
         key: bytes,
         change: Change[T],
-        take: Callable[[T | Exception], None],
+        on_done: Callable[[T | Exception], None],
         *,
         since: Ballot | None = None,
         resolve: Resolve | None = None,
     ) -> None:
         """Read and change a value in one step, with no other change of the key in between.
 
-        The change sees every earlier change that any member has acknowledged. `take` is called
-        once, when the new value is on the disks of a majority, with the answer or with the
-        exception that `change` raised; that may happen immediately. With `since`, it gets a
-        `ChangedError` and nothing is done if the value has another version, even if the content is
-        the same again. The change sees the stored value through `resolve`, if that is given.
+        The change sees every earlier change that any member has acknowledged. It does not start if
+        nobody is waiting for it any longer (see `ASKER`), because others may have changed the key
+        since.
 
-        A change does not start if nobody is waiting for it any longer (see `ASKER`), because others
-        may have changed the key since.
+        Args:
+            on_done: called once, when the new value is on the disks of a majority, with the answer
+                or with the exception that `change` raised. That may happen immediately.
+            since: the version that the value must have. If it has another one, even with the same
+                content, nothing is done and the callback gets a `ChangedError`.
+            resolve: converts the stored value before `change` sees it.
         """
 
     async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
-        """Change a value like `change_soon`, for a task.
+        """Change a value like `change_soon`, but wait for the answer and return it.
 
         Raises:
             ChangedError: the value does not have the version `since`; nothing was done.
-            ValuesError: nothing was changed or, if the text says so, perhaps; the text is for
-                users.
+            ValuesError: nothing was changed, unless the message says that the outcome is unknown.
+                The message is meant for users.
         """
 
     async def fetch(self, key: bytes) -> VersionedAnswer[Value | None]:
         """Return the value of a key, and its version.
 
-        The version of an absent value is known for `upkeep.FORGET_AFTER_S`; after that it stands
-        for any absence.
+        A deleted value keeps its version for `upkeep.FORGET_AFTER_S`. After that, its tombstone may
+        be gone, and the version then matches any absence of the value.
         """
 
     async def sync_keys(self, after: bytes | None, limit: int) -> bytes | None:
-        """Bring this member up to date on all keys after `after` that were acknowledged before.
+        """Fetch the acknowledged changes that this member lacks, for the keys above `after`.
 
         Returns:
-            The key up to which it is up to date; None: to the end.
+            The last key for which this member is up to date now, or None if it is for all keys.
 
         Raises:
             ValuesError: too few members answer.
