@@ -1,15 +1,17 @@
-"""Stores a whole IP address in the stick table, as a chain of pins.
+"""Stores a full IP address in the stick table, as a chain of pins (stick-table entries).
 
 Suppose a forward proxy pins a client to one address of a destination, and the client's next request
 reaches a node to which DNS gives other addresses. That node needs the address itself. But a pin
-holds only a backend name, and a store has room for only 65,535 names. So the pin of a forward
-proxy's client has the address's short *code*, such as `@0201` for 192.0.2.1, and further pins have
-the other bits, in pieces: two for IPv4, and ten for IPv6. Nodes that do not know of pieces store
-and spread them too.
+holds only a backend name, and the table's store can hold only 65,535 different names.
 
-The key of each piece is a hash of the key and the name before it. So even if several nodes claim at
-the same time, a complete chain spells an address that one of them has proposed, and never a
-mixture. All keys of a chain have the same slot.
+So the client's pin names a short code for the address, such as `@0201` for 192.0.2.1. Further pins
+each hold a piece of the remaining bits: two pieces for IPv4, and ten for IPv6. To nodes that do not
+know this scheme they are ordinary pins, so those store and replicate them too.
+
+The key of each piece is a hash of the key and the backend name of the previous pin. So even if
+several nodes pin the client at the same time, a complete chain spells an address that one of them
+has proposed, and never a mixture. All keys of a chain have the same slot, so the same nodes decide
+on them.
 """
 
 import hashlib
@@ -33,13 +35,14 @@ ADDRESSES: Final = PoolName("@addresses")
 """The pool of the pins that describe addresses, which operators never see."""
 
 PIECE_TTL_S: Final = 7_200.0
-"""The ttl of a piece, which has to outlast the client's pin and its grace period."""
+"""The ttl of the pin that holds a piece. It has to outlast the client's pin and its grace period.
+"""
 
 CODES: Final = 1 << 14
 """How many different codes there are for each address family.
 
-If two addresses of a backend's name have the same code, the second one is not used; this cannot
-happen within a network of up to this many IPv4 addresses.
+If a backend's host name resolves to two addresses with the same code, the second address is not
+used. This cannot happen within a network of up to this many IPv4 addresses.
 """
 
 _PIECES: Final = {4: (2, 9), 6: (10, 13)}
@@ -51,10 +54,10 @@ LookUp = Callable[[SessionKey], Pin | None]
 
 
 def code_of(ip: str) -> BackendName:
-    """Return the short name of an address in pins.
+    """Return the short code that stands for the address `ip` as the backend name of a pin.
 
-    IPv4 addresses differ in their last bits; IPv6 addresses of several subnets may not, so those
-    are hashed.
+    The code of an IPv4 address is its last bits. IPv6 addresses of several subnets may have the
+    same last bits, so they are hashed instead, and their codes follow those of IPv4.
     """
     address = ip_address(ip.partition("%")[0])
     if address.version == 4:
@@ -64,14 +67,15 @@ def code_of(ip: str) -> BackendName:
 
 
 def chain_for(key: SessionKey, ip: str) -> dict[SessionKey, BackendName]:
-    """Return the keys and names of the pins that bind `key` to `ip`, beginning with `key`."""
+    """Return the keys and backend names of the pins that bind `key` to `ip`; `key` comes first."""
     address = ip_address(ip.partition("%")[0])
-    count, bits = _PIECES[address.version]
-    rest = int(address) // CODES if address.version == 4 else int(address)
+    piece_count, bits_per_piece = _PIECES[address.version]
+    # The code already holds the last bits of an IPv4 address, but only a hash of an IPv6 address.
+    remaining_bits = int(address) // CODES if address.version == 4 else int(address)
     chain = {key: code_of(ip)}
-    for place in range(count):
+    for index in range(piece_count):
         key = _next_key(key, chain[key])
-        chain[key] = _name((rest >> place * bits) % (1 << bits))
+        chain[key] = _name((remaining_bits >> index * bits_per_piece) % (1 << bits_per_piece))
     return chain
 
 
@@ -80,26 +84,31 @@ def pinned_address(key: SessionKey, pin: Pin, look_up: LookUp) -> str:
     pieces = [_number(piece) for _, piece in _pieces(key, pin, look_up)]
     if not pieces:
         return ""
-    count, bits = _PIECES[_version(pin)]
-    if len(pieces) < count:
+    piece_count, bits_per_piece = _PIECES[_version(pin)]
+    if len(pieces) < piece_count:
         return ""
-    rest = sum(piece << place * bits for place, piece in enumerate(pieces))
+    remaining_bits = sum(piece << index * bits_per_piece for index, piece in enumerate(pieces))
     try:
         if _version(pin) == 4:
-            return str(IPv4Address(rest * CODES + _number(pin)))
-        return str(IPv6Address(rest))
+            return str(IPv4Address(remaining_bits * CODES + _number(pin)))
+        return str(IPv6Address(remaining_bits))
+    # The pieces have more bits than an address.
     except ValueError:
         return ""
 
 
 def renew_address(table: StickTable, key: SessionKey, pin: Pin, now: float) -> None:
     """Keep the pieces that belong to `pin` alive, if it has any."""
-    for piece_key, piece in _pieces(key, pin, lambda each: table.look_up(each, now)):
+    for piece_key, piece in _pieces(key, pin, lambda next_key: table.look_up(next_key, now)):
         if piece.expires_at < now + PIECE_TTL_S - GRACE_S_MAX:
             table.touch(piece_key, piece, PIECE_TTL_S)
 
 
 def _pieces(key: SessionKey, pin: Pin, look_up: LookUp) -> Iterator[tuple[SessionKey, Pin]]:
+    """Yield the keys and pins of the pieces that follow `pin`, up to the first missing piece.
+
+    Only the pin of a forward proxy's client has pieces.
+    """
     if pin.pool != FORWARD or not _is_code(pin.backend):
         return
     for _ in range(_PIECES[_version(pin)][0]):
@@ -113,6 +122,7 @@ def _pieces(key: SessionKey, pin: Pin, look_up: LookUp) -> Iterator[tuple[Sessio
 
 def _next_key(key: SessionKey, name: BackendName) -> SessionKey:
     digest = hashlib.blake2b(key + name.encode(), digest_size=SESSION_KEY_BYTES - 2).digest()
+    # The start of a key determines its slot, so keeping it keeps the chain in one slot.
     return SessionKey(key[:2] + digest)
 
 

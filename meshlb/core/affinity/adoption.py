@@ -1,8 +1,14 @@
 """Adopts the sessions of the proxy that meshlb replaces, at the backends where they are.
 
-A client that arrives without a pin may already have a session through the old proxy. Three things
-can tell where: the old proxy's cookie, a pin for the key as its stick table has truncated it, and
-its hash. The first and the last are reproduced in `old_proxy`.
+A client that arrives without a pin (a stick-table entry) may already have a session through the old
+proxy, such as HAProxy or nginx. `BackendChooser` asks here before it balances such a client. Three
+things can reveal the session's backend:
+
+* the old proxy's cookie;
+* a pin that was imported from the old proxy's stick table, which has truncated the key;
+* the old proxy's hash.
+
+The module `old_proxy` reproduces the cookie and the hash.
 
 docs/stickiness.md describes it for users.
 """
@@ -46,7 +52,11 @@ class OldProxySessions(Generic[B]):
         draw: Callable[[int], bytes],
         usable_backend: Callable[[Pin], B | None],
     ) -> None:
-        """Take the arguments of `BackendChooser`; `usable_backend` maps a pin to its backend."""
+        """Set up the search; `BackendChooser` describes most arguments.
+
+        Args:
+            usable_backend: returns the backend of a pin, or None if that backend cannot be used.
+        """
         self.cookie = cookie
         self._hash = old_hash
         self._pool = pool
@@ -64,7 +74,10 @@ class OldProxySessions(Generic[B]):
         client: bytes,
         now: float,
     ) -> B | None:
-        """Return the old proxy's backend for a `session` that `rule` is about to pin, if any."""
+        """Return the backend at which the old proxy has `session`, or None if none is known.
+
+        `rule` is the sticky rule under which the session is about to be pinned.
+        """
         backend = None
         if self.cookie is not None:
             backend = self.named_by_cookie(rule, request, now, session.value)
@@ -77,24 +90,33 @@ class OldProxySessions(Generic[B]):
     def named_by_cookie(
         self, rule: KeyRule, request: RequestHead | None, now: float, key: bytes = b""
     ) -> B | None:
-        """Return the backend named by the old proxy's cookie, or by a `key` of the same name."""
-        if (old := self.cookie) is None or request is None:
+        """Return the usable backend that the old proxy's cookie names, if there is one.
+
+        Args:
+            key: the key that `rule` has found. It takes the place of a missing cookie if the rule
+                has the cookie's name, as with `;jsessionid=` and `JSESSIONID`.
+        """
+        if (old_cookie := self.cookie) is None or request is None:
             return None
-        value = old.value_in(request) or (key if rule.token.lower() == old.name.lower() else b"")
-        return old.find(value, self._backends, now=now, ttl_s=rule.ttl_s)
+        value = old_cookie.value_in(request) or (
+            key if rule.token.lower() == old_cookie.name.lower() else b""
+        )
+        return old_cookie.find(value, self._backends, now=now, ttl_s=rule.ttl_s)
 
     def _by_truncated_key(
         self, session: FoundSession, request: RequestHead | None, now: float
     ) -> B | None:
         """Look up a long key by its prefix, as the old proxy's stick table has truncated it."""
         rule = session.rule
-        length = rule.old_key_length
+        prefix_length = rule.old_key_length
         if rule.kind.carrier is KeyCarrier.ADDRESS:
             return None
-        prefixes = [session.value[:length]]
+        prefixes = [session.value[:prefix_length]]
         if rule.is_shared and rule.regex is None and request is not None:
             # The old proxy may have truncated the key without decoding it first.
-            prefixes.append(rule.form.normalize((rule.kind.find(rule, request) or b"")[:length]))
+            prefixes.append(
+                rule.form.normalize((rule.kind.find(rule, request) or b"")[:prefix_length])
+            )
         for value in prefixes:
             if value == session.value:
                 continue  # Nothing was cut off.
@@ -105,31 +127,44 @@ class OldProxySessions(Generic[B]):
     def adopt(
         self, rule: KeyRule, key: SessionKey | None, backend: B, request: RequestHead | None
     ) -> Decision[B]:
-        """Claim `key`, or a new one, for a session that the old proxy has at `backend`.
+        """Return a decision that pins a session to `backend`, where the old proxy has it.
 
-        Unlike a first visit it gets a pin at once, so it waits if the backend is full or restarts.
+        Unlike a first visit, the session gets a pin at once, so its request waits if the backend is
+        full or restarts.
+
+        Args:
+            key: the session's key; None to generate a new one.
         """
         key = key or SessionKey(self._draw(SESSION_KEY_BYTES))
+        # The client may have made the key up, so its pin may be short-lived. Tunnels are exempt,
+        # because they renew their pins too rarely for that.
         is_unproven = request is not None and not request.upgrade
         proposal = propose_pin(self._pool, rule, key, backend.name, is_unproven=is_unproven)
+        # With this `by_hash`, the node chooses another backend only if an operator has unpinned the
+        # key. So a client cannot undo `meshlb unpin` with the old proxy's cookie.
         return Decision(None, rule, key, proposal=replace(proposal, by_hash=ANY_IF_UNPINNED))
 
     def follow_move(
         self, rule: KeyRule, cookie: LbCookie, pin: Pin, request: RequestHead | None, now: float
     ) -> Decision[B] | None:
-        """Claim a move of `pin` if the old proxy has moved the client; otherwise return None.
+        """Propose to move `pin` if the old proxy has moved the client; otherwise return None.
 
-        Call this if the old proxy's cookie does not name the backend of the load-balancer `cookie`.
-        Both are set together, so the old proxy may have moved the client since.
+        Call this if the old proxy's cookie does not name the backend in the load-balancer `cookie`.
+        meshlb sets both cookies together, so the old proxy may have moved the client since.
         """
-        old = self.cookie
-        if not (old and request and old.was_replaced(request, cookie.backend)):
+        old_cookie = self.cookie
+        if not (old_cookie and request and old_cookie.was_replaced(request, cookie.backend)):
             return None
-        named = self.named_by_cookie(rule, request, now)
-        if named is None or named.name == pin.backend or named.drained_at:
+        named_backend = self.named_by_cookie(rule, request, now)
+        if named_backend is None or named_backend.name == pin.backend or named_backend.drained_at:
             return None
         move = propose_pin(
-            self._pool, rule, cookie.key, named.name, moved_from=pin.backend, epoch=pin.epoch
+            self._pool,
+            rule,
+            cookie.key,
+            named_backend.name,
+            moved_from=pin.backend,
+            epoch=pin.epoch,
         )
         move = replace(move, by_hash=ANY_IF_UNPINNED)
         return Decision(None, rule, cookie.key, proposal=move, client_cookie=cookie)

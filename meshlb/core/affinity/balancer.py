@@ -1,8 +1,11 @@
 """Finds the backends at which a new session may start, and lets the pool's policy pick one.
 
-A backend's `precedence` is (its backup level, whether it is in another zone). The candidates are
-the backends that take new sessions and have the lowest precedence. Under `max_connections`, those
-in other zones stay candidates, and are picked while the local ones are full.
+A backend's `precedence` is the pair (its backup level, whether it is in another zone), and a lower
+value is preferred. The candidates are the backends that accept new sessions and have the lowest
+value. In a pool with `max_connections`, the backends in other zones stay candidates, and are picked
+while the local ones are full.
+
+A backend is sticky if sessions get pinned to it in the stick table; a "sorry" page is not.
 
 The policies themselves, such as round robin, are in `meshlb.core.upstream.balancing`.
 """
@@ -24,9 +27,11 @@ class Placement(Generic[B]):
     """How a request gets a backend if no pin leads to a usable one."""
 
     may_choose: bool = True
-    """Whether to choose at all; if not, the policy is not advanced."""
+    """Whether to choose a backend at all. If not, the request gets none, and the policy is not
+    advanced.
+    """
     favoured: B | None = None
-    """The backend to use without asking the policy, if it takes new sessions."""
+    """The backend to use without asking the policy, provided that it accepts new sessions."""
 
 
 BY_POLICY: Final[Placement[Any]] = Placement()
@@ -37,12 +42,14 @@ class Balancer(Generic[B]):
     """The candidates and the balancing policy of one pool.
 
     Attributes:
-        hash_by: the part of a request's target that the policy gets if no rule finds a key.
-        partners: the balancers of the pools that share sessions with this one.
-        undo_picks: a callback that undoes the picks that a caller has made in advance; see
-            `put_back`.
-        is_notified: whether the pool calls `backends_changed` each time a backend starts or stops
-            taking new sessions, or a share of them; if not, each choice looks at all backends.
+        hash_by: the part of a request's target that the policy hashes if no sticky rule finds a
+            key; None if the pool has no such option.
+        partners: the balancers of the pools that share sessions with this one (`sessions_of`).
+        undo_picks: set by the fast path while it holds picks that it has made in advance. It is a
+            callback that returns the unused ones with `put_back`.
+        is_notified: whether the pool calls `backends_changed` each time a backend's share of new
+            sessions changes. If not, the cached candidates cannot be trusted, and each pick
+            examines all backends.
         may_wait: whether the pool has `max_connections`, so that backends can be full.
     """
 
@@ -84,16 +91,16 @@ class Balancer(Generic[B]):
         return any(backend.is_sticky for backend in candidates)
 
     def backends_changed(self) -> None:
-        """Handle a change in the backends that take new pins, their weights or their order."""
-        for each in (self, *self.partners):
-            each.take_back_picks()
-            each._candidates = each._hashing = None
+        """Drop cached candidates and advance picks, here and in the pools that share sessions."""
+        for balancer in (self, *self.partners):
+            balancer.take_back_picks()
+            balancer._candidates = balancer._hashing = None
 
     def has_alternative(self, backend: B, failed: Collection[BackendName] = ()) -> bool:
         """Return whether a new session could start at another backend of no worse precedence.
 
-        Backups and backends in other zones are for when the others are down, and sessions that
-        start there stay there.
+        Backups and backends in other zones are no alternative to a better `backend`. They are meant
+        for when the others are down, and a session that starts there stays there.
         """
         return any(
             other.accepts_new
@@ -140,7 +147,7 @@ class Balancer(Generic[B]):
     def choose_sticky(
         self, key: bytes, failed: Collection[BackendName] = (), placement: Placement[B] = BY_POLICY
     ) -> B | None:
-        """Choose only among backends that accept pins, because a shared key must have a pin."""
+        """Choose only among sticky backends, because a key that many clients share needs a pin."""
         return self.choose(key, {*failed, *self._not_sticky()}, placement=placement)
 
     def put_back(self, backend: B) -> None:
@@ -149,34 +156,47 @@ class Balancer(Generic[B]):
             self._policy.put_back(backend)
 
     def take_back_picks(self) -> None:
-        """Undo the picks that were made in advance, so that choices keep their order."""
-        put_back = self.undo_picks
+        """Undo the unused picks that were made in advance, so that the policy keeps its order."""
+        undo = self.undo_picks
         self.undo_picks = None
-        if put_back is not None:
-            put_back()
+        if undo is not None:
+            undo()
 
-    # Choices for a claim
+    # Choices for a proposal, which asks the cluster to pin a session key to a backend
 
     def proposed_backend(self, proposal: Proposal) -> B | None:
         """Return the backend that `proposal` names, if the pool still has it."""
         return self._backends.get(proposal.backend)
 
     def candidates_for(self, proposal: Proposal) -> list[B]:
-        """Return the backends that a proposal with a free choice might have named."""
+        """Return the backends that could replace the one in `proposal`, if any backend will do."""
         found = self._find_candidates({proposal.moved_from, *self._not_sticky()})
         return self._prefer_not_full(found) if self.may_wait else found
 
     def choose_by_hash(self, proposal: Proposal) -> BackendName:
-        """Return the backend that any node would choose for the key; do not advance the policy."""
+        """Return the backend that any node would choose for the key; do not advance the policy.
+
+        Nodes that cannot ask each other thus still agree. If the hash gives no sticky backend, the
+        proposed one is returned.
+        """
         if proposal.is_shared:
             return self._hash_shared(proposal)
-        former = self._backends.get(proposal.moved_from)
-        failed = (former.name,) if former is not None and former.accepts_new else ()
-        chosen = self.choose(proposal.key, failed, self.hash_policy())
+        previous_backend = self._backends.get(proposal.moved_from)
+        # A session that is being moved must not be hashed back to the backend that it leaves.
+        excluded = (
+            (previous_backend.name,)
+            if previous_backend is not None and previous_backend.accepts_new
+            else ()
+        )
+        chosen = self.choose(proposal.key, excluded, self.hash_policy())
         return chosen.name if chosen is not None and chosen.is_sticky else proposal.backend
 
     def _hash_shared(self, proposal: Proposal) -> BackendName:
-        """Hash without regard to zones, queues and slow starts, in which nodes may differ."""
+        """Choose the backend for a key that many clients share, by rendezvous hashing.
+
+        Zones, queues and slow starts are ignored, because they may differ from node to node.
+        """
+        # The lowest backup level wins, and within it the highest score.
         scores = [
             (-b.precedence[0], score(proposal.key, b.name, b.weight), b.name)
             for b in self._backends.values()
@@ -193,27 +213,34 @@ class Balancer(Generic[B]):
         return self._hashing
 
     def copy_of_policy(self) -> Policy:
-        """Return a policy that hashes alike, for another list of candidates."""
+        """Return a copy of `hash_policy`, for use with another list of candidates."""
         return copy(self.hash_policy())
 
     # Candidates
 
     def _find_candidates(self, failed: Collection[BackendName]) -> list[B]:
-        """Return the backends where new sessions may start, and remember them if none `failed`."""
+        """Return the backends where new sessions may start, except for those in `failed`.
+
+        If `failed` is empty, the result is also cached.
+        """
         candidates = [b for b in self._backends.values() if b.accepts_new and b.name not in failed]
         backup_level, _ = _lowest_precedence(candidates)
         candidates = [b for b in candidates if b.precedence[0] == backup_level]
-        for partner in self.partners:  # Avoid backends where a partner would move the session.
-            up = {b.name for b in partner._backends.values() if b.accepts_pinned}
-            if any(b.name in up and b.is_sticky for b in candidates):
-                candidates = [b for b in candidates if b.name in up or not b.is_sticky]
+
+        # Avoid backends that are unusable in a partner pool, which would move the session.
+        for partner in self.partners:
+            up_in_partner = {b.name for b in partner._backends.values() if b.accepts_pinned}
+            if any(b.name in up_in_partner and b.is_sticky for b in candidates):
+                candidates = [b for b in candidates if b.name in up_in_partner or not b.is_sticky]
+
         if not self.may_wait:  # Otherwise `_prefer_not_full` decides on the zone, for each pick.
-            first = _lowest_precedence(candidates)
-            candidates = [b for b in candidates if b.precedence == first]
+            best_precedence = _lowest_precedence(candidates)
+            candidates = [b for b in candidates if b.precedence == best_precedence]
         if not failed:
             self._candidates = candidates
-        # A call with `failed` sees only some candidates, so it must not clear the flag. It may set
-        # it, because with workers the main process may never call without `failed`.
+        # A call with `failed` sees only some candidates, so it must not clear `_has_other_zones`.
+        # It may set that flag, because if workers serve the clients, the main process may never
+        # call without `failed`.
         if not (failed and self._has_other_zones):
             self._has_other_zones = any(b.precedence[1] for b in candidates)
         return candidates

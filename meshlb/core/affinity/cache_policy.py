@@ -1,7 +1,8 @@
 """Says for how long a routing decision may be reused for further requests of the same session.
 
-The cache itself is `meshlb.proxy.decision_cache`. A cached decision skips `BackendChooser`, so it
-must expire before its pin needs a touch or its cookie has to be sealed again.
+The cache itself is `meshlb.proxy.decision_cache`. A cached decision skips `BackendChooser`. So it
+must expire before the session's pin (its stick-table entry) has to be kept from expiring, and
+before its load-balancer cookie has to be renewed.
 """
 
 import math
@@ -29,10 +30,15 @@ class CachePolicy(Generic[B]):
     def __init__(
         self, table: StickTable, rules: Sequence[KeyRule], id_rules: Sequence[KeyRule]
     ) -> None:
-        """Take the `rules` that can route a request, and `SessionFinder.id_rules`."""
+        """Set up the policy.
+
+        Args:
+            rules: the sticky rules that can route a request.
+            id_rules: the rules for session ids that backends issue, and that may outrank cookies.
+        """
         self._table = table
         self._rules_without_ids = {id(rule) for rule in rules if rule not in id_rules}
-        """The identities of the rules that are not among `id_rules`."""
+        """The `id()` of each rule that is not among `id_rules`."""
 
     def validity(
         self, decision: Decision[B], now: float, *, with_id: bool = False
@@ -40,14 +46,17 @@ class CachePolicy(Generic[B]):
         """Return how long `decision` may be cached for requests with the same session keys.
 
         Args:
-            with_id: whether the cache's key includes the request's server-issued session id. It
-                must do so exactly if the decision depends on that id.
+            with_id: whether the cache's key includes the session id that a backend has issued, such
+                as a Socket.IO `sid`. It must do so exactly if the decision depends on that id.
 
         Returns:
-            None if it may not be cached, or else `(until, check_logins_from, change_count)`. It is
-            valid up to the table time `until`, while the keys' change counters add up to
+            None if it may not be cached, or else `(until, check_logins_from, change_count)`. The
+            two times are on the stick table's clock.
+
+            The decision is valid up to `until`, while the keys' change counters add up to
             `change_count`. From `check_logins_from` on, a response that sets cookies or redirects
-            has to be checked for a login, which needs a fresh cookie; see `CookieWriter.refreshed`.
+            has to be checked for a login, which needs a fresh cookie; see
+            `CookieWriter.refreshed`.
         """
         key = decision.key
         pin = decision.pin
@@ -60,18 +69,25 @@ class CachePolicy(Generic[B]):
             or rule is None
             or depends_on_id != with_id
             or decision.has_unknown_id
-            or decision.cookie is not None
-            or pin.rank is not Rank.QUORATE
+            or decision.cookie is not None  # the response has to set a cookie
+            or pin.rank is not Rank.QUORATE  # the majority has not agreed on the pin
             or decision.backend is None
             or decision.backend.name != pin.backend  # it is only a temporary stand-in
         ):
             return None
+
         change_count = change_count_of(self._table.change_counters, key)
         # Unless a pin has moved since the look-up, the table still has this one.
-        found = pin if change_count == decision.change_count else self._table.look_up(key, now)
-        if not change_count or found is None or not same_pin(found, pin):
+        current_pin = (
+            pin if change_count == decision.change_count else self._table.look_up(key, now)
+        )
+        # A count of 0 means that the table does not track moves.
+        if not change_count or current_pin is None or not same_pin(current_pin, pin):
             return None
-        until = found.expires_at - rule.quiet_s
+
+        until = (
+            current_pin.expires_at - rule.quiet_s
+        )  # From then on, a request has to touch the pin.
         check_logins_from = math.inf
         if rule.by is _COOKIE:
             if sent_cookie is None:
@@ -81,6 +97,7 @@ class CachePolicy(Generic[B]):
                 until = min(until, sent_cookie.made_at + rule.max_age_s)
             if rule.cookie.same_site is None:
                 check_logins_from = sent_cookie.refreshed_at + FRESH_S
+
         for other_rule, other_key in decision.other_keys:
             change_count += self._table.change_counters[
                 counter_index_of(self._table.change_counters, other_key)
@@ -91,13 +108,19 @@ class CachePolicy(Generic[B]):
     def _other_key_valid_until(
         self, decision: Decision[B], rule: KeyRule, key: SessionKey, now: float
     ) -> float:
-        """Return until when `key`, one of `other_keys`, needs no touch and cannot alter routing."""
+        """Return until when `key` needs no touch and cannot alter routing; `now` if it may do so.
+
+        `key` is one of `other_keys`: of a request's cookie and session id, the one that has not
+        routed it.
+        """
         pin = self._table.look_up(key, now)
         backend = decision.backend
         if pin is None or backend is None or pin.rank is not Rank.QUORATE:
             return now
-        # See `SessionFinder._outranks`. The backend of an id that has lost may come back.
+        # The cookie wins for good only if both keys lead to the same address; see
+        # `SessionFinder._outranks`. An id that has lost because its backend is unusable would win
+        # again when that backend comes back.
         cookie_decides = pin.backend == backend.name and not backend.has_many_endpoints
-        is_id = not rule.kind.yields_to_ids
-        stays_outranked = is_id == cookie_decides
+        key_is_id = not rule.kind.yields_to_ids
+        stays_outranked = key_is_id == cookie_decides
         return pin.expires_at - rule.quiet_s if stays_outranked else now

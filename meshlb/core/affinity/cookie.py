@@ -1,14 +1,20 @@
-"""The load-balancer cookie: an encrypted copy of a pin that the client keeps for the cluster.
+"""The load-balancer cookie: an encrypted copy of a session's pin, which the client keeps.
 
-The value is sealed with AES-256-GCM, so that a client can neither read nor forge it. It is bound to
-the pool and the cookie's name, so that it opens only there and in `KeyRule.related` pools. What a
-node does with an opened cookie is up to `meshlb.core.affinity.backend_chooser`.
+A pin is the stick-table entry that binds a session key to a backend. The cookie's value is sealed
+(encrypted and authenticated) with AES-256-GCM, so that a client can neither read nor forge it. It
+is bound to the pool and the cookie's name, so that it opens only there and in pools that share
+their sessions (`KeyRule.related`). What a node does with an opened cookie is up to
+`meshlb.core.affinity.backend_chooser`.
 
 Browsers keep one cookie per name and host, whatever the port. So if another pool of the host may
-use the same name, the cookie gets a longer one: `NAME+POOL` if another pool has `NAME`, and
-`NAME+POOL+http` without TLS, where a browser neither sends nor replaces the `NAME` that it received
-over TLS (RFC 6265bis 5.7, step 16). With `shares_name`, a new session gets both `NAME` and
-the longer name, so that it survives if somebody else replaces `NAME`.
+use the same name, the cookie gets a suffix:
+
+* `NAME+POOL` if another pool has `NAME`;
+* `NAME+POOL+http` without TLS, where a browser neither sends nor replaces the `NAME` that it
+  received over TLS (RFC 6265bis 5.7, step 16).
+
+With `CookieOptions.shares_name`, a new session gets both `NAME` and the name with a suffix, so that
+it survives if somebody else replaces `NAME`.
 
 The cookie is set again when the pin has moved, after a quarter of the `ttl`, and if an older secret
 encrypted it. Without `same_site`, it is also set with each redirect that sets an application's
@@ -59,6 +65,7 @@ _VALUE = b"\0"
 """The placeholder for the value in a template; it cannot occur in a name."""
 
 _FIXED = struct.Struct(">16sLLL")
+"""The fixed-size part of the plaintext: session key, epoch, made at, and refreshed at."""
 _NUMBER_MAX = 2**32 - 1
 _URL_SAFE = bytes.maketrans(b"+/", b"-_")
 _FROM_URL_SAFE = bytes.maketrans(b"-_", b"+/")
@@ -69,6 +76,7 @@ COOKIE_KEY_BYTES: Final = _AES_KEY_BYTES + 1
 """The size of the result of `cookie_key_of`."""
 
 _REPLACED = struct.Struct(f">{COOKIE_KEY_BYTES}sQ")
+"""The result of `replaced_secret`: a cookie key with its id, and the time of its retirement."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,23 +86,27 @@ class LbCookie:
     key: SessionKey
     backend: BackendName
     epoch: int
-    """The epoch of the pin when the cookie was sealed."""
+    """The epoch of the pin (how often the key has been pinned again) when the cookie was sealed."""
     made_at: float
-    """When the session started, in table time."""
+    """When the session started, in table time (the clock of this node's stick table)."""
     refreshed_at: float
     """When the cookie was sealed, in table time."""
     sealed_by_older_key: bool = False
     """Whether the cookie has to be sealed again, because its secret is being replaced."""
     is_of_related_pool: bool = False
-    """Whether it was sealed for one of `KeyRule.related`."""
+    """Whether it was sealed for another pool, which shares its sessions with this one."""
 
 
 @dataclass(frozen=True, slots=True)
 class _SealingKey:
+    """The cipher that is derived from one secret of the cluster."""
+
     key_id: bytes
     cipher: AESGCM
     is_older: bool
+    """Whether the secret only opens cookies, because another one seals them."""
     until_s: float
+    """The latest date that its cookies can have: when the secret was retired, or infinity."""
 
 
 @dataclass(slots=True)
@@ -102,7 +114,7 @@ class CookieClock:
     """The cluster's clock, which dates cookies, so that no node's wall clock changes their age."""
 
     ahead_s: float = 0.0
-    """How far it is ahead of this node's table time."""
+    """How far the cluster's clock is ahead of this node's table time."""
 
 
 class CookieSealer:
@@ -122,20 +134,23 @@ class CookieSealer:
         """Create a sealer.
 
         Args:
-            secrets: at least one secret of 16 to 64 bytes. The first one seals, and all of them
-                open. Those after the first may also come from `replaced_secret`.
+            secrets: at least one secret of 16 to 64 bytes. The first one seals cookies, and all of
+                them open cookies. Those after the first may also come from `replaced_secret`.
+            name: the name of the cookie.
             clock: shared by all sealers of a process; call `forget` when it has changed.
-            related: other pools and names whose cookies it opens too.
+            related: the other pools whose cookies are opened too, each with its cookie's name.
         """
         self._clock = clock or CookieClock()
         self._associated = _associated(pool, name)
-        self._owners = ((pool, name), *(each for each in related if each != (pool, name)))
+        self._owners = ((pool, name), *(owner for owner in related if owner != (pool, name)))
+        """The (pool, cookie name) pairs whose cookies are accepted; this pool's comes first."""
         self._opened: BriefCache[bytes, LbCookie] = BriefCache()
         self._others: BriefCache[bytes, None] = BriefCache()
+        """The values that have the id of one of our keys, but do not open for this pool."""
         self.use(secrets)
 
     def use(self, secrets: Sequence[bytes]) -> None:
-        """Replace the secrets: the first one seals from now on, and only these open."""
+        """Replace the secrets: the first one seals cookies from now on, and only these open any."""
         self._keys = tuple(
             _derive(secret, is_older=position > 0) for position, secret in enumerate(secrets)
         )
@@ -147,30 +162,32 @@ class CookieSealer:
         self._others.forget()
 
     def seal(self, cookie: LbCookie, nonce: bytes) -> bytes:
-        """Return the value that carries `cookie`.
+        """Return the cookie value that carries the content `cookie`.
 
         Args:
             cookie: the content to seal, except for `sealed_by_older_key`.
             nonce: `NONCE_BYTES` random bytes that were never used before.
         """
         assert len(nonce) == self.NONCE_BYTES
-        plain = _FIXED.pack(
+        # The numbers are clamped to their unsigned 32-bit fields.
+        plaintext = _FIXED.pack(
             cookie.key,
             min(cookie.epoch, _NUMBER_MAX),
             min(max(int(cookie.made_at + self._clock.ahead_s), 0), _NUMBER_MAX),
             min(max(int(cookie.refreshed_at + self._clock.ahead_s), 0), _NUMBER_MAX),
         )
-        return self._seal(plain + cookie.backend.encode(), nonce)
+        return self._seal(plaintext + cookie.backend.encode(), nonce)
 
     def seal_first(self, key: SessionKey, backend: BackendName, now: float, nonce: bytes) -> bytes:
         """Do as `seal` for a session that begins `now`, without the cost of an `LbCookie`."""
         now += self._clock.ahead_s
-        at = int(now) if 0 <= now <= _NUMBER_MAX else _NUMBER_MAX if now > 0 else 0
-        return self._seal(_FIXED.pack(key, 0, at, at) + backend.encode(), nonce)
+        # Clamp the time to its unsigned 32-bit field. The 0 below is the epoch.
+        sealed_at = int(now) if 0 <= now <= _NUMBER_MAX else _NUMBER_MAX if now > 0 else 0
+        return self._seal(_FIXED.pack(key, 0, sealed_at, sealed_at) + backend.encode(), nonce)
 
-    def _seal(self, plain: bytes, nonce: bytes) -> bytes:
+    def _seal(self, plaintext: bytes, nonce: bytes) -> bytes:
         key = self._keys[0]
-        sealed = key.cipher.encrypt(nonce, plain, self._associated)
+        sealed = key.cipher.encrypt(nonce, plaintext, self._associated)
         return b2a_base64(key.key_id + nonce + sealed).translate(_URL_SAFE, b"=\n")
 
     def open(self, value: bytes) -> LbCookie | None:
@@ -202,15 +219,17 @@ class CookieSealer:
         nonce, sealed = raw[1 : 1 + self.NONCE_BYTES], raw[1 + self.NONCE_BYTES :]
         if len(nonce) < self.NONCE_BYTES:
             return None
+
         for key in self._keys:
-            for place, owner in enumerate(self._owners if key.key_id == raw[:1] else ()):
+            # Only keys with the value's key id are tried, for each accepted pool.
+            for owner_index, owner in enumerate(self._owners if key.key_id == raw[:1] else ()):
                 try:
-                    plain = key.cipher.decrypt(nonce, sealed, _associated(*owner))
+                    plaintext = key.cipher.decrypt(nonce, sealed, _associated(*owner))
                 except InvalidTag:
                     self._others.keep(value, None, OPENED_MAX)
                     continue
-                self._others.pop(value, None)
-                return _read(plain, self._clock.ahead_s, key, is_related=place > 0)
+                self._others.pop(value, None)  # An attempt for an earlier pool may have failed.
+                return _read(plaintext, self._clock.ahead_s, key, is_related=owner_index > 0)
         return None
 
 
@@ -221,54 +240,67 @@ def set_cookie_lines(
 
     Args:
         secure: whether the client connected by TLS.
-        is_taken: whether another pool has the name; see the module's docstring.
-        meets_tls: whether the client may also have been here by TLS.
+        is_taken: whether another pool has the cookie's name, so that it needs a suffix.
+        meets_tls: whether the client may also have visited this host by TLS.
     """
     return value.join(around_value(rule, pool, secure, is_taken, meets_tls))
 
 
 @lru_cache(LINES_REMEMBERED_MAX)
 def around_value(
-    rule: KeyRule, pool: PoolName, secure: bool, is_taken: bool, meets_tls: bool
+    rule: KeyRule, pool: PoolName, secure: bool, is_name_taken: bool, clients_may_use_tls: bool
 ) -> list[bytes]:
-    """Return the text before, between and after the values, which is the same for all clients."""
+    """Return the pieces of the Set-Cookie lines, which are to be joined by the cookie's value.
+
+    They are the same for all clients. `set_cookie_lines` describes the arguments.
+    """
     name = rule.name.encode()
     if rule.cookie.is_in_header:
         # A shared cache would give the field, and so the session, to all of its users.
         return [name + b": ", b"\r\nCache-Control: private\r\n"]
-    plain = plain_name(name)
-    needs_tls = rule.cookie.same_site == "none" or plain != name  # browsers reject it otherwise
-    apart = SUFFIX_SEPARATOR + pool.encode()
+
+    unprefixed_name = plain_name(name)  # Without a prefix such as `__Host-`.
+    # Browsers reject a cookie with `SameSite=None` or with such a prefix unless it is `Secure`.
+    needs_tls = rule.cookie.same_site == "none" or unprefixed_name != name
+    pool_suffix = SUFFIX_SEPARATOR + pool.encode()
     lines = b""
     secure = secure or rule.cookie.secure
-    needs_suffix = is_taken or rule.cookie.shares_name
-    if not is_taken:
+    needs_suffix = is_name_taken or rule.cookie.shares_name
+
+    if not is_name_taken:  # NAME
         lines = _line(rule, name, secure=secure or needs_tls)
-    if secure and needs_suffix:
-        lines += _line(rule, name + apart, secure=True)
-    if not secure and (needs_suffix or needs_tls or meets_tls):
-        lines += _line(rule, plain + apart + SUFFIX_SEPARATOR + b"http", secure=False)
+    if secure and needs_suffix:  # NAME+POOL
+        lines += _line(rule, name + pool_suffix, secure=True)
+    if not secure and (needs_suffix or needs_tls or clients_may_use_tls):  # NAME+POOL+http
+        lines += _line(
+            rule, unprefixed_name + pool_suffix + SUFFIX_SEPARATOR + b"http", secure=False
+        )
     return lines.split(_VALUE)
 
 
-def without_replacing(own: bytes, lines: bytes) -> bytes:
-    """Drop the first of two `own` Set-Cookie lines if the backend's `lines` set that name too."""
-    first, _, rest = own.partition(b"\r\n")
+def without_replacing(own_lines: bytes, backend_lines: bytes) -> bytes:
+    """Return our Set-Cookie lines, without one that would overwrite a cookie of the backend.
+
+    If there are two `own_lines`, and `backend_lines` set the name of the first, that first line is
+    dropped. The second line, whose name has a suffix, still carries the session.
+    """
+    first_line, _, other_lines = own_lines.partition(b"\r\n")
     if (
-        rest
-        and b"=" in first
-        and (name := first[len(b"Set-Cookie: ") : first.find(b"=") + 1]) in lines
+        other_lines
+        and b"=" in first_line
+        and (name := first_line[len(b"Set-Cookie: ") : first_line.find(b"=") + 1]) in backend_lines
     ):
-        fields = (line.partition(b":") for line in lines.split(b"\r\n"))
+        fields = (line.partition(b":") for line in backend_lines.split(b"\r\n"))
         if any(k.lower() == b"set-cookie" and v.lstrip().startswith(name) for k, _, v in fields):
-            return rest
-    return own
+            return other_lines
+    return own_lines
 
 
 def _line(rule: KeyRule, name: bytes, *, secure: bool) -> bytes:
     """Return a Set-Cookie line with `_VALUE` in place of the value."""
     path = rule.cookie.path.encode()
     attributes = b""
+    # Browsers reject `SameSite=None` without `Secure`.
     if rule.cookie.same_site is not None and (secure or rule.cookie.same_site != "none"):
         attributes = b"; SameSite=" + rule.cookie.same_site.capitalize().encode()
     if rule.cookie.domain is not None:
@@ -284,6 +316,7 @@ def _line(rule: KeyRule, name: bytes, *, secure: bool) -> bytes:
 
 
 def _associated(pool: PoolName, name: str) -> bytes:
+    """Return the associated data of AES-GCM, which binds a cookie to its pool and name."""
     return f"{pool}\0{name}".encode()
 
 
@@ -295,8 +328,8 @@ def cookie_key_of(secret: bytes) -> bytes:
 def replaced_secret(cookie_key: bytes, until_s: int) -> bytes:
     """Pack the cookie key of a secret that was retired at `until_s`, for use only in decrypting.
 
-    Its cookies count as sealed at `until_s` at the latest, so even forged ones end with their
-    `ttl`.
+    Its cookies count as sealed at `until_s` at the latest. So even cookies that are forged with
+    that secret later end with their `ttl`.
     """
     return _REPLACED.pack(cookie_key, until_s)
 
@@ -307,25 +340,27 @@ def is_replaced(secret: bytes) -> bool:
 
 
 def _derive(secret: bytes, *, is_older: bool) -> _SealingKey:
-    derived, until_s = (
-        _REPLACED.unpack(secret) if is_replaced(secret) else (cookie_key_of(secret), math.inf)
-    )
+    if is_replaced(secret):
+        derived, until_s = _REPLACED.unpack(secret)
+    else:
+        derived = cookie_key_of(secret)
+        until_s = math.inf
     return _SealingKey(derived[-1:], AESGCM(derived[:_AES_KEY_BYTES]), is_older, until_s)
 
 
 def _read(
-    plain: bytes, ahead_s: float, sealing: _SealingKey, *, is_related: bool
+    plaintext: bytes, ahead_s: float, sealing_key: _SealingKey, *, is_related: bool
 ) -> LbCookie | None:
     """Parse a decrypted cookie; only one forged with a stolen secret can be malformed."""
-    if len(plain) < _FIXED.size:
+    if len(plaintext) < _FIXED.size:
         return None
-    key, epoch, made_at, refreshed_at = _FIXED.unpack_from(plain)
+    key, epoch, made_at, refreshed_at = _FIXED.unpack_from(plaintext)
     return LbCookie(
         key=SessionKey(key),
-        backend=BackendName(plain[_FIXED.size :].decode(errors="replace")),
+        backend=BackendName(plaintext[_FIXED.size :].decode(errors="replace")),
         epoch=epoch,
-        made_at=min(made_at, sealing.until_s) - ahead_s,
-        refreshed_at=min(refreshed_at, sealing.until_s) - ahead_s,
-        sealed_by_older_key=sealing.is_older,
+        made_at=min(made_at, sealing_key.until_s) - ahead_s,
+        refreshed_at=min(refreshed_at, sealing_key.until_s) - ahead_s,
+        sealed_by_older_key=sealing_key.is_older,
         is_of_related_pool=is_related,
     )

@@ -1,8 +1,9 @@
-"""Seals the load-balancer cookie for a decision, and writes the lines that set it.
+"""Encrypts the load-balancer cookie for a routing decision, and writes the lines that set it.
 
-`BackendChooser` decides when a client needs a cookie, and calls `mint` or `reseal`, which put its
-value into the `Decision`. When the response arrives, `lines` returns the Set-Cookie fields.
-The format and the attributes of the cookie are the subject of `cookie`.
+`BackendChooser` decides when a client needs a cookie. It calls `mint` for a new session, or
+`reseal` for an existing one, which put the cookie's value into the `Decision`. When the response
+arrives, `lines` returns the Set-Cookie fields. The module `cookie` describes the cookie's format,
+names and attributes.
 """
 
 import struct
@@ -39,11 +40,15 @@ class CookieWriter(Generic[B]):
         old_cookie: OldCookie | None,
         keyless_rule: KeyRule | None,
     ) -> None:
-        """Create a writer; `BackendChooser` describes most arguments.
+        """Create a writer.
 
         Args:
             pool: the pool in whose name cookies are set.
-            old_cookie: the old proxy's cookie, which may have to be set together with ours.
+            sealer: encrypts the cookies; None if the pool has no `cookie` rule.
+            draw: returns the given number of random bytes.
+            meets_tls: whether clients may use TLS, even if only to another pool of the host.
+            old_cookie: the cookie of the proxy that meshlb replaces, which may have to be set
+                together with ours.
             keyless_rule: the `cookie` rule, if it makes the key of a request that has none.
         """
         self._pool = pool
@@ -53,16 +58,20 @@ class CookieWriter(Generic[B]):
         self._old_cookie = old_cookie
         self._keyless_rule = keyless_rule
         self._around_first_cookie = [
+            # The False says that no other pool has taken the cookie's name.
             around_value(keyless_rule, pool, secure, False, meets_tls)
             for secure in (False, True)
             if keyless_rule is not None
         ]
-        """The text around the value of a first cookie, indexed by whether the client uses TLS."""
+        """The pieces of the Set-Cookie lines around the value of a client's first cookie, indexed
+        by whether the client uses TLS.
+        """
 
     def mint(self, rule: KeyRule, backend: B, now: float) -> Decision[B]:
-        """Begin a session at `backend`, with a new key that only its cookie knows of."""
+        """Begin a session at `backend`, with a new random key that is stored only in its cookie."""
         assert self._sealer is not None
-        # Draw now: bytes drawn in advance would be reused after a VM snapshot is restored.
+        # Get the random bytes only now: a stock of them would be reused after a VM snapshot is
+        # restored.
         key, nonce = _KEY_AND_NONCE.unpack(self._draw(_KEY_AND_NONCE.size))
         cookie = self._sealer.seal_first(key, backend.name, now, nonce)
         # This runs for each first visit, and keywords would cost time. The arguments after `key`
@@ -70,7 +79,7 @@ class CookieWriter(Generic[B]):
         return Decision(backend, rule, key, None, None, True, cookie, now)
 
     def reseal(self, decision: Decision[B], now: float) -> None:
-        """Give `decision` a cookie that names its pin, if it has one."""
+        """Give `decision` a new cookie that describes its pin (stick-table entry), if any."""
         if self._sealer is None or decision.pin is None or decision.key is None:
             return
         sent_cookie = decision.client_cookie
@@ -88,9 +97,10 @@ class CookieWriter(Generic[B]):
     def refreshed(self, decision: Decision[B], now: float) -> Decision[B]:
         """Return `decision` with a fresh cookie if the client's is older than `FRESH_S`.
 
-        The client may be about to log in at another site. Chromium sends cookies without SameSite
-        with a form from another site only for two minutes after they were set (RFC 6265bis
-        5.6.7.2), and those of the application are being set now.
+        The client may be about to log in at another site, which will send it back with a form.
+        Chromium sends cookies without SameSite with such a form only for two minutes after they
+        were set (RFC 6265bis 5.6.7.2). The application's cookies are being set now, so ours has to
+        be as new.
         """
         sent_cookie = decision.client_cookie
         rule = decision.rule
@@ -101,7 +111,7 @@ class CookieWriter(Generic[B]):
             and decision.cookie is None
             and now > sent_cookie.refreshed_at + FRESH_S
         ):
-            decision = copy(decision)
+            decision = copy(decision)  # The original may be cached for other requests.
             self.reseal(decision, now)
         return decision
 
@@ -113,10 +123,11 @@ class CookieWriter(Generic[B]):
         secure: bool,
         beside_others: bool = False,
     ) -> bytes:
-        """Return the lines that set the cookie of `decision`, which are often none.
+        """Return the Set-Cookie lines for `decision`; they are empty if it has no cookie to set.
 
         Args:
             request: the request whose response sets the cookie.
+            secure: whether the client connected by TLS.
             beside_others: whether another pool may set a cookie with the same response.
         """
         sealer = self._sealer
@@ -142,22 +153,27 @@ class CookieWriter(Generic[B]):
     def _old_cookie_line(self, decision: Decision[B]) -> bytes:
         if self._old_cookie is None or decision.backend is None:
             return b""
-        pin = decision.pin  # The pin comes first, since the backend may be only a stand-in.
+        pin = decision.pin  # Prefer the pinned backend, as the chosen one may be only a stand-in.
         return self._old_cookie.line_for(decision.backend.name if pin is None else pin.backend)
 
 
 def _is_name_taken(
     rule: KeyRule, decision: Decision[B], request: RequestHead, sealer: CookieSealer
 ) -> bool:
-    """Return whether a cookie with the rule's plain name might overwrite somebody else's."""
+    """Return whether a cookie with the rule's name, without a suffix, might overwrite another."""
     if not request.lb_cookies:
         return False
     if not rule.cookie.shares_name:
         return sealer.is_of_another_pool(request.lb_cookies[0])
+
+    # Applications and other pools may use the name too, so see what the client has under it.
     if (value := find_cookie(request.cookies, rule.token)) is None:
-        return decision.client_cookie is not None
-    if (sent := sealer.open(value)) is None or sent.is_of_related_pool:
+        return decision.client_cookie is not None  # The session uses only the name with a suffix.
+    if (sent_cookie := sealer.open(value)) is None or sent_cookie.is_of_related_pool:
         return True
-    # A cookie is often renewed at a login, when the application may be setting this name.
+    # The name has our cookie. Leave it alone if the cookie is merely renewed: that often happens
+    # at a login, when the application may be setting this name.
     pin = decision.pin
-    return sent.key == decision.key and pin is not None and sent.backend == pin.backend
+    return (
+        sent_cookie.key == decision.key and pin is not None and sent_cookie.backend == pin.backend
+    )

@@ -1,7 +1,10 @@
 """The result of routing one request or connection within a pool.
 
-`BackendChooser` makes a `Decision`, and updates it after a claim or a failure. Its fields show
-which kind it is:
+A pin is the stick table's entry for a session key. To get or move one, a node claims a proposal,
+which means that it asks the cluster to agree on it.
+
+`BackendChooser` makes a `Decision`, and updates it after a claim or a failure. The fields that are
+set show which kind of decision it is:
 
 | kind        | `backend` | `key` | `pin`    | `proposal` | meaning                               |
 |-------------|-----------|-------|----------|------------|---------------------------------------|
@@ -13,9 +16,10 @@ which kind it is:
 | stand-in    | set       | any   | any      |            | a temporary backend; no pin changes   |
 | no backend  |           | any   | any      |            | none is left, or `refusal` says why   |
 
-Only the flag `minted` tells a minted decision from a pinned one once its pin is stored. If a
-stand-in has a pin, that pin normally names another backend. There is also no backend if this pool
-may not move the key; see `redirect` and `without_pin` of the chooser.
+Once the pin of a minted key is stored, only the flag `minted` distinguishes its decision from a
+pinned one. If a stand-in decision has a pin, that pin normally names another backend. There is also
+no backend if this pool may not move the key; see `BackendChooser.redirect` and
+`BackendChooser.without_pin`.
 """
 
 from typing import Generic, TypeVar
@@ -33,7 +37,7 @@ B = TypeVar("B", bound=Routable)
 
 @dataclass(slots=True, eq=False)
 class Decision(Generic[B]):
-    """The decision on one request."""
+    """Where one request or connection goes, and what has to be done for its session."""
 
     backend: B | None
     """The chosen backend; None while a claim is due, or if no backend can take the request."""
@@ -44,25 +48,31 @@ class Decision(Generic[B]):
     pin: Pin | None = None
     """The pin to follow, move or confirm; None if the key has no usable one yet."""
     proposal: Proposal | None = None
-    """The proposal to claim first; None if no claim is due."""
+    """The pin on which the cluster has to agree before the request goes on; None if no claim is
+    due.
+    """
     minted: bool = False
-    """Whether the key was made just now, without a claim."""
+    """Whether the key was generated just now for a new load-balancer cookie, without a claim."""
     cookie: bytes | None = None
     """The value of the load-balancer cookie to set with the response; None to set none."""
     minted_at: float = 0.0
-    """The table time at which the key was made, if it is `minted`."""
+    """The time, on the stick table's clock, at which the key was generated, if it is `minted`."""
     client_cookie: LbCookie | None = None
     """The load-balancer cookie that came with the request; None if there was no usable one."""
     refusal: str = ""
     """The reason why the cluster refused the claim, so that no session starts here; else empty."""
     change_count: int = 0
-    """The key's change counter (`change_count_of`), read before `pin` was looked up; 0 if the pin
-    did not come from the table, or has been touched since."""
+    """The key's change counter (`change_count_of`), read before `pin` was looked up. While it has
+    this value, the table still has that pin. 0 if the pin did not come from the table, or its
+    expiry has been postponed since.
+    """
     other_keys: tuple[tuple[KeyRule, SessionKey], ...] = ()
     """Further keys that the exchange uses, with their rules: a session id next to a cookie, or one
     that the response has issued. Their pins are kept alive with that of `key`."""
     has_unknown_id: bool = False
-    """Whether a rule with `learn` has passed over a key, which a backend may yet issue."""
+    """Whether a rule with the option `learn` has ignored a key in the request, because no backend
+    is known to have issued it. That may yet change, so the decision is not cached.
+    """
 
     @property
     def is_shared(self) -> bool:
@@ -71,12 +81,15 @@ class Decision(Generic[B]):
 
     @property
     def has_left_pool(self) -> bool:
-        """Whether the key is shared, and its pin names another pool of a split."""
+        """Whether the key is shared, and has moved to another pool, which its pin now names."""
         return self.is_shared and self.pin is not None and bool(pool_named_by(self.pin.backend))
 
     @property
     def earlier_backend(self) -> str:
-        """The backend that the session has had so far, if any. Read it before a claim."""
+        """The name of the backend that the session has had so far; empty if it has had none.
+
+        Read it before a claim, whose result replaces `pin`.
+        """
         if self.minted:
             return ""
         if self.pin is not None:
@@ -120,7 +133,10 @@ def propose_pin(
 
 
 def pinned_at(pin: Pin, sent_cookie: LbCookie | None) -> float:
-    """Return since when a session is at the backend of `pin`; its cookie may be older than that."""
+    """Return the time since which a session has been at the backend of `pin`.
+
+    The client's cookie may show an earlier time than the pin, which may have been restored from it.
+    """
     made_at = pin.stamp_ms / MS_PER_S
     if sent_cookie is None or sent_cookie.backend != pin.backend or sent_cookie.epoch != pin.epoch:
         return made_at

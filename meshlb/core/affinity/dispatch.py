@@ -1,25 +1,23 @@
-"""Leads a client from its route to a backend: one state machine for all protocols.
+"""Leads a client from its route to a backend: one retry state machine for all protocols.
 
-A client may have to wait several times: for the cluster, in a queue, and for a connection.
-Meanwhile its backend may fail, a reload may change its route, and its *room* (a shared key) may
-move. A `Dispatch` hears how each wait has ended, and sets the next `step`. The protocol only
-carries that step out:
+A client may have to wait several times: for the cluster to agree on its pin (its stick-table
+entry), in a backend's queue, and for a connection. Meanwhile its backend may fail, a reload may
+change its route, and its room (a session that many clients share) may move. The code for HTTP, TCP
+or UDP reports to a `Dispatch` how each wait has ended, and then carries out the next `step`:
 
-    step        the protocol                             and then calls
-    CHOOSE      lets a split agree on a pool,            `recheck` or `fail`
-                and lets the pool choose a backend       `follow`
-    CLAIM       has the cluster agree on the pin         `resume` or `fail`
-    CONNECT     identifies a backend that is unknown,    `resume`
-                or queues if need be, and connects       `recheck`, `unreachable`, `turned_away`,
-                                                         `divert` or `fail`
-    START_OVER  admits the client by the new settings,
-                and then does as for CHOOSE
-    REFUSE      gives the client the `error`
+* CHOOSE: if the route is a split between several pools, have the cluster agree on one, and call
+  `recheck` or `fail`. Then let the pool choose a backend, and call `follow`.
+* CLAIM: have the cluster agree on the pin, and call `resume` or `fail`.
+* CONNECT: if this node does not know the backend yet, identify it, and call `resume`. Otherwise
+  queue if need be, connect, and call `recheck`, `unreachable`, `turned_away`, `divert` or `fail`.
+* START_OVER: admit the client by the new settings, and then do as for CHOOSE.
+* REFUSE: give the client the `error`.
 
-Suppose a session is pinned to web1, which is down: CONNECT, CLAIM to move the pin, and CONNECT to
-web2. If web2 fails too, CHOOSE leads to another pool of the split; without one, REFUSE follows.
+Suppose a session is pinned to web1, which is down. The steps are CONNECT, CLAIM to move the pin,
+and CONNECT to web2. If web2 fails too, CHOOSE leads to another pool of the split; without one,
+REFUSE follows.
 
-A client that need not wait gets no `Dispatch`, and neither does one that the C code carries.
+A client that need not wait gets no `Dispatch`, and neither does one that the C fast path serves.
 
 Spec: protocol/guarantees.md, "What a reload changes".
 """
@@ -41,9 +39,10 @@ ATTEMPTS_MAX: Final = 4
 """How many backends of a pool a client tries, which limits its cost when all of them fail."""
 
 CLAIMS_MAX: Final = 2
-"""The most claims for one attempt: one to learn the pin, and one to move it.
+"""How often one attempt asks the cluster for a pin: once to learn it, and once to move it.
 
-If the cluster keeps the pin, as a minority must, another backend stands in.
+If the cluster keeps the pin, as the minority side of a partition must, the client gets a temporary
+stand-in backend.
 """
 
 RELOADS_MAX: Final = 3
@@ -54,7 +53,7 @@ Frequent reloads would otherwise keep a client waiting for ever at a backend tha
 
 
 class DispatchStep(enum.Enum):
-    """What the protocol has to do next; see the table above."""
+    """What the protocol's code has to do next; the module's docstring describes each step."""
 
     CHOOSE = enum.auto()
     CLAIM = enum.auto()
@@ -68,14 +67,15 @@ CHOOSE, CLAIM, CONNECT, START_OVER, REFUSE = DispatchStep
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DispatchRules:
-    """The ways in which the protocols differ."""
+    """The retry limits and policies in which the protocols differ."""
 
     attempts_max: float = ATTEMPTS_MAX
     reloads_max: float = math.inf
     keeps_turn: bool = False
-    """Whether a reload that keeps the client's pool and backend never makes it queue again."""
+    """Whether a reload that keeps the client's pool and backend never makes the client queue again.
+    """
     asks_stand_in: bool = False
-    """Whether another backend will do if a reload has changed the pinned one."""
+    """Whether a temporary stand-in backend will do if a reload has changed the pinned backend."""
 
 
 HTTP_REQUEST: Final = DispatchRules()
@@ -88,7 +88,8 @@ class DispatchBackend(Routable, Protocol):
     """A backend as a dispatch sees it."""
 
     @property
-    def is_retired(self) -> bool: ...
+    def is_retired(self) -> bool:
+        """Whether nothing begins at the backend any more, whatever its health checks find."""
 
 
 class DispatchPool(Version, Protocol):
@@ -109,22 +110,23 @@ class CurrentRoute(Generic[P]):
     pools: Sequence[P]
     split: Split[P] | None
     has_changed: bool
-    """Whether the client has been following another route, or other objects for its pools."""
+    """Whether the client has been following another route, or pools that a reload has replaced."""
 
     @property
     def is_outdated(self) -> bool:
-        """Whether a reload has replaced its pools, which only a removed listener keeps.
+        """Whether a reload has replaced these pools; only a removed listener keeps such pools.
 
-        They may lack the new backend of a room, and would then move the room back.
+        They may lack the backend to which a room has moved since, and would then move it back.
         """
         return any(pool.chooser.is_replaced for pool in self.pools)
 
 
 class Dispatch(Generic[P, B]):
-    """The way of one client to its backend.
+    """The progress of one client towards a backend, across retries, failover and reloads.
 
     Attributes:
-        pool, decision: where the client is going; they are valid while it `has_pool`.
+        step: what the protocol's code has to do next.
+        pool, decision: where the client is going; they are valid while `has_pool` is true.
         error: why the client has left its pool, or is refused.
         failed: the backends of `pool` that the client could not reach, with their errors.
         failed_pools: the pools of a split that could not serve the client.
@@ -151,7 +153,12 @@ class Dispatch(Generic[P, B]):
     def __init__(
         self, rules: DispatchRules, find_route: Callable[[], CurrentRoute[P]] | None = None
     ) -> None:
-        """Begin with `CHOOSE`. A client without `find_route` never leaves its first pool."""
+        """Begin with the step `CHOOSE`.
+
+        Args:
+            find_route: returns the client's route under the current settings. Without it, the
+                client never leaves its first pool.
+        """
         self._rules = rules
         self._find_route = find_route
         self._attempts = self._claims = self._reloads = 0
@@ -168,10 +175,10 @@ class Dispatch(Generic[P, B]):
     def is_last_attempt(self) -> bool:
         return self._attempts >= self._rules.attempts_max
 
-    # What the protocol reports
+    # Events that the protocol's code reports
 
     def follow(self, pool: P, decision: Decision[B]) -> None:
-        """Begin the attempts in `pool` with its `decision`, which they update in place."""
+        """Begin the attempts in `pool` with its `decision`, which each attempt updates in place."""
         self.pool = pool
         self.decision = decision
         self._attempts = self._claims = 0
@@ -184,14 +191,14 @@ class Dispatch(Generic[P, B]):
         if self.recheck():
             self._advance()
 
-    def recheck(self, awaited: B | None = None, now: float = 0.0) -> bool:
+    def recheck(self, awaited_backend: B | None = None, now: float = 0.0) -> bool:
         """Return whether the client may go on after a wait; if not, `step` says what follows.
 
         Args:
-            awaited: the backend for which it has waited, if any.
-            now: table time in seconds; needed with `awaited`.
+            awaited_backend: the backend for which the client has waited, if any.
+            now: the time on the stick table's clock, in seconds; needed with `awaited_backend`.
         """
-        if self._still_holds(awaited, now):
+        if self._still_holds(awaited_backend, now):
             return True
         reason = "the settings changed while the client was connecting"
         self.error = UpstreamError(503, reason, outcome=Reason.NO_BACKEND)
@@ -199,7 +206,7 @@ class Dispatch(Generic[P, B]):
         return False
 
     def turned_away(self) -> None:
-        """Choose another backend, because the client no longer waits for that of `decision`."""
+        """Choose another backend, because the client no longer waits for the one in `decision`."""
         self._claims = 0
         self.pool.chooser.redirect(self.decision, self.failed)
         self._advance()
@@ -207,6 +214,7 @@ class Dispatch(Generic[P, B]):
     def unreachable(self, backend: B, error: UpstreamError) -> bool:
         """Continue after a failure to reach `backend`; return whether the backend is to blame."""
         is_overloaded = error.status == 503  # Such as a full queue, or a lack of descriptors.
+        # A reload has replaced both, and the new pool may have the backend at another address.
         may_have_new_address = backend.is_retired and self.pool.chooser.is_replaced
         if is_overloaded or may_have_new_address:
             self.fail(error)
@@ -216,7 +224,10 @@ class Dispatch(Generic[P, B]):
         return True
 
     def divert(self, backend: B, error: UpstreamError) -> None:
-        """Continue at a stand-in and keep the pin, as `backend` still serves other protocols."""
+        """Continue at a temporary stand-in backend, and leave the pin as it is.
+
+        This is for a `backend` that has failed this client, but still serves other protocols.
+        """
         self.failed[backend.name] = error
         self.pool.chooser.without_pin(self.decision, self.failed)
         self._advance()
@@ -235,22 +246,31 @@ class Dispatch(Generic[P, B]):
         else:
             self.step = REFUSE
 
-    # What follows
+    # Finding the next step
 
     def _still_holds(
-        self, awaited: B | None = None, now: float = 0.0, *, has_failed: bool = False
+        self, awaited_backend: B | None = None, now: float = 0.0, *, has_failed: bool = False
     ) -> bool:
-        """Return whether the client's route, pool, backend and pin still hold after a wait."""
+        """Return whether the client's route, pool, backend and pin are still valid after a wait.
+
+        Args:
+            has_failed: whether the wait has ended with an error; then only the pool is checked.
+        """
         if self._find_route is None:
             return True
         if not self.has_pool:
-            # To an old pool, a backend with a new address is gone, so it would move the session.
+            # The client must not enter a pool that a reload has replaced. To that pool, a backend
+            # with a new address is gone, so it would move the session.
             return not self._find_route().has_changed
         if has_failed:
             return self.pool in self._find_route().pools
         if not self.decision.is_shared:
-            return True  # A session may finish what it has begun, but a room must not be split.
-        if awaited and (awaited.is_retired or self.pool.chooser.has_moved(self.decision, now)):
+            return True  # A single client may finish what it has begun.
+
+        # All clients of a room must be at one backend, so this one has to follow any change.
+        if awaited_backend and (
+            awaited_backend.is_retired or self.pool.chooser.has_moved(self.decision, now)
+        ):
             return False
         route = self._find_route()
         if self._rules.keeps_turn:
@@ -264,9 +284,12 @@ class Dispatch(Generic[P, B]):
             self.fail(_final_error(decision, self.failed))
             return
         if decision.backend is not None and decision.backend.name in self.failed:
-            self.pool.chooser.redirect(decision, self.failed)  # The cluster has insisted on it.
+            # The cluster has answered with a pin to a backend that this client could not reach.
+            self.pool.chooser.redirect(decision, self.failed)
         if decision.proposal is not None and self._claims >= CLAIMS_MAX:
+            # The cluster does not move the pin, so use a stand-in.
             self.pool.chooser.without_pin(decision, self.failed)
+
         if decision.proposal is not None:
             self._claims += 1
             self.step = CLAIM
@@ -277,16 +300,20 @@ class Dispatch(Generic[P, B]):
             self.fail(_final_error(decision, self.failed))
 
     def _start_over(self) -> None:
+        """Route the client again, or refuse it if it has queued or started over for long enough."""
         assert self._find_route is not None
         if self._find_route().has_changed:
             self._reloads += 1
-        has_had_turn = self._rules.keeps_turn and self.error.outcome is Reason.QUEUE_TIMEOUT
-        if has_had_turn or self._reloads > self._rules.reloads_max:
+        has_queued_long_enough = (
+            self._rules.keeps_turn and self.error.outcome is Reason.QUEUE_TIMEOUT
+        )
+        if has_queued_long_enough or self._reloads > self._rules.reloads_max:
             self.step = REFUSE
         else:
             self._choose_again(START_OVER, ())
 
     def _choose_again(self, step: DispatchStep, failed_pools: tuple[P, ...]) -> None:
+        """Set `step`, by which the client leaves its pool, unless that could split a room."""
         assert self._find_route is not None
         is_room = self.has_pool and self.decision.is_shared
         if is_room and self._find_route().is_outdated:
@@ -302,13 +329,16 @@ class Dispatch(Generic[P, B]):
         split = None if self._find_route is None else self._find_route().split
         if split is None or pool in self.failed_pools or not _is_to_blame(pool, self.error):
             return False
+        # With fixed shares, a pool without backends still gets its share of the clients that have
+        # no session cookie.
         if split.is_fixed and not pool.backends and self.decision.client_cookie is None:
-            return False  # The pool keeps its share of the clients without a session.
+            return False
         if self.decision.has_left_pool:
-            return True  # The room's new pool keeps it even with a weight of 0.
+            return True  # The room has moved to a pool that keeps it even with a weight of 0.
         return bool(split.open_pools((*self.failed_pools, pool)))
 
     def _needs_stand_in(self) -> bool:
+        """Return whether to try a stand-in, once, as a reload has left the client no backend."""
         if not self._rules.asks_stand_in or self._reloads:
             return False
         return self.pool.chooser.is_replaced and self.error.outcome is Reason.NO_BACKEND
@@ -316,8 +346,9 @@ class Dispatch(Generic[P, B]):
 
 def _is_to_blame(pool: DispatchPool, error: UpstreamError) -> bool:
     """Return whether `error` is a failure of `pool`, and not of a full queue or of this node."""
-    is_unreached = error.status != 503 or isinstance(error, SharedKeyError)
-    return is_unreached or not any(each.accepts_pinned for each in pool.backends.values())
+    # A 503 means overload or no backend, except for a shared key whose backend is unusable.
+    is_unreachable = error.status != 503 or isinstance(error, SharedKeyError)
+    return is_unreachable or not any(backend.accepts_pinned for backend in pool.backends.values())
 
 
 def _final_error(
@@ -327,8 +358,12 @@ def _final_error(
     if decision.refusal:
         return UpstreamError(503, decision.refusal, outcome=Reason.NO_QUORUM)
     if failed:
-        *_, last = failed.values()
-        return SharedKeyError(str(last), outcome=last.outcome) if decision.is_shared else last
+        *_, last_error = failed.values()
+        return (
+            SharedKeyError(str(last_error), outcome=last_error.outcome)
+            if decision.is_shared
+            else last_error
+        )
     if decision.has_left_pool:
         return SharedKeyError("the room is in another pool")
     if decision.is_shared and decision.pin is not None:

@@ -1,16 +1,20 @@
 """Finds the session keys that a backend issues in a response, and proposes pins for them.
 
 Suppose web2 responds with `Set-Cookie: JSESSIONID=abc`. That session exists only on web2, so the
-key has to be pinned there before the client comes back with it. A response can issue:
+key has to be pinned (bound to web2 in the stick table) before the client comes back with it. A
+response can issue:
 
 * the key of a configured rule, in a cookie, a header field or a SOAP Header;
 * the id of a protocol such as Socket.IO, which needs no rule of its own if the pool has a `cookie`
   rule (`issued_session_ids`);
-* the id of a rule with `learn`, in its JSON body (`json_ids`);
-* a key in the target of its `Location`.
+* the id of a rule with the option `learn`, in its JSON body (`json_ids`);
+* a key in the URL of its `Location`.
 
-This module is the pure half of learning; `meshlb.upstream.session_learner` reads the bodies and
-claims the pins.
+This module does no I/O; `meshlb.upstream.session_learner` reads the bodies, and has the cluster
+agree on the proposed pins.
+
+A shared rule finds the key of a room, a session that many clients share. A split divides a route's
+sessions between several pools, and its version pins record the pool of a key.
 
 Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
 """
@@ -41,7 +45,7 @@ from meshlb.core.upstream.balancing import Routable
 from meshlb.model import KeySource, PoolName, SessionKey, StickyBy
 
 _SET_BY_COOKIES: Final = (KeyCarrier.COOKIE, KeyCarrier.TARGET)
-"""The carriers of keys that a response issues by Set-Cookie; see `extract_issued`."""
+"""The parts of a request whose keys a response issues by Set-Cookie; see `extract_issued`."""
 
 B = TypeVar("B", bound=Routable)
 
@@ -52,15 +56,16 @@ class IssuedKeys(Generic[B]):
     Attributes:
         has_configured_keys: whether responses may issue the keys of configured rules.
         has_protocol_ids: whether the ids of protocols such as Socket.IO are followed.
-        key_fields: the lower-case names of the fields in which a response may issue a key.
+        key_fields: the lower-case names of the header fields in which a response may issue a key.
         key_cookies: the lower-case names of the cookies in which a response may issue a key.
         soap_names: the names of the SOAP Header elements that rules ask for.
-        learning_rules: the rules with `learn`.
+        learning_rules: the rules with the option `learn`.
         location_rules: the shared rules that may find a new room in a response's `Location`.
         creation_rules: the other rules that may find a new id there, if the status is 201 or 202.
-        reads_locations: whether there are rules of either kind.
+        reads_locations: whether there are `location_rules` or `creation_rules`.
         splits: the names of the splits that the pool is in.
-        versions: the `IssuedKeys` of all pools in those splits, including this one.
+        versions: the `IssuedKeys` of all pools in those splits, including this one; empty if the
+            pool is in no split.
     """
 
     splits: Sequence[str] = ()
@@ -75,7 +80,12 @@ class IssuedKeys(Generic[B]):
         old_cookie: OldCookie | None,
         pool_hashes: bool,
     ) -> None:
-        """Take the arguments of `BackendChooser`; `pool_hashes` is its `hashes`."""
+        """Create the finder for `pool`.
+
+        Args:
+            old_cookie: the cookie of the proxy that meshlb replaces, if it has one.
+            pool_hashes: whether the hash of a key decides on its backend.
+        """
         self._pool = pool
         self._table = table
         self._hasher = hasher
@@ -91,20 +101,20 @@ class IssuedKeys(Generic[B]):
         self._protocol_rules = tuple(rules_for_issued_ids(rules))
         self.learning_rules = sessions.learning_rules
 
-        in_target = [r for r in routing_rules if r.kind.carrier is KeyCarrier.TARGET]
-        self.location_rules = tuple(rule for rule in in_target if rule.is_shared)
+        target_rules = [r for r in routing_rules if r.kind.carrier is KeyCarrier.TARGET]
+        self.location_rules = tuple(rule for rule in target_rules if rule.is_shared)
         self.creation_rules = tuple(
-            r for r in in_target if not r.is_shared and (r.learn or not self._pool_hashes)
+            r for r in target_rules if not r.is_shared and (r.learn or not self._pool_hashes)
         )
         self.reads_locations = bool(self.location_rules or self.creation_rules)
 
-        named = dict.fromkeys((*self._application_rules, *self._protocol_rules))
-        self._field_rules = tuple(r for r in named if r.kind.carrier is KeyCarrier.FIELD)
+        all_rules = dict.fromkeys((*self._application_rules, *self._protocol_rules))
+        self._field_rules = tuple(r for r in all_rules if r.kind.carrier is KeyCarrier.FIELD)
         self.key_fields = tuple(rule.token for rule in self._field_rules)
         if self.location_rules:
             self.key_fields += (b"location",)
-        in_cookies = (r for r in self._application_rules if r.kind.carrier in _SET_BY_COOKIES)
-        self.key_cookies = tuple(rule.token.lower() for rule in in_cookies)
+        cookie_rules = (r for r in self._application_rules if r.kind.carrier in _SET_BY_COOKIES)
+        self.key_cookies = tuple(rule.token.lower() for rule in cookie_rules)
         self.soap_names = tuple(r.name for r in self._application_rules if r.by is StickyBy.SOAP)
 
         self.has_configured_keys = bool(
@@ -115,47 +125,53 @@ class IssuedKeys(Generic[B]):
     def propose_pins(
         self, lines: bytes, backend: B, now: float, new_ids: Mapping[str, bytes] = NO_IDS
     ) -> list[Proposal]:
-        """Return the claims to make because `backend` has started a session.
+        """Return the pins to propose because `backend` has started a session.
 
-        The session exists only on that backend. Without these claims, a client that comes back with
+        The session exists only on that backend. Without these pins, a client that comes back with
         its key would get any backend, and most of them do not know the session.
 
         Args:
             lines: the field lines of the response, each with its CRLF.
-            now: table time, which is close to wall-clock time, in seconds.
-            new_ids: the session ids in the body of the response; see `extract_issued`,
-                `location_in`, `issued_session_ids` and `json_ids`.
+            now: the time on the stick table's clock, which is close to wall-clock time, in seconds.
+            new_ids: by name, the session ids in the body or the `Location` of the response; see
+                `extract_issued`, `location_in`, `issued_session_ids` and `json_ids`.
         """
         proposals: list[Proposal] = []
         cookies = issued_cookies(lines, now) if self._application_rules else []
-        block = b"\n" + lines
-        found = [
+        field_block = b"\n" + lines  # `field_value` expects a line break before each field.
+        values_by_rule = [
             (rule, [value])
             for rule in self._field_rules
-            if (value := field_value(block, rule.token)) is not None
+            if (value := field_value(field_block, rule.token)) is not None
         ]
-        if not (backend.is_sticky and (cookies or new_ids or found)):
+        if not (backend.is_sticky and (cookies or new_ids or values_by_rule)):
             return proposals
-        found += [
+
+        values_by_rule += [
             (rule, extract_issued(rule, cookies, new_ids)) for rule in self._application_rules
         ]
-        found += [
+        values_by_rule += [
             (rule, [new_ids[rule.name]]) for rule in self._protocol_rules if rule.name in new_ids
         ]
-        old = self._old_cookie
-        for rule, values in found:
-            for issued in filter(None, values):
-                value = issued
-                if old is not None and (rule.by, rule.token) == (StickyBy.APP_COOKIE, old.name):
+
+        old_cookie = self._old_cookie
+        for rule, values in values_by_rule:
+            for issued_value in filter(None, values):
+                value = issued_value
+                if old_cookie is not None and (rule.by, rule.token) == (
+                    StickyBy.APP_COOKIE,
+                    old_cookie.name,
+                ):
                     # The client gets the cookie as the old proxy would have edited it.
-                    value = old.edit_value(issued, backend.name)
+                    value = old_cookie.edit_value(issued_value, backend.name)
                 if not (value := rule.form.key_in(value)):
                     continue
                 if rule.is_shared and self._has_begun(rule, value, now):
-                    continue  # Any backend may name a room that another one has.
+                    continue  # Any backend may mention a room that is at another backend.
                 key = self._hasher.hash(rule, value)
-                if self._table.look_up(key, now) is None:
+                if self._table.look_up(key, now) is None:  # No response moves a pin.
                     proposals += self._pins_for(rule, value, key, backend)
+
         if new_ids and (self.reads_locations or self.learning_rules):
             for rule, value in self._created_keys(new_ids):
                 if not self._has_begun(rule, value, now):
@@ -166,15 +182,21 @@ class IssuedKeys(Generic[B]):
     def _pins_for(self, rule: KeyRule, value: bytes, key: SessionKey, backend: B) -> list[Proposal]:
         """Return the pin of `key` to `backend`, and for each split a version pin to this pool."""
         proposals = [propose_pin(self._pool, rule, key, backend.name)]
-        for split in self.splits:  # The client may reach another node before that pin does.
+        # The client may reach another node before the first pin does.
+        for split in self.splits:
             version_key = self._hasher.hash_in(split, rule, value)
             proposals.append(first_version_pin(version_key, self._pool, rule))
         return proposals
 
     def location_in(self, status: int, lines: bytes, target: bytes) -> Mapping[str, bytes]:
-        """Return `new_ids` for `propose_pins`, if the response to `target` may create a key.
+        """Return a response's `Location` as `new_ids` for `propose_pins`, if it may create a key.
 
-        A redirect may also lead to a closed document, which must return to the backend of its hash.
+        Redirects do not count in a pool that balances by hash: they may also lead to an existing
+        document that nobody has open, which must return to the backend of its hash.
+
+        Args:
+            lines: the field lines of the response.
+            target: the target of the request, against which a relative `Location` is resolved.
         """
         may_create = status in CREATED or (status in REDIRECTS and not self._pool_hashes)
         location = field_value(b"\n" + lines, b"location") if may_create else None
@@ -190,14 +212,14 @@ class IssuedKeys(Generic[B]):
             for rule in rules:
                 if value := key_in_target(rule, new_ids.get(name, b"")):
                     yield rule, value
-                    break
+                    break  # As for a request, the first rule that finds a key decides.
 
     def _ids_in_json(self, new_ids: Mapping[str, bytes]) -> list[tuple[KeyRule, bytes]]:
         """Return the ids that rules with `learn` have found in a JSON body."""
         return [(r, new_ids[r.label]) for r in self.learning_rules if r.label in new_ids]
 
     def with_issued(self, decision: Decision[B], new_ids: Mapping[str, bytes]) -> Decision[B]:
-        """Return `decision` for an exchange whose response has issued `new_ids`."""
+        """Return a copy of `decision` that also keeps alive the pins of the issued `new_ids`."""
         ids = [
             (r, r.form.key_in(new_ids[r.name])) for r in self._protocol_rules if r.name in new_ids
         ]
@@ -209,28 +231,35 @@ class IssuedKeys(Generic[B]):
     def other_issuer(self, new_ids: Mapping[str, bytes], backend: B, now: float) -> Pin | None:
         """Return the pin of an id that `backend` has issued, if that pin names another backend.
 
-        Only rules with `learn` count, and not shared ones: any server may name another's room.
+        This detects ids that are not unique across backends. Only rules with `learn` count, and not
+        shared ones: any backend may mention a room that is at another backend.
         """
         for rule, value in self._created_keys(new_ids):
             if rule.is_shared or not rule.learn:
                 continue
-            for each in self.versions or (self,):
-                pin = each._sessions.pin_of(rule, value, now)
+            for pool_keys in self.versions or (self,):
+                pin = pool_keys._sessions.pin_of(rule, value, now)
                 if pin is None or pool_named_by(pin.backend):
-                    continue
-                if pin.backend != backend.name or each._pool != self._pool:
+                    continue  # The key has no pin in that pool, or has left it.
+                if pin.backend != backend.name or pool_keys._pool != self._pool:
                     return pin
         return None
 
     def _has_begun(self, rule: KeyRule, name: bytes, now: float) -> bool:
-        """Return whether a key has a pin here, or has begun in any pool of a split."""
+        """Return whether the key `name` has a pin, here or in any other pool of a split."""
         for split in self.splits:
             pin = self._table.look_up(self._hasher.hash_in(split, rule, name), now)
-            if pin is not None and pin.by is not KeySource.COOKIE:  # Inquiries have that source.
+            # A pin with the source COOKIE only records that a node has asked about the key.
+            if pin is not None and pin.by is not KeySource.COOKIE:
                 return True
-        return any(each._sessions.pin_of(rule, name, now) for each in self.versions or (self,))
+        return any(
+            pool_keys._sessions.pin_of(rule, name, now) for pool_keys in self.versions or (self,)
+        )
 
     def has_moved_here(self, session: FoundSession, now: float) -> bool:
         """Return whether another pool of a split has passed the key of `session` to this one."""
-        pins = (each._sessions.pin_of(session.rule, session.value, now) for each in self.versions)
+        pins = (
+            pool_keys._sessions.pin_of(session.rule, session.value, now)
+            for pool_keys in self.versions
+        )
         return any(pin is not None and pool_named_by(pin.backend) == self._pool for pin in pins)

@@ -1,4 +1,4 @@
-"""Session ids that a server issues in a response, and that no other server knows.
+"""Finds the session ids that a server issues in a response, and that no other server knows.
 
 A client of Socket.IO or SignalR learns its session id from the first response, and sends it in the
 query of each further request. A client of the Model Context Protocol gets it in a header field, or,
@@ -7,8 +7,8 @@ Others have one cookie for several sessions that began at different servers, so 
 precedence over the cookie.
 
 A node that does not know an id yet asks the cluster before it forwards the request. An id has the
-cookie's `ttl`, and does not expire while its stream is open. It is not found in a body that the
-backend has compressed with Brotli or zstd, or in the path of an `endpoint` URL.
+`ttl` of the load-balancer cookie, and does not expire while its stream is open. It is not found in
+a body that the backend has compressed with Brotli or zstd, or in the path of an `endpoint` URL.
 
 Spec: "The Engine.IO protocol", versions 3 and 4 (socket.io/docs/v4/engine-io-protocol);
 `TransportProtocols.md` of SignalR (github.com/dotnet/aspnetcore), and its older form in ASP.NET;
@@ -26,8 +26,9 @@ from meshlb.core.protocols.http.response import ResponseHead, ResponseParser
 from meshlb.model import StickyBy
 
 ANSWER_BYTES_MAX: Final = 4 << 10
-"""How many bytes at the start of a body are searched for the id; such responses have a few hundred.
-A client is not recognised by an id that comes later."""
+"""How many bytes at the start of a body are searched for the id. Responses that issue an id have
+only a few hundred bytes; an id that comes after this limit is missed.
+"""
 
 SESSION_STATUS: Final = 200
 """The status of all responses whose body issues an id."""
@@ -41,21 +42,26 @@ class SessionProtocol(NamedTuple):
     begins: re.Pattern[bytes]
     """A pattern that matches the method and the target of a request for a new session."""
     names: tuple[re.Pattern[bytes], ...]
-    """The patterns that find the id. A later one is used only if the whole response matches none
-    before."""
+    """The patterns that find the id in the body, in order of preference. A later one is used only
+    if none before it matches anywhere in the response.
+    """
     hint: bytes
-    """A text that occurs in each target that `begins` matches."""
+    """A substring of each target that `begins` matches, for a quick test."""
     continues: bytes = b""
-    """The parameter, such as `sid=`, whose value marks an existing session; empty if none does."""
+    """The query parameter, such as `sid=`, whose value shows that a request continues a session
+    instead of beginning one; empty if there is none.
+    """
 
 
 def _json(key: bytes) -> re.Pattern[bytes]:
+    """Return a pattern that finds the string value of the JSON member `key`."""
     return re.compile(rb'"%b"\s*:\s*"([^"\\]++)"' % key)
 
 
 PROTOCOLS: Final = (
     SessionProtocol(  # Engine.IO, on which Socket.IO is built
         "sid",
+        # The query has `EIO=`, and no `sid=` with a value.
         re.compile(rb"\S++ [^?]*+\?(?!(?:[^&]*+&)*?sid=[^&])(?:[^&]*+&)*?EIO=[0-9]"),
         # Version 3 puts a length in front of the packet; in JSONP its quotes are escaped.
         (re.compile(rb'0\{[^{}]*?\\?"sid\\?"\s*:\s*\\?"([^"\\]++)\\?"'),),
@@ -97,22 +103,24 @@ PLACES: Final = (
 """Where clients send issued ids, as (source, name): for example (QUERY, "sid")."""
 
 ID_PARAMETERS: Final = tuple(b"%b=" % name.encode() for by, name in PLACES if by is StickyBy.QUERY)
-"""The query parameters among them, written as `sid=`."""
+"""The query parameters among these sources, written as `sid=`."""
 
 has_id_parameter: Final = re.compile(rb"[?&](?:%b)" % b"|".join(ID_PARAMETERS)).search
-"""Returns whether a target may have such an id; it is quicker than a search for each of them."""
+"""Searches a target for any of `ID_PARAMETERS`, more quickly than a search for each of them."""
 
 _USUAL_REQUESTS: Final = {
     "sid": re.compile(rb".*[?&]EIO=[0-9]"),
     "id": re.compile(rb".*[?&]id=[\w-]{22}(?:&|\Z)"),  # 16 bytes in base64
-    "connectionToken": re.compile(rb""),
+    "connectionToken": re.compile(rb""),  # Matches any request.
     **dict.fromkeys(ENDPOINT_PARAMETERS, re.compile(rb"POST ")),
 }
-"""Patterns for the method and the target of requests that send an id, by its parameter."""
+"""By parameter name, a pattern for the method and the target of the requests in which that
+parameter usually is a session id.
+"""
 
 
 def has_id_place(request: RequestHead) -> object:
-    """Return whether `request` has a parameter or a field in which clients send an id; few do."""
+    """Return a true value if `request` has a parameter or header that may carry an issued id."""
     return has_id_parameter(request.target) or request.field(_MCP_FIELD)
 
 
@@ -120,13 +128,16 @@ _mentions_id: Final = re.compile(b"|".join(map(re.escape, ID_PARAMETERS + HINTS)
 
 
 def rule_out_id(request: RequestHead) -> bool:
-    """Set and return `request.is_without_id`, so that a repeated head is searched only once."""
+    """Return whether `request` certainly neither carries an id nor asks for a new one.
+
+    The result is stored in `request.is_without_id`, so that a repeated head is searched only once.
+    """
     request.is_without_id = not (_mentions_id(request.target) or request.field(_MCP_FIELD))
     return request.is_without_id
 
 
 def has_id_field(lines: bytes) -> bool:
-    """Return whether the field `lines` of a response may issue an id; few do."""
+    """Return whether the header `lines` of a response may issue an MCP session id; few do."""
     return _MCP_FIELD in lines.lower()
 
 
@@ -136,10 +147,10 @@ def looks_issued(parameter: str, method: bytes, target: bytes) -> bool:
 
 
 class NameReader:
-    """Looks for a session id in the body of one response.
+    """Looks for the session id of one protocol in the body of one response.
 
     Attributes:
-        found: the id by its parameter, encoded as clients write it in a query.
+        found: maps the id's query parameter to the id, encoded as clients write it in a query.
     """
 
     def __init__(self, protocol: SessionProtocol) -> None:
@@ -152,21 +163,23 @@ class NameReader:
         """Read the next piece of the body, and return whether `found` is complete."""
         self._begun += piece
         ended = self._has_ended = self._has_ended or ended or len(self._begun) >= ANSWER_BYTES_MAX
-        first, *others = self._protocol.names
-        for name in (first, *others) if ended else (first,):
-            match = name.search(self._begun)
+        # Until the body has ended, the preferred pattern may still match in a later piece.
+        preferred, *fallbacks = self._protocol.names
+        for pattern in (preferred, *fallbacks) if ended else (preferred,):
+            match = pattern.search(self._begun)
             if match is not None:
-                written = quote(match[1], safe="!'()*-._~").encode()
-                self.found[self._protocol.parameter] = written
+                # Escape the same characters as JavaScript's `encodeURIComponent`.
+                encoded_id = quote(match[1], safe="!'()*-._~").encode()
+                self.found[self._protocol.parameter] = encoded_id
                 return True
         return ended
 
 
 class EndpointReader:
-    """Looks for a session id in the first event of a stream, if that is an `endpoint` event.
+    """Looks for an MCP session id in the first event of a stream, if that is an `endpoint` event.
 
     Attributes:
-        found: the id by its parameter, as the URL in the event has it.
+        found: maps the id's query parameter to the id, as the URL in the event has it.
     """
 
     def __init__(self) -> None:
@@ -189,7 +202,10 @@ class EndpointReader:
 
     @property
     def is_between_events(self) -> bool:
-        """Whether only whole lines such as comments were read, so a new reader may take over."""
+        """Whether no event has begun, so that a new reader could take over from here.
+
+        That is so if only complete lines without an event, such as comments, have been read.
+        """
         return self._begun.endswith(b"\n") and not re.search(rb"event|data", self._begun)
 
 
@@ -208,30 +224,31 @@ def _first_event(stream: bytes) -> dict[bytes, bytes] | None:
 
 
 def may_ask_for_id(request: RequestHead) -> bool:
-    """Return False if the target alone shows that `begins_session` would find nothing."""
+    """Return False if the target alone shows that `request` does not ask for a new session id."""
     return _has_hint(request.target) is not None
 
 
 def begins_session(request: RequestHead, response: ResponseHead) -> BodyScanner | None:
-    """Return a scanner that looks for an id in the body of `response`, or None if it has none."""
+    """Return a scanner that looks for an id in the body of `response`; None if it issues none."""
     if not (may_ask_for_id(request) and _has_readable_body(response)):
         return None
-    asked = b"%b %b" % (request.method, request.target)
+    method_and_target = b"%b %b" % (request.method, request.target)
     for protocol in PROTOCOLS:
-        if protocol.begins.match(asked) is not None:
+        if protocol.begins.match(method_and_target) is not None:
             return BodyScanner(response, NameReader(protocol))
     return None
 
 
 def begins_event_stream(request: RequestHead, response: ResponseHead) -> BodyScanner | None:
-    """Return a scanner that looks for an id in the first event, or None if no events follow.
+    """Return a scanner that looks for an id in the first event; None if no event stream follows.
 
     Most streams have no id, and their first event may come much later than their head.
     """
+    # An event stream answers a GET, and its length is not known in advance.
     if request.method != b"GET" or response.body.length >= 0:
         return None
-    kind = (response.field(b"content-type") or b"").lower()
-    if kind.startswith(EVENT_STREAM) and _has_readable_body(response):
+    content_type = (response.field(b"content-type") or b"").lower()
+    if content_type.startswith(EVENT_STREAM) and _has_readable_body(response):
         return BodyScanner(response, EndpointReader())
     return None
 
@@ -239,12 +256,15 @@ def begins_event_stream(request: RequestHead, response: ResponseHead) -> BodySca
 _CHUNKED: Final = ResponseParser().parse(
     b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n", method=b"GET"
 )
+"""A placeholder head for a chunked stream whose real head the C fast path has handled."""
 
 
 def may_issue_id(chunks: bytes) -> bool | None:
-    """Return whether an event stream may issue an id in its first `chunks`. The fast path asks.
+    """Tell the C fast path whether an event stream may issue an id in its first `chunks`.
 
-    False: the whole stream issues none. None: its first event has not begun yet.
+    Returns:
+        True if it may, False if the whole stream issues none, and None if the first event has not
+            begun yet.
     """
     reader = EndpointReader()
     if BodyScanner(_CHUNKED, reader).feed(chunks):

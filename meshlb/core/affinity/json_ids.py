@@ -1,11 +1,12 @@
-"""Reads the id that a server returns in JSON, for a sticky rule with `learn`.
+"""Reads the id that a server returns in JSON, for a sticky rule with the option `learn`.
 
 Suppose `POST /session` gets `{"value": {"capabilities": {…}, "sessionId": "7f"}}`. The path
 `value.sessionId` leads to `7f`. The reader walks along the members of the objects on that path, and
-lets `json` skip all other values. So text that only looks like the member is never taken for it.
-The rest of the body need not have arrived. In an event stream, the JSON is the first event's data.
+lets the `json` module skip all other values. So text that only looks like the member is never taken
+for it. The rest of the body need not have arrived. In an event stream, the JSON is the first
+event's data.
 
-The limits are those of `issued_session_ids`.
+Only the first `ANSWER_BYTES_MAX` bytes are read; see `issued_session_ids` for further limits.
 
 Spec: protocol/spec/sealing.md, "Ids that servers return".
 """
@@ -33,22 +34,22 @@ _next_token: Final = re.compile(r"[^ \t\r\n]").search
 
 
 class IdOutcome(enum.StrEnum):
-    """What has become of a response that a rule with `learn` has looked at."""
+    """The result of searching one response for the id of a rule with `learn`."""
 
     FOUND = "found"
     ABSENT = "absent"
-    """It has no body, or its JSON lacks the member."""
+    """The response has no body, or its JSON lacks the member."""
     UNREADABLE = "unreadable"
-    """It is not JSON, its id comes too late, or the member is not a string of a valid length."""
+    """The body is not JSON, the id comes too late, or it is not a string of a valid length."""
     DUPLICATE = "duplicate"
-    """Its id was found, but another backend has the pin."""
+    """The id was found, but the stick table already binds it to another backend."""
 
 
 class _MemberSearch:
-    """Follows one dotted path through a JSON text that grows.
+    """Follows one dotted path through a JSON text that arrives piece by piece.
 
     Attributes:
-        outcome: None while more text is needed.
+        outcome: the result of the search; None while more text is needed.
         value: the id, if it was found.
     """
 
@@ -57,12 +58,13 @@ class _MemberSearch:
         self.value = b""
         self._names = path.split(".")
         self._depth = 0
+        """How many of the path's member names have been found."""
         self._at = 0
         self._is_at_value = True
-        """Whether a value on the path is at `_at`; otherwise the next member of its object is."""
+        """Whether a value on the path begins at `_at`; otherwise an object's next member does."""
 
     def read(self, text: str) -> None:
-        """Continue in `text`, which begins with the text of the last call."""
+        """Continue the search in `text`, which is all that has arrived so far."""
         try:
             while self.outcome is None:
                 if self._is_at_value:
@@ -75,42 +77,50 @@ class _MemberSearch:
             self.outcome = IdOutcome.UNREADABLE
 
     def _enter_value(self, text: str) -> None:
-        at = _token_at(text, self._at)
+        """Take the next value as the id if the path ends there, and otherwise step into it."""
+        offset = _token_at(text, self._at)
         is_id = self._depth == len(self._names)
-        if is_id and text[at] == '"':
-            self.value = _decode_value(text, at)[0].encode()
+        if is_id and text[offset] == '"':
+            self.value = _decode_value(text, offset)[0].encode()
             is_valid = 0 < len(self.value) <= ID_BYTES_MAX
             self.outcome = IdOutcome.FOUND if is_valid else IdOutcome.UNREADABLE
         elif is_id:
-            self.outcome = IdOutcome.ABSENT if text[at] == "n" else IdOutcome.UNREADABLE
-        elif text[at] == "{":
-            self._at = at + 1
+            is_null = text[offset] == "n"
+            self.outcome = IdOutcome.ABSENT if is_null else IdOutcome.UNREADABLE
+        elif text[offset] == "{":
+            self._at = offset + 1
             self._is_at_value = False
-        elif self._depth or text[at] == "[":
+        elif self._depth or text[offset] == "[":
+            # This is JSON, but the path leads through something other than an object.
             self.outcome = IdOutcome.ABSENT
         else:
             self.outcome = IdOutcome.UNREADABLE
 
     def _read_member(self, text: str) -> None:
         """Enter the next member if it is on the path, and otherwise skip it and its comma."""
-        at = _token_at(text, self._at, expected='"}')
-        if text[at] == "}":
+        offset = _token_at(text, self._at, expected='"}')
+        if text[offset] == "}":
             self.outcome = IdOutcome.ABSENT
             return
-        name, at = _decode_value(text, at)
-        at = _token_at(text, at, expected=":") + 1
+        name, offset = _decode_value(text, offset)
+        offset = _token_at(text, offset, expected=":") + 1
         if name == self._names[self._depth]:
-            self._at = at
+            self._at = offset
             self._depth += 1
             self._is_at_value = True
             return
-        _, at = _decode_value(text, _token_at(text, at))
-        at = _token_at(text, at, expected=",}")  # Until then, a number may have more digits.
-        self._at = at + 1 if text[at] == "," else at
+
+        _, offset = _decode_value(text, _token_at(text, offset))
+        # Until a delimiter has arrived, a number may still get more digits.
+        offset = _token_at(text, offset, expected=",}")
+        self._at = offset + 1 if text[offset] == "," else offset
 
 
 def _token_at(text: str, start: int, expected: str = "") -> int:
-    """Return the index of the next character that is not white space, which must be `expected`."""
+    """Return the index of the next character that is not white space.
+
+    Raise `JSONDecodeError` if there is none, or if `expected` is given and does not contain it.
+    """
     found = _next_token(text, start)
     if found is None or (expected and found[0] not in expected):
         raise json.JSONDecodeError("expected more JSON", text, start)
@@ -118,16 +128,21 @@ def _token_at(text: str, start: int, expected: str = "") -> int:
 
 
 class JsonIdReader:
-    """Looks for the ids of some rules in the body of one response.
+    """Looks for the ids of the given rules in the body of one response.
 
     Attributes:
-        found: the ids by `KeyRule.label`, in the form in which they are hashed.
+        found: maps each rule's `KeyRule.label` to its id, in the form in which that is hashed.
     """
 
     def __init__(
         self, rules: Sequence[KeyRule], count: Callable[[IdOutcome], None], *, is_stream: bool
     ) -> None:
-        """`count` gets the outcome for each rule; `is_stream` means Server-Sent Events."""
+        """Prepare a search for each of `rules`.
+
+        Args:
+            count: called with the outcome for each rule, for the metrics.
+            is_stream: whether the body consists of Server-Sent Events.
+        """
         self.found: dict[str, bytes] = {}
         self._searches = [(rule, _MemberSearch(rule.learn)) for rule in rules]
         self._count = count
@@ -138,15 +153,18 @@ class JsonIdReader:
         """Read the next piece of the body, and return whether `found` is complete."""
         self._begun += piece[: ANSWER_BYTES_MAX - len(self._begun)]
         ended = ended or len(self._begun) >= ANSWER_BYTES_MAX
+        # Skip a byte order mark, even if only a part of it has arrived.
         content = b"" if BOM_UTF8.startswith(self._begun) else self._begun.removeprefix(BOM_UTF8)
         if self._is_stream:
-            content, is_whole = _data_of_first_event(content)
-            ended = ended or is_whole
+            content, is_event_complete = _data_of_first_event(content)
+            ended = ended or is_event_complete
+
         text = content.decode(errors="surrogateescape")
         for _, search in self._searches:
             search.read(text)
         if not (ended or all(search.outcome for _, search in self._searches)):
             return False
+
         for rule, search in self._searches:
             self._count(search.outcome or (IdOutcome.UNREADABLE if text else IdOutcome.ABSENT))
             if search.outcome is IdOutcome.FOUND:
@@ -155,15 +173,15 @@ class JsonIdReader:
         return True
 
 
-def _key_of(rule: KeyRule, issued: bytes) -> bytes:
-    """Return the key that `rule` finds when a client sends the id `issued`."""
-    if rule.kind.carrier is KeyCarrier.TARGET:
-        issued = quote_from_bytes(issued).encode()
-    return rule.form.normalize(issued)
+def _key_of(rule: KeyRule, issued_id: bytes) -> bytes:
+    """Return the key that `rule` finds when a client sends the id `issued_id`."""
+    if rule.kind.carrier is KeyCarrier.TARGET:  # In a URL, the client percent-encodes the id.
+        issued_id = quote_from_bytes(issued_id).encode()
+    return rule.form.normalize(issued_id)
 
 
 def _data_of_first_event(stream: bytes) -> tuple[bytes, bool]:
-    """Return the data of the first event that has any, so far, and whether that event is over."""
+    """Return the data so far of the first event that has any, and whether that event has ended."""
     content = b""
     for line in stream.splitlines():
         if line.startswith(b"data:"):

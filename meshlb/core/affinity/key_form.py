@@ -1,8 +1,10 @@
-"""Turns the text that a sticky rule has found into its key: `regex`, `ignore_case` and `shared`.
+"""Normalises the text that a sticky rule has found into its key.
 
-Suppose a `shared` rule keeps all clients of a chat room at one backend. `?room=a%20b` and
-`?room=a+b` must give one key, or the room splits. Two rooms with one key merely share a backend. So
-where applications differ, as on `+` and `%2F`, both spellings give the same key.
+This implements the options `regex`, `ignore_case` and `shared`. Suppose a `shared` rule keeps all
+clients of a chat room at one backend. `?room=a%20b` and `?room=a+b` must give one key, or the room
+ends up at two backends. The opposite mistake is harmless: two rooms with one key merely share a
+backend. So where applications differ in what they treat as equal, as with `+` and `%2F`, both
+spellings give the same key.
 
 Spec: protocol/spec/sealing.md.
 """
@@ -16,21 +18,26 @@ from meshlb.core.expressions import Expression, ExpressionError, expression_of
 from meshlb.model import KeySource
 
 SEARCHED_BYTES_MAX: Final = 4_096
-"""How much of a text a rule's expression searches; a key behind that is not found.
+"""How much of a text a rule's `regex` searches; a key behind that is not found.
 
-A limit on time, as routes have it, would let nodes find different keys in the same request.
+The regexes of routes have a time limit instead, but that would let nodes find different keys in the
+same request.
 """
 
 SEARCH_WORK_MAX: Final = 1_000_000
-"""The most instructions that such a search may need at worst, which take some milliseconds. The
-configuration is refused if an expression may need more."""
+"""The most regex instructions that one search may need at worst, which take some milliseconds. The
+configuration is refused if an expression may need more.
+"""
 
 _split_at_escaped_slashes = re.compile(rb"%2[Ff]").split
 _replace_pairs_and_escapes = re.compile(r"\\[^%]|\\?(%[0-9A-Fa-f]{2})").sub
+r"""Substitutes percent-escapes in a regex (group 1). It also matches other backslash pairs, so that
+an escaped backslash is not taken for the start of `\%20`.
+"""
 
 
 def check_expression(text: str) -> None:
-    """Raise `ExpressionError` unless a rule can use `text`, whatever its other options are."""
+    """Raise `ExpressionError` unless a rule can use the regex `text`, with any other options."""
     for decode in (None, decode_path, decode_parameter, unquote_to_bytes):
         for flags in ("", "(?i)"):
             if _compile(flags + text, decode).most_work(SEARCHED_BYTES_MAX) > SEARCH_WORK_MAX:
@@ -45,8 +52,10 @@ def _compile(regex: str, decode: Callable[[bytes], bytes] | None) -> Expression:
     if decode is None:
         return expression_of(regex)
 
-    def decoded(found: re.Match[str]) -> str:
-        return "".join(rf"\x{it:02X}" for it in decode(found[1].encode())) if found[1] else found[0]
+    def decoded(match: re.Match[str]) -> str:
+        if match[1]:
+            return "".join(rf"\x{byte:02X}" for byte in decode(match[1].encode()))
+        return match[0]  # Another backslash pair, which stays as it is.
 
     return expression_of(_replace_pairs_and_escapes(decoded, regex))
 
@@ -64,7 +73,11 @@ def decode_path(text: bytes) -> bytes:
 
 
 class KeyForm:
-    """The steps from a text to its key: decode it, search it, and fold its letter case."""
+    """The steps from a text to its key: decode it, search it, and fold its letter case.
+
+    Attributes:
+        is_verbatim: whether none of the steps applies, so that the text itself is the key.
+    """
 
     __slots__ = ("_decode", "_expression", "_ignores_case", "is_verbatim")
 
@@ -73,7 +86,8 @@ class KeyForm:
     ) -> None:
         self._decode = decode
         self._ignores_case = ignores_case
-        self._expression = _compile("(?i)" * ignores_case + regex, decode) if regex else None
+        flags = "(?i)" if ignores_case else ""
+        self._expression = _compile(flags + regex, decode) if regex else None
         self.is_verbatim = not (decode or regex or ignores_case)
 
     def key_in(self, text: bytes) -> bytes:
@@ -83,8 +97,10 @@ class KeyForm:
         if self._expression is None:
             return self.normalize(text)
         if self._decode is not None:
+            # Decode only enough for the search, even if each byte is percent-encoded.
             text = self._decode(text[: len(b"%00") * (SEARCHED_BYTES_MAX + 1)])
         spans = self._expression.search(text, 0, min(len(text), SEARCHED_BYTES_MAX))
+        # The key is the first group, or the whole match if the regex has no groups.
         start, end = spans[min(self._expression.groups, 1)]
         return self._fold(text[start:end])
 
@@ -93,19 +109,23 @@ class KeyForm:
         return self._fold(key if self._decode is None else self._decode(key))
 
     def _fold(self, key: bytes) -> bytes:
+        # `%2F` stayed encoded for the regex, but in the key it equals a slash.
         if self._decode is decode_path:
             key = key.replace(b"%2F", b"/")
         return _fold_case(key) if self._ignores_case else key
 
 
 class NameForm(NamedTuple):
-    """How the name of a room is hashed; see `room_names`."""
+    """The form in which the name of a room (a key that many clients share) is hashed.
+
+    `by` and `name` are the source and the name of a rule; see `room_names`.
+    """
 
     by: KeySource
     name: str
     ignores_case: bool
     joins_plus: bool
-    """Whether `+` and a space are the same, as in a query."""
+    """Whether `+` and a space count as the same character, as in a query."""
 
     def parts(self, key: bytes) -> tuple[KeySource, str, bytes]:
         """Return the source, the name and the value to hash for a key that any rule has found."""

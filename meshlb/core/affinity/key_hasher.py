@@ -14,31 +14,44 @@ class KeyHasher:
     """Computes the session keys of one pool.
 
     Attributes:
-        secret: keys the hash; it is the same on all nodes, and may be replaced.
-        room_names: the forms in which the names of the pool's rooms are hashed, or have been.
+        secret: the key of the hash function; it is the same on all nodes, and may be replaced.
+        room_names: the forms in which the names of the pool's rooms (sessions that many clients
+            share) are hashed, or have been.
     """
 
     room_names = RoomNames()
 
     def __init__(self, pool: PoolName, owner: PoolName | None, secret: bytes) -> None:
-        """Hash under the name of `owner`, or else of `pool`; see `BackendChooser`."""
+        """Create the hasher of `pool`.
+
+        Args:
+            owner: if several pools share sessions, the one whose name all of them hash; None to
+                hash the name of `pool`.
+        """
         self.secret = secret
         self._pool = pool
         self._owner = owner
 
     def hash(self, rule: KeyRule, value: bytes, pool: PoolName | None = None) -> SessionKey:
-        """Return the session key of a value that a rule found, here or in a related `pool`."""
+        """Return the session key of a value that a rule has found.
+
+        With `pool`, return the key that the value has there instead of in this pool.
+        """
         pool = pool or self._owner or self._pool
         if rule.merged is None:
             return hash_key(self.secret, pool, rule.kind.recorded_as, rule.name, value)
+        # All shared rules of the pool hash a room's name alike, so that it has one key.
         return hash_key(self.secret, pool, *rule.merged.parts(value))
 
     def hash_in(self, split: str, rule: KeyRule, value: bytes) -> SessionKey:
-        """Return the key of a value's version pin, which all pools of `split` share."""
+        """Return the key of the pin that says in which pool of `split` the session `value` is.
+
+        All pools of the split compute the same key; see `version_pins`.
+        """
         return self.hash(rule, value, PoolName(f"+{split}"))
 
     def earlier_keys(self, rule: KeyRule, name: bytes) -> Iterator[SessionKey]:
-        """Yield the keys under which the room `name` may have been pinned in another form."""
+        """Yield the keys under which the room `name` may have been pinned with other settings."""
         pools = [pool for pool, _ in rule.related] if self._owner else [self._pool]
         for parts in self.room_names.spellings(name):
             for pool in pools:

@@ -1,11 +1,12 @@
-"""The kinds of session keys: one row of `KINDS` for each `by` of a sticky rule.
+"""The kinds of session keys: one row of `KINDS` for each value of a sticky rule's option `by`.
 
-The row of `query`, for example, says how to find `?sid=abc` in a target, that a rule needs a `name`
-and may have a `regex`, and that a response issues such a key by `Set-Cookie: sid=abc`. The checks
-of the configuration, the order of rules, the decision cache and the findings all ask the row.
+The row of `query`, for example, says how to find `?sid=abc` in a request's target, that a rule
+needs a `name` and may have a `regex`, and that a response issues such a key by
+`Set-Cookie: sid=abc`. The validation of the configuration, the ordering of rules, the decision
+cache and the warnings of `meshlb status` all consult the row.
 
-Other modules name a kind only for a mechanism that it alone has, such as sealing the load-balancer
-cookie or reading a SOAP body. A new kind needs none of them.
+Other modules test for a particular kind only for a mechanism that no other kind has, such as
+encrypting the load-balancer cookie or reading a SOAP body. So a new kind needs no change in them.
 
 Spec: protocol/spec/sealing.md.
 """
@@ -38,7 +39,7 @@ class KeyCarrier(enum.Enum):
 
 
 class KeyOptions(Protocol):
-    """The attributes of a `KeyRule` that its kind reads."""
+    """The attributes of a `KeyRule` that the functions of its kind read; see that class."""
 
     @property
     def name(self) -> str: ...
@@ -57,6 +58,7 @@ class KeyOptions(Protocol):
 
 
 _Issued = Callable[[KeyOptions, Iterable[SetCookie], Mapping[str, bytes]], list[bytes]]
+"""Takes a rule, a response's cookies, and the ids in its body by name; returns the issued keys."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +66,9 @@ class NameSyntax:
     """The syntax of the names that rules may look for."""
 
     expected: str = ""
+    """The description of a valid name, for error messages."""
     allow: Callable[[str], object] = bool
+    """Returns a true value for a valid name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,18 +77,20 @@ class KeyKind:
 
     carrier: KeyCarrier
     recorded_as: KeySource
-    """The source in hashes, labels and pins. Every release refuses pins with a source that it does
-    not know, so a newer kind borrows one, and has a `default_name` that no other rule can have."""
+    """The source of the key in hashes, labels and stick-table entries. Every release refuses
+    entries with a source that it does not know. So a newer kind borrows an existing source, and
+    keeps its keys apart by a `default_name` that no other rule can have.
+    """
 
     # The configuration
     names: NameSyntax | None = NameSyntax()
-    """The syntax of the rule's name; None if the configuration gives it none."""
+    """The syntax of the rule's `name`; None if rules of this kind have no such option."""
     default_name: str | None = None
-    """The name of a rule that states none; None if it has to state one."""
+    """The name of a rule whose configuration gives none; None if a name is required."""
     has_case: bool = True
     """Whether names are case-sensitive."""
     options: tuple[str, ...] = ()
-    """The options that this kind allows, of those that not all kinds do."""
+    """The options that this kind allows in addition to those that all kinds have."""
     described_as: str = ""
     """The words for the key in messages, if its rule has no name."""
 
@@ -92,19 +98,24 @@ class KeyKind:
     find: Callable[[KeyOptions, RequestHead], bytes | None] = lambda *_: None
     """Returns the raw key in a request."""
     find_in_client: Callable[[KeyOptions, bytes], bytes] | None = None
-    """Returns the key of a client's connection instead, so that the kind works without HTTP."""
+    """Returns the key from the client's connection instead, so that the kind works without HTTP."""
     parameter: bytes = b"%b"
-    """A pattern that finds the key in a target, from its start, in linear time. `%b`: the name."""
+    """A regex that finds the key in a target, from its start, in linear time. `%b` stands for the
+    rule's name.
+    """
     issued: _Issued | None = None
-    """Returns the keys that a response issues, see `extract_issued`; None if it issues none."""
+    """Returns the keys that a response issues (see `extract_issued`); None if responses issue none.
+    """
     decode: Callable[[bytes], bytes] | None = None
-    """Removes the percent-encoding of a shared key; None if it has none."""
+    """Removes the percent-encoding from the key of a `shared` rule; None if keys are not encoded.
+    """
 
     # Traits
     is_personal: bool = False
-    """Whether each user has a key of their own, which therefore names no room."""
+    """Whether each user has a key of their own, which therefore cannot name a shared room."""
     names_page: bool = False
-    """Whether a key says what is requested, and not who asks. Every request then has one."""
+    """Whether a key says what is requested, and not who requests it. Every request then has a key.
+    """
     is_issued: bool = False
     """Whether the key is usually a session id that only the server which issued it knows."""
     is_echoed: bool = False
@@ -128,13 +139,13 @@ def _address_of(rule: KeyOptions, client: bytes) -> bytes:
 
 
 def _network_of(client: bytes, prefixes: tuple[int, int]) -> bytes:
-    """Return the network of an address, as in `192.0.2.0/24`; a whole address keeps its form."""
+    """Return the network of an address, as in `192.0.2.0/24`; with a full prefix, just `client`."""
     if (address := parse_address(client)) is None:
         return client
-    length = prefixes[address.version == 6]
-    if not (host_bits := address.max_prefixlen - length):
+    prefix_length = prefixes[1] if address.version == 6 else prefixes[0]
+    if not (host_bits := address.max_prefixlen - prefix_length):
         return client
-    return f"{type(address)(int(address) >> host_bits << host_bits)}/{length}".encode()
+    return f"{type(address)(int(address) >> host_bits << host_bits)}/{prefix_length}".encode()
 
 
 def _in_target(rule: KeyOptions, request: RequestHead) -> bytes | None:
@@ -145,6 +156,11 @@ def _in_target(rule: KeyOptions, request: RequestHead) -> bytes | None:
 def _in_links(
     rule: KeyOptions, cookies: Iterable[SetCookie], _: Mapping[str, bytes]
 ) -> list[bytes]:
+    """Return the keys that a response issues for a query or path parameter.
+
+    An application that puts its session id into links also sets it as a cookie of the same name,
+    apart from letter case and quotes. So the id is read from that cookie.
+    """
     name = rule.token.lower()
     return [cookie.value.strip(b'"') for cookie in cookies if cookie.name.lower() == name]
 
@@ -254,5 +270,5 @@ KINDS: Final[Mapping[str, KeyKind]] = {
 
 
 def kinds_with(option: str) -> list[str]:
-    """Return the `by` of the kinds that allow `option`; none if it does not depend on the kind."""
+    """Return the `by` of the kinds that allow `option`; empty if it does not depend on the kind."""
     return [by for by, kind in KINDS.items() if option in kind.options]

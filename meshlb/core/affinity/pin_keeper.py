@@ -1,7 +1,9 @@
-"""Stores the pins that need no claim, and keeps pins from expiring while they are in use.
+"""Stores the pins that need no agreement, and keeps pins from expiring while they are in use.
 
-A minted key normally gets its pin only when its cookie comes back (decision 52); `restore` does
-that. `record` stores it earlier, for a session that cannot rely on its cookie.
+A pin is the stick table's entry for a session key. A key that this node has minted (generated) for
+a load-balancer cookie normally gets its pin only when the cookie comes back (decision 52 in
+docs/adr); `restore` does that. `record` stores the pin earlier, for a session that cannot rely on
+its cookie.
 
 Spec: protocol/spec/pins.md.
 """
@@ -26,14 +28,17 @@ B = TypeVar("B", bound=Routable)
 
 
 class PinKeeper(Generic[B]):
-    """Creates and touches the pins of one pool in the stick table."""
+    """Creates the pins of one pool in the stick table, and postpones their expiry."""
 
     def __init__(self, pool: PoolName, table: StickTable) -> None:
         self._pool = pool
         self._table = table
 
     def record(self, decision: Decision[B]) -> None:
-        """Store the pin of a minted key now, unless it has one or the table is in strict mode."""
+        """Store the pin of a newly minted key now, unless the key already has one.
+
+        Nothing is stored in strict mode, where the cluster has to agree on each new pin.
+        """
         rule = decision.rule
         key = decision.key
         backend = decision.backend
@@ -45,10 +50,11 @@ class PinKeeper(Generic[B]):
             )
 
     def restore(self, rule: KeyRule, cookie: LbCookie, now: float) -> Pin | None:
-        """Store the pin that the cookie describes; return None if it has expired or was unpinned.
+        """Store and return the pin that `cookie` describes; None if it has expired or was unpinned.
 
-        The pin is stored even if its backend cannot be used. It then moves like any other, to a
-        later epoch, so it cannot conflict with that of a node which still reaches the backend.
+        The pin is stored even if its backend cannot be used. It then moves like any other pin, and
+        gets a higher epoch (version number). So it cannot conflict with the pin that a node which
+        still reaches the backend restores from the same cookie.
         """
         if is_over(rule, cookie, now):
             return None
@@ -57,22 +63,25 @@ class PinKeeper(Generic[B]):
         )
         return pin if pin.is_live(now) else None
 
-    def restore_outranked(self, other: FoundSession, now: float) -> bool:
-        """Store the missing pin of a cookie that an id has outranked; return whether it was.
+    def restore_outranked(self, outranked: FoundSession, now: float) -> bool:
+        """Restore the missing pin of the cookie in `outranked`; return whether that was done.
 
-        Once it has a pin, the cookie may decide after all, and that decision can be cached.
+        `outranked` is a request's second session, which has lost against a backend's session id.
+        Once the cookie has a pin, it may decide after all, and that decision can be cached.
         """
-        if other.pin is not None or other.cookie is None:
+        if outranked.pin is not None or outranked.cookie is None:
             return False
-        return self.restore(other.rule, other.cookie, now) is not None
+        return self.restore(outranked.rule, outranked.cookie, now) is not None
 
     def renew(self, decision: Decision[B], now: float) -> None:
         """Keep the pins of `decision` alive, because its exchange or tunnel is still under way."""
         rule = decision.rule
         session_key = decision.key
         if rule is not None and session_key is not None:
+            # A long first request may not bring its cookie back soon, so its pin is stored now.
             if decision.minted and now >= decision.minted_at + min(UNRECORDED_S_MAX, rule.reseal_s):
                 self.record(decision)
+            # A worker cannot read the pins that the main process has only in memory.
             if decision.pin is not None and self._table.look_up(session_key, now) is None:
                 self._table.touch_unseen(session_key, rule.ttl_s)
             self.keep_alive(rule, session_key, now)
@@ -80,7 +89,11 @@ class PinKeeper(Generic[B]):
             self.keep_alive(rule, session_key, now)
 
     def keep_alive(self, rule: KeyRule, session_key: SessionKey, now: float) -> None:
-        """Touch the pin of a key, and that of its endpoint, if they are due for it."""
+        """Postpone the expiry of a key's pin, unless that has been done recently.
+
+        If the backend has several addresses, a second pin names the session's address; that one is
+        kept alive too.
+        """
         for key in (session_key, endpoint_key(session_key)):
             pin = self._table.look_up(key, now)
             if pin is not None and pin.expires_at < now + rule.quiet_s:

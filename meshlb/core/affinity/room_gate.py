@@ -1,8 +1,14 @@
-"""Says when a request may not follow its room's pin at once, because the room may have just moved.
+"""Says when a request has to wait because its room may have just moved to another backend.
+
+A room is a session that many clients share, such as a document. Its old server saves the document
+some time after the last client has left, and the new server must not load it before that.
 
 Only the node's main process knows whether the old server has had time to save (`node.room_waits`).
-So a process claims each moved pin once more before it follows it, and the answer comes after the
-wait. A reload can move rooms without changing their pins; it *closes* the gate of their pool.
+So before a process follows a pin (stick-table entry) that has moved, it claims the pin once more,
+as if to agree on it with the cluster. The answer is held back until the wait is over.
+
+A reload can move rooms without changing their pins. It then closes the gate of their pool for a
+while, which makes their requests ask in the same way.
 
 Decision: docs/adr/0090-a-room-waits-for-its-old-server.md.
 """
@@ -15,7 +21,9 @@ from meshlb.model import Address, BackendName, SessionKey
 from meshlb.records import dataclass
 
 CLOSING_S: Final = 1.0
-"""The time in which all nodes close the connections of a room; `save_time` follows it."""
+"""The time in which all nodes close the connections of a room that has moved. The configured
+`save_time` begins after it.
+"""
 
 CONFIRMED_MAX: Final = 16_384
 """The most moved pins that a process remembers for a pool; it asks about the others again."""
@@ -26,13 +34,15 @@ class Departure:
     """The wait for a server that rooms have left."""
 
     until: float
-    """The table time at which the server is assumed to have saved."""
+    """The time, on the stick table's clock, at which the server is assumed to have saved."""
     unprobed: Address | None = None
-    """Its address, unless that is unknown or has been probed for whether it refuses connections."""
+    """The server's address, to be probed for whether it refuses connections; None if it is unknown
+    or has been probed.
+    """
 
 
 class RoomGate:
-    """The gate of one pool in one process.
+    """Tracks, for one pool in one process, which rooms have to wait after a move.
 
     Attributes:
         wait_s: how long the requests of a room wait after a move; 0 in a pool without rooms.
@@ -43,23 +53,30 @@ class RoomGate:
     def __init__(self, save_s: float = 0.0) -> None:
         self.wait_s = save_s and CLOSING_S + save_s
         self._closed: dict[BackendName, Departure] = {}
+        """The waits from `close`, by backend; that for `NO_BACKEND` applies to the whole pool."""
         self._confirmed: dict[SessionKey, tuple[int, int]] = {}
+        """By key, the epoch and the stamp of the moved pin whose wait is over."""
 
-    def close(self, now: float, name: BackendName = NO_BACKEND, old: Address | None = None) -> None:
-        """Make all rooms wait, or only those of the backend `name`, which had the address `old`."""
-        self._closed[name] = Departure(now + self.wait_s, old)
+    def close(
+        self, now: float, name: BackendName = NO_BACKEND, old_address: Address | None = None
+    ) -> None:
+        """Make all rooms wait, or only those of the backend `name`, which was at `old_address`."""
+        self._closed[name] = Departure(now + self.wait_s, old_address)
 
     def inherit(self, before: "RoomGate", now: float) -> None:
         """Continue the waits of the gate that a reload replaces."""
-        self._closed = {name: each for name, each in before._closed.items() if each.until > now}
+        self._closed = {
+            name: departure for name, departure in before._closed.items() if departure.until > now
+        }
 
     def departures(self, pin: Pin, now: float) -> list[Departure]:
         """Return the waits from `close` that still apply to `pin`."""
         found = map(self._closed.get, (NO_BACKEND, pin.backend))
-        return [each for each in found if each is not None and each.until > now]
+        return [departure for departure in found if departure is not None and departure.until > now]
 
     def must_ask(self, key: SessionKey, pin: Pin, now: float) -> bool:
         """Return whether a claim has to confirm `pin` before a request follows it."""
+        # A pin with an epoch above 0 has replaced another one, so its room may have moved.
         if self.wait_s and pin.epoch and self._confirmed.get(key) != (pin.epoch, pin.stamp_ms):
             return True
         return bool(self._closed and self.departures(pin, now))

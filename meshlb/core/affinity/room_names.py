@@ -1,12 +1,13 @@
-"""Makes equal names under a pool's shared rules one room, and finds names in `Location`.
+"""Gives a room one session key under all shared rules of a pool, and finds rooms in `Location`.
 
-Suppose that editors open `/ws?pad=a`, and exports ask for `/p/a/txt`. Each has a rule, and both
-need the same pin. So the names of all shared rules are *merged*: they are hashed as those of the
-first one. A pool with one such rule therefore keeps its keys.
+A room is a session that many clients share, and a rule with `shared = true` finds its name. Suppose
+that editors open `/ws?pad=a`, and exports ask for `/p/a/txt`. Each URL has a rule, and both need
+the same pin (stick-table entry). So the keys of all shared rules are merged: a name is hashed as if
+the first of these rules had found it. A pool with only one such rule therefore keeps its keys.
 
-Releases up to 0.6.1 have separate keys for each rule, so nothing is merged next to them. When that
-changes, so does `KeyRule.label`, which closes the connections that have the other key. The room
-then gets its new pin at the backend of its earlier one.
+Releases up to 0.6.1 have separate keys for each rule, so nothing is merged while the cluster has
+such a node. When merging starts or stops, `KeyRule.label` changes, which closes the connections
+that have the other key. The room then gets its new pin at the backend of its earlier one.
 
 Spec: protocol/spec/sealing.md, "Names of rooms".
 """
@@ -21,10 +22,10 @@ from meshlb.core.affinity.session_key import KeyRule
 from meshlb.model import KeySource
 
 LOCATION: Final = "(location)"
-"""The name of a `Location` among the values that a response issues; no rule can have it."""
+"""The key under which a `Location` is listed among the ids of a response; no rule has this name."""
 
 CREATED_AT: Final = "(created at)"
-"""The name of the `Location` of a 201 or 202, in which rules without `shared` look for an id."""
+"""The same for the `Location` of a 201 or 202, in which rules without `shared` look for an id."""
 
 STATUS_CREATED: Final = 201
 STATUS_ACCEPTED: Final = 202
@@ -36,29 +37,40 @@ class RoomNames:
     """The forms in which the names of a pool's rooms are hashed, or have been."""
 
     def __init__(self, rules: Sequence[KeyRule] = (), before: "RoomNames | None" = None) -> None:
-        """Take the rules of all pools that share sessions, and the names `before` a reload."""
+        """Work out the merged form.
+
+        Args:
+            rules: the sticky rules of all pools that share sessions.
+            before: the `RoomNames` from before a reload, whose keys may still have pins.
+        """
         forms = [_form_of(rule) for rule in rules if rule.names_rooms]
         self._merged: NameForm | None = None
         if forms:
             self._merged = forms[0]._replace(
-                ignores_case=any(each.ignores_case for each in forms),
-                joins_plus=any(each.joins_plus for each in forms),
+                ignores_case=any(form.ignores_case for form in forms),
+                joins_plus=any(form.joins_plus for form in forms),
             )
+
         self._replaced: NameForm | None = None
+        """The merged form before its latest change, if it has changed."""
         if before is not None:
             self._replaced = before._replaced if before._merged == self._merged else before._merged
         self._forms = tuple(dict.fromkeys(filter(None, (self._replaced, self._merged, *forms))))
+        """All forms under which a room may have a pin, the likeliest first."""
 
     def applied_to(self, rule: KeyRule, *, merges: bool) -> KeyRule:
-        """Return `rule` with the common form of names if the cluster `merges`, else without."""
+        """Return `rule` as it is to be used: with the merged form if `merges`, else with its own.
+
+        `merges` is whether all nodes of the cluster support merged keys.
+        """
         if not rule.names_rooms or _form_of(rule) == self._merged:
             return rule
         return replace(rule, merged=self._merged if merges else None)
 
     def spellings(self, name: bytes) -> Iterator[tuple[KeySource, str, bytes]]:
-        """Yield what may have been hashed for an earlier pin of `name`, the likeliest first."""
+        """Yield the hash inputs that an earlier pin of `name` may have had, the likeliest first."""
         texts = dict.fromkeys((name, name.replace(b"+", b" "), name.replace(b" ", b"+")))
-        if len(self._forms) > 1:
+        if len(self._forms) > 1:  # With only one form, the room cannot have had another key.
             yield from dict.fromkeys(form.parts(text) for form in self._forms for text in texts)
 
 
@@ -68,8 +80,9 @@ def _form_of(rule: KeyRule) -> NameForm:
 
 
 def target_of(location: bytes, asked: bytes) -> bytes:
-    """Return the target to which `location` leads from the target `asked`; empty if invalid."""
+    """Resolve `location` against the request target `asked`; return b"" if it is invalid."""
     try:
+        # Only the path and the query are used, so any host will do.
         url = urlsplit(urljoin("http://site" + asked.decode("latin-1"), location.decode("latin-1")))
     except ValueError:
         return b""

@@ -1,8 +1,9 @@
 """Works out from the order of a pool's sticky rules which of them apply to a client.
 
-With the rules `cookie`, `header`, for example, the header decides only on a *first visit*, before
-the client has the cookie. Rules after `source-ip` are never reached. If the pool also has clients
-without HTTP (`takes_connections`), a `source-ip` rule after `cookie` applies only to those.
+With the rules `cookie`, `header`, for example, the header decides only on a client's first visit,
+before it has the load-balancer cookie. Rules after `source-ip` are never reached, because every
+client has an address. If the pool also has TCP or UDP clients (`takes_connections`), a `source-ip`
+rule after `cookie` applies only to those.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,13 +16,15 @@ from meshlb.model import StickyBy
 
 
 def rule_without_keys(rules: Sequence[KeyRule], *, takes_connections: bool) -> KeyRule | None:
-    """Return the `cookie` rule, if it makes the key of a request that has none.
+    """Return the `cookie` rule, if it makes the key of a request in which no rule finds one.
 
     It does not if a `source-ip` rule applies, because every request has an address.
     """
-    later = (rule for rule, _ in rules_of_first_visits(rules, takes_connections=takes_connections))
-    earlier = takewhile(lambda rule: rule.by is not StickyBy.COOKIE, rules)
-    if any(rule.kind.is_always_found for rule in (*earlier, *later)):
+    after_cookie = (
+        rule for rule, _ in rules_of_first_visits(rules, takes_connections=takes_connections)
+    )
+    before_cookie = takewhile(lambda rule: rule.by is not StickyBy.COOKIE, rules)
+    if any(rule.kind.is_always_found for rule in (*before_cookie, *after_cookie)):
         return None
     return next((r for r in rules if r.by is StickyBy.COOKIE and r.cookie.begins_sessions), None)
 
@@ -29,50 +32,62 @@ def rule_without_keys(rules: Sequence[KeyRule], *, takes_connections: bool) -> K
 def rules_of_first_visits(
     rules: Sequence[KeyRule], *, takes_connections: bool
 ) -> Iterator[tuple[KeyRule, KeyRule]]:
-    """Yield each rule after the `cookie` rule, and the cookie rule with that rule's lifetime."""
-    asked = dropwhile(lambda rule: rule.by is not StickyBy.COOKIE, rules)
-    cookie = next(asked, None)
-    if cookie is not None:
-        for rule in asked:
+    """Yield each rule after the `cookie_rule` rule, paired with a copy of the `cookie_rule` rule.
+
+    Such a rule finds the key on a first visit, and the client then gets a cookie with that key. The
+    copy describes this cookie: it has the other rule's `ttl` and `max_age`.
+    """
+    remaining = dropwhile(lambda rule: rule.by is not StickyBy.COOKIE, rules)
+    cookie_rule = next(remaining, None)
+    if cookie_rule is not None:
+        for rule in remaining:
             if rule.kind.is_always_found and takes_connections:
-                return
-            yield rule, replace(cookie, ttl_s=rule.ttl_s, max_age_s=rule.max_age_s)
+                return  # This `source-ip` rule is only for the clients without HTTP.
+            yield rule, replace(cookie_rule, ttl_s=rule.ttl_s, max_age_s=rule.max_age_s)
 
 
 def rules_asked(rules: Sequence[KeyRule], *, takes_connections: bool) -> Iterator[KeyRule]:
     """Yield the rules that can route an HTTP request, up to `source-ip`, which always matches."""
-    later = [rule for rule, _ in rules_of_first_visits(rules, takes_connections=takes_connections)]
-    earlier = list(takewhile(lambda rule: rule.by is not StickyBy.COOKIE, rules))
-    for rule in (*rules[: len(earlier) + 1], *later):
+    after_cookie = [
+        rule for rule, _ in rules_of_first_visits(rules, takes_connections=takes_connections)
+    ]
+    before_cookie = list(takewhile(lambda rule: rule.by is not StickyBy.COOKIE, rules))
+    for rule in (*rules[: len(before_cookie) + 1], *after_cookie):
         yield rule
         if rule.kind.is_always_found:
             return
 
 
 def rules_for_application_keys(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
-    """Return the rules that can be reached and whose keys a response issues by their name."""
-    asked = takewhile(lambda rule: not rule.kind.is_always_found, rules)
-    return (rule for rule in asked if rule.kind.issued is not None and not rule.learn)
+    """Return the reachable rules whose keys a response issues under the rule's name."""
+    reachable = takewhile(lambda rule: not rule.kind.is_always_found, rules)
+    return (rule for rule in reachable if rule.kind.issued is not None and not rule.learn)
 
 
 def rules_for_issued_ids(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
-    """Yield the rules for issued session ids; implicit rules get the cookie's lifetime."""
-    stated = list(takewhile(lambda rule: not rule.kind.is_always_found, rules))
-    cookie = next((rule for rule in stated if rule.by is StickyBy.COOKIE), None)
-    known = {(rule.by, rule.token): rule for rule in stated}
+    """Yield a rule for each parameter or header that carries the ids of Socket.IO, SignalR or MCP.
+
+    It is the configured rule if there is one. Otherwise, a pool with a `cookie_rule` rule gets an
+    implicit rule with the cookie's lifetime.
+    """
+    reachable = list(takewhile(lambda rule: not rule.kind.is_always_found, rules))
+    cookie_rule = next((rule for rule in reachable if rule.by is StickyBy.COOKIE), None)
+    configured = {(rule.by, rule.token): rule for rule in reachable}
     for by, name in issued_session_ids.PLACES:
-        rule = known.get((by, KeyRule(by, name, 0.0).token))
-        if rule is None and cookie is not None:
-            rule = KeyRule(by, name, cookie.ttl_s, cookie.max_age_s)
+        # The temporary rule only serves to spell the name as a configured rule's `token` does.
+        rule = configured.get((by, KeyRule(by, name, 0.0).token))
+        if rule is None and cookie_rule is not None:
+            rule = KeyRule(by, name, cookie_rule.ttl_s, cookie_rule.max_age_s)
         if rule is not None:
             yield rule
 
 
 def rules_before_cookies(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
-    """Yield the rules for issued session ids that take precedence over cookies.
+    """Yield the rules for backends' session ids that take precedence over cookies.
 
-    Only a pool with a `cookie` rule has them. A rule that is written before it keeps its place.
+    Only a pool with a `cookie` rule has them. A rule that is configured before the `cookie` rule is
+    left out, because it keeps its position in the order.
     """
-    earlier = list(takewhile(lambda rule: rule.by is not StickyBy.COOKIE, rules))
-    if len(earlier) < len(rules):
-        yield from (rule for rule in rules_for_issued_ids(rules) if rule not in earlier)
+    before_cookie = list(takewhile(lambda rule: rule.by is not StickyBy.COOKIE, rules))
+    if len(before_cookie) < len(rules):
+        yield from (rule for rule in rules_for_issued_ids(rules) if rule not in before_cookie)

@@ -1,10 +1,12 @@
-"""Session keys: how a rule of the configuration finds the key of a request.
+"""Session keys: how a sticky rule of the configuration finds the key of a request.
 
-For example, a `query` rule named `sid` finds the raw value `abc` in `/cart?sid=abc`. Values are
-also read from the response that issues them. The elements of a SOAP Header have been read before
-(see `core.protocols.http.soap`) and are only looked up here. The raw value never leaves the node:
-only its hash, `hash_key`, is stored and sent. The load-balancer cookie carries a key of its own and
-is read in `cookie`, but it has a `KeyRule` as well. `key_kinds` describes each `by`.
+For example, a `query` rule named `sid` finds the raw value `abc` in `/cart?sid=abc`. The raw value
+never leaves the node: only its hash (`hash_key`) is stored and sent, in the pin (stick-table entry)
+that binds it to a backend. Values are also read from the response that issues them.
+
+The elements of a SOAP Header have been read before (see `core.protocols.http.soap`) and are only
+looked up here. The load-balancer cookie carries a key of its own and is read in the module
+`cookie`, but it has a `KeyRule` as well. `key_kinds` describes each kind of rule.
 
 Spec: protocol/spec/pins.md.
 """
@@ -31,7 +33,7 @@ HASHES_BEGUN_MAX = 256
 """The size of the LRU cache of hash states that have been fed a rule, but no value yet."""
 
 COOKIE_REFRESH_FRACTION: Final = 0.25
-"""The fraction of its ttl after which a load-balancer cookie is resealed, to record its use."""
+"""The fraction of its ttl after which a load-balancer cookie is set again, to record its use."""
 
 NO_IDS: Final[Mapping[str, bytes]] = {}
 """The session ids, by name, of a message that has none in its body or `Location`."""
@@ -60,11 +62,12 @@ class CookieOptions:
     shares_name: bool = False
     """Whether applications and other pools may set cookies of the same name at any time."""
     begins_sessions: bool = True
-    """Whether a client without a load-balancer cookie gets one."""
+    """Whether a client without a load-balancer cookie gets one; if not, cookies are only followed.
+    """
     is_in_header: bool = False
-    """Whether the value of the load-balancer cookie travels in a header field of its name."""
+    """Whether the value travels in a header field with the rule's name, instead of a cookie."""
     outlives_pin: bool = False
-    """Whether a load-balancer cookie restores its pin however long it was idle."""
+    """Whether a load-balancer cookie restores its pin however long its session has been idle."""
 
 
 _DEFAULT_COOKIE: Final = CookieOptions()
@@ -83,37 +86,49 @@ class KeyRule:
     """The maximum age of a pin, however much it is used; None for no limit."""
     cookie: CookieOptions = _DEFAULT_COOKIE
     related: tuple[tuple[PoolName, str], ...] = ()
-    """Pools with the same backends, each with the `name` of its rule. A client without a session in
-    this pool follows the one that it has there. New keys are balanced as in the first of them."""
+    """The pools that have the same backends and share sessions, each with the `name` of its rule. A
+    client without a session in this pool follows the one that it has there. New keys are balanced
+    as in the first of these pools.
+    """
     old_key_length: int | None = None
-    """The length to which another proxy's stick table has cut these keys."""
+    """The length to which the stick table of the proxy that meshlb replaces has truncated these
+    keys; None if it has not.
+    """
     is_shared: bool = False
-    """Whether many clients have the same key, and must all be at the backend of its pin."""
+    """Whether many clients have the same key (a room), and must all be at the backend of its pin.
+    """
     regex: str | None = None
     """The expression that finds the key within the text that the rule reads."""
     ignores_case: bool = False
     """Whether keys that differ only in letter case are the same."""
     learn: str = ""
-    """The dotted path of the id in a response's JSON. If set, only issued ids are keys."""
+    """The dotted path of the id in a response's JSON. If it is set, only ids that a backend has
+    issued count as keys.
+    """
     prefixes: tuple[int, int] | None = None
-    """The leading bits of an IPv4 and of an IPv6 address that are the key; None for all."""
+    """How many leading bits of an IPv4 and of an IPv6 address are the key; None for all bits."""
     form: KeyForm = field(init=False, repr=False, compare=False)
+    """The steps that turn the text which the rule has found into its key."""
     shared_before: int = 0
     """How many rules with shared keys come before this one, and so may match requests first."""
     merged: NameForm | None = None
-    """The form that the pool's shared rules have in common, if it is not this rule's own."""
+    """The form in which all shared rules of the pool hash their keys, so that a room has one key;
+    None if this rule hashes in its own form. See `room_names`.
+    """
     token: bytes = field(init=False, repr=False, compare=False)
     """`name` as the bytes to look for, in lower case for a header."""
     quiet_s: float = field(init=False, repr=False, compare=False)
-    """The remaining lifetime above which a pin need not be touched."""
+    """The remaining lifetime above which a use of a pin need not postpone its expiry."""
     label: str = field(init=False, repr=False, compare=False)
-    """The options that determine the key, as text. Connections find their rule by it, also after an
-    upgrade, so a release that changed its form would make all clients of rooms reconnect."""
+    """The options that determine the key, as text. Connections find their rule by it, also after a
+    hot upgrade. So a release that changed its format would make all clients of rooms reconnect.
+    """
     reseal_s: float = field(init=False, repr=False, compare=False)
-    """The time after which a load-balancer cookie is sealed again."""
+    """The age at which a load-balancer cookie is encrypted and set again, with a new date."""
     is_by_host: bool = field(init=False, repr=False, compare=False)
-    """Whether the host in a target in absolute form counts as the Host field. It does not for a
-    rule that takes the field verbatim, so that its existing pins stay valid."""
+    """Whether the rule reads the Host field, and takes the host of an absolute-form target for it.
+    A rule that uses the field verbatim does not, so that its existing pins stay valid.
+    """
     kind: KeyKind = field(init=False, repr=False, compare=False)
     pattern: re.Pattern[bytes] = field(init=False, repr=False, compare=False)
     """The compiled `KeyKind.parameter` for this name."""
@@ -121,20 +136,25 @@ class KeyRule:
     def __post_init__(self) -> None:
         assert isinstance(self.by, StickyBy)
         kind = KINDS[self.by]
+
+        # A learned id is issued in plain text, but clients percent-encode it in a URL.
         is_escaped_by_clients = self.learn and kind.carrier is KeyCarrier.TARGET
         decode = kind.decode if self.is_shared or is_escaped_by_clients else None
         form = KeyForm(decode, self.regex, ignores_case=self.ignores_case)
         object.__setattr__(self, "form", form)
         reads_host = (self.by, self.name.lower()) == (StickyBy.HEADER, "host")
         object.__setattr__(self, "is_by_host", reads_host and not form.is_verbatim)
-        has_case = kind.has_case and not self.cookie.is_in_header
-        token = (self.name if has_case else self.name.lower()).encode()
+
+        is_case_sensitive = kind.has_case and not self.cookie.is_in_header
+        token = (self.name if is_case_sensitive else self.name.lower()).encode()
         object.__setattr__(self, "token", token)
         object.__setattr__(self, "quiet_s", self.ttl_s - touch_interval_s(self.ttl_s))
+
         label = f"{kind.recorded_as} {token.decode()} {self.is_shared:d}{self.ignores_case:d}"
         label += "" if self.prefixes is None else f"{self.prefixes}"
         label += "" if self.merged is None else "[{} {} {:d}{:d}]".format(*self.merged)
         object.__setattr__(self, "label", f"{label}{self.shared_before} {self.regex or ''}")
+
         object.__setattr__(self, "reseal_s", self.ttl_s * COOKIE_REFRESH_FRACTION)
         object.__setattr__(self, "kind", kind)
         pattern = re.compile(kind.parameter.replace(b"%b", re.escape(token)))
@@ -147,7 +167,7 @@ class KeyRule:
 
     @property
     def names_rooms(self) -> bool:
-        """Whether a key is shared, and is a name instead of an address or a certificate."""
+        """Whether a key is shared, and is a room's name instead of an address or a certificate."""
         return self.is_shared and self.kind.is_text
 
 
@@ -156,6 +176,7 @@ def extract(rule: KeyRule, request: RequestHead | None, client: bytes) -> bytes 
 
     Args:
         request: the head; None for a plain TCP connection, which has only its `client`.
+        client: the client's IP address, as text.
 
     Returns:
         The value; None if it is missing or empty.
@@ -169,7 +190,7 @@ def extract(rule: KeyRule, request: RequestHead | None, client: bytes) -> bytes 
 
 
 def key_in_target(rule: KeyRule, target: bytes) -> bytes:
-    """Do as `extract` for a rule that reads the target; the result is empty if it finds no key."""
+    """Return the raw key that `rule` finds in a request's `target`; empty if it finds none."""
     found = rule.pattern.match(target)
     return rule.form.key_in(found[1]) if found else b""
 
@@ -182,12 +203,12 @@ def issued_cookies(lines: bytes, now: float) -> list[SetCookie]:
         now: the time in Unix seconds, used if the response has no Date field.
     """
     if b"\nset-cookie:" not in b"\n" + lines.lower():
-        return []  # by far the most frequent case; the expression takes ten times as long
+        return []  # By far the most frequent case; the regex would take ten times as long.
     fields = _set_cookie_fields(lines)
-    # Only Expires is compared with the date, which takes longer to read than a cookie.
+    # Date is needed only to judge an Expires attribute, and takes longer to parse than a cookie.
     date = _date_field(lines) if b"expires" in b"".join(fields).lower() else None
-    made_at = parse_cookie_date(date[1]) if date is not None else None
-    return kept_cookies(fields, now=now if made_at is None else made_at)
+    response_time = parse_cookie_date(date[1]) if date is not None else None
+    return kept_cookies(fields, now=now if response_time is None else response_time)
 
 
 def extract_issued(
@@ -208,16 +229,16 @@ def extract_issued(
         The values. There may be several cookies with one name, for different paths: which of them
         comes first in a request depends on the page.
     """
-    issued = rule.kind.issued
-    values = [] if issued is None else issued(rule, cookies, new_ids)
+    find_issued = rule.kind.issued
+    values = [] if find_issued is None else find_issued(rule, cookies, new_ids)
     return [value for value in dict.fromkeys(values) if value]
 
 
 def hash_key(secret: bytes, pool: PoolName, by: KeySource, name: str, value: bytes) -> SessionKey:
     """Return the session key of a raw value: a keyed BLAKE2b hash that nobody can reverse or guess.
 
-    Pool, source and name are hashed as well, so pools and rules share no keys; but see
-    `room_names`.
+    Pool, source and name are hashed as well, so pools and rules share no keys, except for the
+    shared rules of one pool; see `room_names`.
 
     Args:
         secret: at most 64 bytes; the same on all nodes.
@@ -231,7 +252,10 @@ def hash_key(secret: bytes, pool: PoolName, by: KeySource, name: str, value: byt
 
 
 def hash_target(target: bytes, part: str) -> bytes:
-    """Return the key for a pool's `hash_by`. It is never stored or sent, so it needs no secret."""
+    """Return the balancer's key for a pool with `hash_by`: a hash of that `part` of the target.
+
+    It is never stored or sent, so it needs no secret.
+    """
     value = target.partition(b"?")[0] if part == "path" else target
     return hashlib.blake2b(value, digest_size=SESSION_KEY_BYTES).digest()
 

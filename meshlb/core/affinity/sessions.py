@@ -2,12 +2,15 @@
 
 The pool's sticky rules are tried in order, and the first one that finds a key wins. But suppose a
 request has a load-balancer cookie for web1, and a Socket.IO `sid` that web2 has issued. Only web2
-knows that id, so it outranks the cookie. This module only reads the stick table; `backend_chooser`,
-`pin_keeper` and `issued_keys` make pins.
+knows that id, so it outranks the cookie. `SessionFinder.find` therefore has two steps: `by_rules`,
+and then the search for a session id that a backend has issued.
 
-`SessionFinder.find` does both steps: `by_rules`, and then the search for such an *issued id*. A
-*room* is a key that many clients share (`shared = true`), such as a document's name. *Related*
-pools have the same backends, so a client without a session in one follows its session in another.
+This module only reads pins (stick-table entries); `backend_chooser`, `pin_keeper` and `issued_keys`
+make them.
+
+A room is a session whose key many clients share (`shared = true`), such as a document's name. Pools
+that have the same backends can share sessions (`KeyRule.related`): a client without a session in
+one of them follows its session in another.
 
 Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
 """
@@ -47,26 +50,32 @@ _APP_COOKIE: Final[StickyBy] = StickyBy.APP_COOKIE
 
 @dataclass(slots=True, eq=False)
 class FoundSession:
-    """The key by which one pool recognises a request, and its pin."""
+    """The session key by which one pool recognises a request, and the key's pin."""
 
     rule: KeyRule
     value: bytes
-    """The key as it is hashed; for a load-balancer cookie, the key in it."""
+    """The text that was hashed to get `key`; for a load-balancer cookie, the key in it."""
     key: SessionKey
     change_count: int
     """The key's change counter (`change_count_of`), read before `pin` was looked up."""
     pin: Pin | None
     """The live pin of the key, if it has one."""
     place: int = 0
-    """The index of the rule in the order in which rules are tried."""
+    """The index of `rule` in the order in which the pool's rules are tried."""
     position: int = 0
-    """The index of the value among the cookies of its name, with and without quotes."""
+    """The index of the value among the request's cookies of that name. For an application's cookie,
+    the forms with and without quotes are counted separately.
+    """
     cookie: LbCookie | None = None
     """The load-balancer cookie that has the key; None if the key is from elsewhere."""
     cookie_rule: KeyRule | None = None
-    """The rule of the load-balancer cookie that the client lacks, and is to get with this key."""
+    """The `cookie` rule, if the client lacks the load-balancer cookie and a later rule has found
+    this key. The client is then to get a cookie that carries this key.
+    """
     other: "FoundSession | None" = None
-    """The session that was outranked, if the request has both a cookie and an issued id."""
+    """The session that was outranked, if the request has both a cookie and an id that a backend has
+    issued.
+    """
 
     @property
     def yields_to_ids(self) -> bool:
@@ -77,11 +86,12 @@ class FoundSession:
 
 
 class SessionFinder:
-    """The sticky rules of one pool, applied to requests.
+    """Applies the sticky rules of one pool to requests.
 
     Attributes:
-        id_rules: the rules for issued ids that may outrank cookies.
-        learning_rules: the rules with `learn`, which find only ids that a backend has issued.
+        id_rules: the rules for session ids that backends issue, and that may outrank cookies.
+        learning_rules: the rules with the option `learn`. They accept a key only if a backend has
+            issued it in a response.
     """
 
     def __init__(
@@ -96,7 +106,15 @@ class SessionFinder:
         has_moved_here: Callable[[FoundSession, float], bool],
         takes_connections: bool,
     ) -> None:
-        """Take the arguments of `BackendChooser`; `usable_backend` maps a pin to its backend."""
+        """Set up the search; `BackendChooser` describes most arguments.
+
+        Args:
+            hash_value: returns the session key of a value; see `KeyHasher.hash`.
+            earlier_keys: yields the keys that a room's name may have had under other settings.
+            usable_backend: returns the backend of a pin, or None if that backend cannot be used.
+            has_moved_here: returns whether another pool of a split has passed a session to this
+                one.
+        """
         self._rules = tuple(rules)
         self._table = table
         self._sealer = sealer
@@ -104,32 +122,43 @@ class SessionFinder:
         self._usable_backend = usable_backend
         self._has_moved_here = has_moved_here
         self._earlier_keys = earlier_keys
-        later = dict(rules_of_first_visits(rules, takes_connections=takes_connections))
-        asked = rules_asked(rules, takes_connections=takes_connections)
-        self._asked = tuple((place, rule, later.get(rule)) for place, rule in enumerate(asked))
+
+        cookie_rules = dict(rules_of_first_visits(rules, takes_connections=takes_connections))
+        routing = rules_asked(rules, takes_connections=takes_connections)
+        self._asked = tuple(
+            (index, rule, cookie_rules.get(rule)) for index, rule in enumerate(routing)
+        )
         """(index, rule, `FoundSession.cookie_rule`) for each rule, in the order of trying."""
         self._soap_place = next((at for at, r, _ in self._asked if r.by is StickyBy.SOAP), None)
+        """The index of the first `soap` rule; None if there is none."""
         self.id_rules = tuple(rules_before_cookies(rules))
         self.learning_rules = tuple(rule for _, rule, _ in self._asked if rule.learn)
         self._presumed: tuple[SessionKey | None, float] = None, 0.0
-        """The latest key of `presume_issued`, and until when that applies."""
+        """The latest key that was passed to `presume_issued`, and until when it counts as issued.
+        """
         self._id_fields = tuple(r for r in self.id_rules if r.by is StickyBy.HEADER)
         self._id_parameters = tuple(r for r in self.id_rules if r.by is StickyBy.QUERY)
         self._searched: tuple[bytes, tuple[tuple[KeyRule, bytes], ...]] = b"", ()
-        """The latest target with an id parameter, and its ids; a decision needs them four times."""
+        """A cache of the latest request target with an id parameter, and of the ids in it. One
+        decision needs them four times.
+        """
 
     def find(self, request: RequestHead | None, client: bytes, now: float) -> FoundSession | None:
         """Return the session that a request follows or begins; None if it has no key.
 
         Args:
             request: None for a client without HTTP.
-            now: table time in seconds.
+            client: the client's IP address, as text.
+            now: the time on the stick table's clock, in seconds.
         """
         if request is None:
             return self.by_rules(None, client, now)
         session = self.by_rules(request, client, now)
         if not self.id_rules or (issued := self._by_issued_id(request, now)) is None:
             return session
+
+        # The request has an id that a backend has issued. That wins outright if the other key
+        # would only start a new cookie.
         if session is None or session.cookie_rule is not None:
             return issued
         if not session.yields_to_ids:
@@ -143,13 +172,17 @@ class SessionFinder:
     def by_rules(
         self, request: RequestHead | None, client: bytes, now: float
     ) -> FoundSession | None:
-        """Take the first step of `find`: return what the first rule finds, without issued ids."""
+        """Return the session that the first matching rule finds; None if no rule finds a key.
+
+        This is the first step of `find`, so no id from a backend outranks the result.
+        """
         if request is None:
             for rule in self._rules:
                 if (value := extract(rule, None, client)) is not None:
                     return self._of_value(rule, value, now)
             return None
-        for place, rule, cookie_rule in self._asked:
+
+        for index, rule, cookie_rule in self._asked:
             if rule.by is _COOKIE:
                 values = (
                     _in_header(rule, request) if rule.cookie.is_in_header else request.lb_cookies
@@ -159,13 +192,13 @@ class SessionFinder:
             elif (value := extract(rule, request, client)) is not None:
                 session = self._of_value(rule, value, now)
                 if rule.learn and not self._is_issued(session, now):
-                    continue
+                    continue  # No backend has issued this id, so the next rule decides.
                 if session.pin is None and rule.by is _APP_COOKIE:
-                    further = find_further_cookies(request.cookies, rule.token)
-                    session = self._among_cookies(session, further, now)
+                    further_values = find_further_cookies(request.cookies, rule.token)
+                    session = self._among_cookies(session, further_values, now)
             else:
                 continue
-            session.place = place
+            session.place = index
             session.cookie_rule = cookie_rule
             return session
         return None
@@ -173,8 +206,9 @@ class SessionFinder:
     def of_text(self, text: bytes, now: float, *, may_be_target: bool = True) -> list[FoundSession]:
         """Return what each rule would find if a client sent `text`, which an operator has typed.
 
-        `text` is the key itself, in any spelling, so a rule's `regex` is not applied to it. With
-        `may_be_target`, a `url-path` rule also takes a whole path, with or without a query.
+        This serves commands such as `meshlb explain`. `text` is the key itself, in any spelling, so
+        a rule's `regex` is not applied to it. With `may_be_target`, a `url-path` rule also accepts
+        a whole path, with or without a query.
         """
         sessions: list[FoundSession | None] = []
         is_target = may_be_target and text.startswith(b"/")
@@ -185,6 +219,7 @@ class SessionFinder:
             elif rule.by is _APP_COOKIE:
                 sessions.append(self._among_cookies(session, [], now))
             elif rule.kind.carrier is KeyCarrier.ADDRESS and (address := parse_address(text)):
+                # Spell the address as for a connection, and reduce it to the rule's network prefix.
                 value = extract(rule, None, str(address).encode()) or text
                 sessions.append(self._of_value(rule, value, now))
             elif rule.kind.names_page and is_target and session.pin is None:
@@ -192,24 +227,34 @@ class SessionFinder:
                 sessions.append(self._of_value(rule, value, now) if value else session)
             else:
                 sessions.append(session)
+
         by_key: dict[SessionKey, FoundSession] = {}  # Rules that differ in `regex` share keys.
-        for each in filter(None, sessions):
-            if each.pin is None and (earlier := self.earlier_pin(each.rule, each.value, now)):
-                each.key, each.pin = earlier
-            by_key.setdefault(each.key, each)
+        for found in filter(None, sessions):
+            if found.pin is None and (earlier := self.earlier_pin(found.rule, found.value, now)):
+                found.key, found.pin = earlier
+            by_key.setdefault(found.key, found)
         return list(by_key.values())
 
     def renewable_pin(self, session: FoundSession, now: float) -> Pin | None:
-        """Return the pin of `session`, even in its grace period, in which a claim renews it."""
+        """Return the pin of `session`, even if it has only just expired.
+
+        Another node may have used such a pin meanwhile. So it has a grace period, in which the
+        cluster renews it on request.
+        """
         rule = session.rule
+        # Looking up at an earlier time finds the pins in their grace period too.
         pin = session.pin or self._table.look_up(session.key, now - (rule.ttl_s - rule.quiet_s))
         if pin is None and rule.is_shared:
             _, pin = self.earlier_pin(rule, session.value, now) or (None, None)
         return pin if pin is not None and now < pin.ends_at else None
 
     def earlier_pin(self, rule: KeyRule, name: bytes, now: float) -> tuple[SessionKey, Pin] | None:
-        """Return a key and a pin that the room `name` has in another form; see `room_names`."""
+        """Return the key and the pin that the room `name` has under another form of its name.
+
+        That form depends on the settings; see `room_names`. Return None if there is no such pin.
+        """
         for key in self._earlier_keys(rule, name) if rule.names_rooms else ():
+            # As in `renewable_pin`, include pins that have only just expired.
             pin = self._table.look_up(key, now - (rule.ttl_s - rule.quiet_s))
             if pin is not None and now < pin.ends_at:
                 return key, pin
@@ -220,11 +265,14 @@ class SessionFinder:
         return self.renewable_pin(self._of_value(rule, value, now), now)
 
     def has_begun(self, session: FoundSession, now: float) -> bool:
-        """Return whether the cluster knows `session`, so that no client has just made it up."""
+        """Return whether `session` has a valid cookie or a pin, so that it is not just made up."""
         return session.cookie is not None or self.renewable_pin(session, now) is not None
 
     def needs_body(self, request: RequestHead, client: bytes, now: float) -> bool:
-        """Return whether the first rule that could decide on `request` asks for a SOAP Header."""
+        """Return whether routing `request` needs the SOAP Header in its body.
+
+        It does if no rule before the first `soap` rule finds a key.
+        """
         if self._soap_place is None:
             return False
         session = self.by_rules(request, client, now)
@@ -233,38 +281,50 @@ class SessionFinder:
     def _of_value(
         self, rule: KeyRule, value: bytes, now: float, pool: PoolName | None = None
     ) -> FoundSession:
-        """Return the session of a key in `pool`; by default in this one, or else a related one."""
+        """Return the session of the key `value` in `pool`.
+
+        By default that is the session in this pool. But if the key has no pin here, and has one in
+        a pool that shares sessions with this one, the session there is returned.
+        """
         key = self._hash(rule, value, pool)
         table = self._table
-        own = FoundSession(
+        own_session = FoundSession(
             rule, value, key, change_count_of(table.change_counters, key), table.look_up(key, now)
         )
-        if own.pin is None and pool is None:
-            for related, _ in rule.related:
-                if (session := self._of_value(rule, value, now, related)).pin is not None:
+        if own_session.pin is None and pool is None:
+            for related_pool, _ in rule.related:
+                if (session := self._of_value(rule, value, now, related_pool)).pin is not None:
                     return session
-        return own
+        return own_session
 
     def _of_cookies(
         self, rule: KeyRule, values: Sequence[bytes], now: float
     ) -> FoundSession | None:
-        """Return the session of this pool's first cookie that is not too old, or a related one."""
-        best, position = None, 0
-        for place, value in enumerate(values[:COOKIES_TRIED_MAX] if rule.related else values):
+        """Return the session of the best load-balancer cookie in `values`; None if none is valid.
+
+        The best is the first cookie of this pool that has not reached `max_age`, or else the first
+        such cookie of a pool that shares sessions with it. A later copy of that cookie replaces it.
+        """
+        best = None
+        position = 0
+        for index, value in enumerate(values[:COOKIES_TRIED_MAX] if rule.related else values):
             if self._sealer is None or (cookie := self._sealer.open(value)) is None:
                 continue
             if rule.max_age_s is not None and now > cookie.made_at + rule.max_age_s:
-                continue  # Its successor may have another name or path, and so not replace it.
+                # The client may keep sending it: its successor may have another name or path.
+                continue
             if best is None or (best.is_of_related_pool and not cookie.is_of_related_pool):
                 best = cookie
-                position = place
+                position = index
             elif cookie is not best and _renews(cookie, best):
                 best = cookie
         if best is None:
             return None
+
         key = best.key
         table = self._table
         change_count = change_count_of(table.change_counters, key)
+        # The 0 is `index`, which `by_rules` fills in.
         return FoundSession(
             rule, key, key, change_count, table.look_up(key, now), 0, position, best
         )
@@ -272,38 +332,51 @@ class SessionFinder:
     def _among_cookies(
         self, first: FoundSession, further: Sequence[bytes], now: float
     ) -> FoundSession:
-        """Return the session of an application's cookie under the value that has a pin.
+        """Return the session of an application's cookie, under whichever of its values has a pin.
 
-        An old cookie may come before the cookie of the session. Or client and application disagree
+        A stale cookie may come before the cookie of the session. Or client and application disagree
         on quotes, which are part of the value by RFC 6265, but surround it by RFC 2109.
+
+        Args:
+            first: the session of the first cookie of that name; returned if no value has a pin.
+            further: the values of the other cookies of that name.
         """
-        others = [*filter(None, further)][: COOKIES_TRIED_MAX - 1]
-        values = (first.value, *map(first.rule.form.key_in, others))
-        forms = dict.fromkeys(form for value in values for form in (value, _requoted(value)))
+        other_values = [*filter(None, further)][: COOKIES_TRIED_MAX - 1]
+        values = (first.value, *map(first.rule.form.key_in, other_values))
+        spellings = dict.fromkeys(
+            spelling for value in values for spelling in (value, _requoted(value))
+        )
         tried = []
-        for position, form in enumerate(forms):
-            session = self._of_value(first.rule, form, now) if position else first
+        for position, spelling in enumerate(spellings):
+            session = self._of_value(first.rule, spelling, now) if position else first
             session.position = position
             if session.pin is not None:
                 return session
             tried.append(session)
-        return next((each for each in tried if self.renewable_pin(each, now)), first)
+        # No value has a live pin, so settle for a pin that has only just expired.
+        return next((candidate for candidate in tried if self.renewable_pin(candidate, now)), first)
 
-    # Ids of rules with `learn`
+    # Rules with the option `learn`, which accept only ids that a backend has issued
 
     def _is_issued(self, session: FoundSession, now: float) -> bool:
         """Return whether a backend is known or presumed to have issued the key of `session`."""
-        key, until = self._presumed
-        if self.has_begun(session, now) or (session.key == key and now < until):
+        presumed_key, presumed_until = self._presumed
+        if self.has_begun(session, now) or (session.key == presumed_key and now < presumed_until):
             return True
         return self._has_moved_here(session, now)
 
     def presume_issued(self, key: SessionKey, now: float) -> None:
-        """Treat `key` as issued for a moment, so that its request claims it like any other key."""
+        """Treat `key` as issued for a moment, so that its request is routed like any other.
+
+        This is for a worker, which may be unable to look up a pin that the cluster has reported.
+        """
         self._presumed = key, now + PRESUMED_S
 
     def unknown_ids(self, request: RequestHead, now: float) -> Iterator[FoundSession]:
-        """Yield the keys that rules with `learn` pass over, because they have no pin here."""
+        """Yield the keys that rules with `learn` ignore, because they have no pin here.
+
+        The search ends at the first key that has a pin.
+        """
         for rule in self.learning_rules:
             if (value := extract(rule, request, b"")) is not None:
                 session = self._of_value(rule, value, now)
@@ -312,16 +385,17 @@ class SessionFinder:
                 yield session
 
     def rules_to_learn(self, request: RequestHead, now: float) -> list[KeyRule]:
-        """Return the rules with `learn` of which `request` has no pinned key."""
+        """Return the rules with `learn` for which `request` has no key with a pin."""
         return [
             rule
             for rule in self.learning_rules
             if not ((value := extract(rule, request, b"")) and self.pin_of(rule, value, now))
         ]
 
-    # Ids that backends have issued, next to cookies
+    # Session ids of protocols such as Socket.IO, which may outrank cookies
 
     def _by_issued_id(self, request: RequestHead, now: float) -> FoundSession | None:
+        """Return the session of the first id in `request` that a backend has issued, if any."""
         for rule, value in self.ids_in(request):
             if (session := self.issued(rule, value, now)) is not None:
                 return session
@@ -330,16 +404,16 @@ class SessionFinder:
     def issued(self, rule: KeyRule, value: bytes, now: float) -> FoundSession | None:
         """Return the session of an id that `ids_in` has found, if a backend has issued that id."""
         session = self._of_value(rule, value, now)
-        # A pin of another source comes from a request, not from a backend's response.
-        return (
-            session if session.pin is not None and session.pin.by is rule.kind.recorded_as else None
-        )
+        # A pin with another source was made for a request, and not for a backend's response.
+        if session.pin is not None and session.pin.by is rule.kind.recorded_as:
+            return session
+        return None
 
     def _outranks(self, issued: FoundSession, by_cookie: FoundSession) -> bool:
-        """Return whether the request has to follow `issued` instead of its cookie.
+        """Return whether the request has to follow its `issued` id instead of its cookie.
 
-        It need not if both lead to the same address. If the id's backend cannot be used, its
-        session is lost, and the client stays together with its cookie.
+        It need not if both lead to the same address. If the id's backend cannot be used, that
+        session is lost anyway, and the request follows its cookie.
         """
         assert issued.pin is not None
         if (backend := self._usable_backend(issued.pin)) is None:
@@ -348,7 +422,10 @@ class SessionFinder:
         return pin is None or pin.backend != issued.pin.backend or backend.has_many_endpoints
 
     def ids_in(self, request: RequestHead) -> list[tuple[KeyRule, bytes]]:
-        """Return all values in places where clients send issued ids."""
+        """Return the values that may be ids from a backend, each with its rule.
+
+        Those in header fields come first, and then those in the query.
+        """
         ids = self._ids_in_query(request.target)
         for rule in self._id_fields:
             if value := extract(rule, request, b""):
@@ -370,7 +447,10 @@ class SessionFinder:
         return ids
 
     def ids_to_ask_about(self, request: RequestHead) -> list[tuple[KeyRule, bytes]]:
-        """Return the ids that look issued by a backend, unlike an ordinary `?id=7`."""
+        """Return the ids for which the cluster should be asked if they have no pin here.
+
+        These are the ids that look as if a backend had issued them, unlike an ordinary `?id=7`.
+        """
         ids = self.ids_in(request)
         return ids and [
             (rule, value)
@@ -386,9 +466,10 @@ class SessionFinder:
         return self.may_have_issued_id_in(request.method, request.target, now)
 
     def may_have_issued_id_in(self, method: bytes, target: bytes, now: float) -> bool:
-        """Do as `may_have_issued_id`, for an id in the query."""
+        """Return whether a session id in the query of `target` may outrank a request's cookies."""
         for rule, value in self._ids_in_query(target):
             pin = self._table.look_up(self._hash(rule, value, None), now)
+            # An id without a pin is judged by its looks, because the pin may be on its way here.
             if (
                 looks_issued(rule.name, method, target)
                 if pin is None
@@ -399,7 +480,10 @@ class SessionFinder:
 
 
 def is_over(rule: KeyRule, cookie: LbCookie, now: float) -> bool:
-    """Return whether the session of `cookie` has been idle for too long, judging by the cookie."""
+    """Return whether the session of `cookie` has been idle for too long, judging by the cookie.
+
+    A cookie in use is renewed only every `reseal_s`, so that time is added to the ttl.
+    """
     return not rule.cookie.outlives_pin and now > cookie.refreshed_at + rule.ttl_s + rule.reseal_s
 
 
@@ -412,6 +496,7 @@ def _renews(new: LbCookie, old: LbCookie) -> bool:
 
 
 def _in_header(rule: KeyRule, request: RequestHead) -> list[bytes]:
+    """Return the load-balancer "cookie" of a rule that keeps it in a header field, as a list."""
     value = request.field(rule.token)
     return [value] if value else []
 

@@ -1,21 +1,25 @@
 """Splits: which version of an application gets a request, if each version is a pool.
 
 Suppose a route sends 90 % of new sessions to `stable` and 10 % to `canary`. The split picks the
-pool, and that pool's chooser the backend. A session belongs to the pool that has its pin or has
-sealed its cookie. So it needs no record of its own, and stays where it is when a route begins or
-ends to split. Only a new session is drawn by weight.
+pool, and that pool's `BackendChooser` picks the backend. A session belongs to the pool that has its
+pin (its stick-table entry) or has made its load-balancer cookie. So the split needs no record of
+its own, and a session stays where it is when a route starts or stops splitting. Only a new session
+is drawn by weight.
 
-Pools share no keys, so their claims cannot keep two nodes from choosing two versions. A *version
-pin* does that. It names a pool in place of a backend, and is claimed before the session's pin:
+Each pool has its own session keys, so agreeing on their pins cannot keep two nodes from choosing
+two different pools. That is done by a version pin, which names a pool in place of a backend. The
+cluster agrees on it before the session's own pin:
 
-- for a new key, under a key of the split. It lasts until all nodes have the session's own pin.
-- for a session that leaves its version, in place of its pin in the old pool. So that pool cannot
-  take the session back, and all nodes drop their cached decisions for it.
+- For a new key, it is stored under a key of the split, and lasts until all nodes have the session's
+  own pin.
+- For a session that leaves its pool, it replaces the session's pin in that pool. So the old pool
+  cannot take the session back, and all nodes drop their cached decisions for it.
 
-Like the chooser, a split never waits. A pool is *open* if new sessions can begin in it.
+Like the chooser, a split never waits. `choose` returns a pool, and perhaps a proposal for a version
+pin. The caller claims that proposal (has the cluster agree on it), and passes the resulting pin to
+`agreed`.
 
-`choose` returns a pool, and perhaps a proposal. The caller *claims* that (has the cluster agree on
-it), and passes the resulting pin to `agreed`. For *rooms* and issued ids, see `sessions`.
+A room is a session that many clients share. For session ids that backends issue, see `sessions`.
 
 Decision: docs/adr/0061-a-session-belongs-to-the-pool-that-has-its-pin.md.
 """
@@ -37,8 +41,9 @@ from meshlb.core.upstream.balancing import FindOffset, no_offset, score
 from meshlb.model import BACKUP_WEIGHT, BackendName, KeySource, PoolName, SessionKey
 
 _GOLDEN_RATIO: Final = (math.sqrt(5) - 1) / 2
-"""Draw n uses the fractional part of n times this. Consecutive draws spread evenly over 0 to 1, so
-shares are exact to a few sessions as soon as weights change, and the only state is a counter."""
+"""Draw number n uses the fractional part of n times this. Consecutive draws spread evenly over 0 to
+1, so shares are exact to a few sessions as soon as weights change, and the only state is a counter.
+"""
 
 
 class Version(Protocol):
@@ -55,16 +60,21 @@ V = TypeVar("V", bound=Version)
 
 
 class PoolSession(NamedTuple):
-    """The session that one pool has found for a request, and where it is."""
+    """The session that one pool has found for a request, and the backend at which it is."""
 
     found: FoundSession
     began_at: float
+    """When the session started, which decides between several sessions of one client."""
     backend: BackendName = NO_BACKEND
-    """The backend in its pin or cookie; empty if the session has not begun, or has expired."""
+    """The backend in its pin or cookie; empty if the session has not begun, or has expired. For a
+    session that has left the pool, this is the `@pool:NAME` of a version pin.
+    """
     epoch: int = 0
+    """The epoch in that pin or cookie: how often the key has been pinned again."""
     pinned_at: float = 0.0
+    """Since when the session has been at `backend`."""
     overdue_s: float = 0.0
-    """How long ago it would have ended, if its cookie did not outlive its pin."""
+    """How long ago the session would have expired, if its cookie did not outlive its pin."""
 
 
 class SplitOverride(NamedTuple):
@@ -79,18 +89,24 @@ class Splits:
     """The state of all splits of a process, by their names; it outlasts reloads.
 
     Attributes:
-        draw_counts: the number of the next draw.
+        overrides: the weights that operators have set.
+        draw_counts: the number of each split's next draw.
     """
 
     def __init__(self, table: StickTable, find_offset: FindOffset = no_offset) -> None:
-        """Start without overrides; for `find_offset`, see `balancing.RoundRobin`."""
+        """Start without overrides.
+
+        Args:
+            find_offset: returns the number of a split's first draw in this process, so that not all
+                nodes start with the same pool; see `balancing.RoundRobin`.
+        """
         self.table = table
         self.overrides: Mapping[str, SplitOverride] = {}
         self.draw_counts: dict[str, int] = {}
         self._find_offset = find_offset
 
     def count_draws(self, name: str, count: int) -> range:
-        """Return the numbers of the next draws of a split."""
+        """Advance a split's counter by `count`, and return the numbers of those draws."""
         first = self.draw_counts[name] if name in self.draw_counts else self._find_offset()
         self.draw_counts[name] = first + count
         return range(first, first + count)
@@ -104,9 +120,11 @@ class Split(Generic[V]):
     """The pools of one route, with their weights. All of them have the same sticky rules.
 
     Attributes:
-        name: the same for all routes with these pools.
-        configured: the weights in the configuration, which may include `BACKUP_WEIGHT`.
-        is_fixed: a pool that is not open keeps its share of the requests without a session.
+        name: identifies the split; it is the same for all routes with these pools.
+        configured: the weights in the configuration. `BACKUP_WEIGHT` marks a pool that gets new
+            sessions only if no other one can.
+        is_fixed: whether a pool in which no session can begin still gets its share of the requests
+            without a session.
     """
 
     __slots__ = ("_by_name", "_shared", "_weights", "configured", "is_fixed", "name", "pools")
@@ -123,6 +141,7 @@ class Split(Generic[V]):
         self.name = name
         self.configured = weights
         self.is_fixed = is_fixed
+        # `BACKUP_WEIGHT` is negative, and counts as 0 here.
         self._weights = {pool: max(0, weight) for pool, weight in weights.items()}
         self.pools = tuple(pools[pool] for pool in weights)
         self._by_name = {pool.name: pool for pool in self.pools}
@@ -142,22 +161,25 @@ class Split(Generic[V]):
         return override is not None and override.moves_sessions and not override.weights[pool.name]
 
     def open_pools(self, failed: Collection[V] = ()) -> dict[V, int]:
-        """Return the pools in which new sessions can begin now, with their weights."""
+        """Return the pools in which new sessions can begin now, with their weights.
+
+        If no pool with a weight is available, the backup pools are returned, with equal weights.
+        """
         weights = self.weights
-        able = [
+        accepting = [
             pool
             for pool in self.pools
             if pool.chooser.balancer.accepts_sessions and pool not in failed
         ]
-        return {pool: weights[pool.name] for pool in able if weights[pool.name]} or {
+        return {pool: weights[pool.name] for pool in accepting if weights[pool.name]} or {
             pool: 1
-            for pool in able
+            for pool in accepting
             if self.configured[pool.name] == BACKUP_WEIGHT and not self.loses_sessions(pool)
         }
 
     @property
     def shares(self) -> dict[PoolName, float]:
-        """The part of the new sessions that each pool gets now; all 0 if none is open."""
+        """The fraction of the new sessions that each pool gets now; all 0 if none can get any."""
         weights = self._all_pools() if self.is_fixed else self.open_pools()
         total = sum(weights.values()) or 1
         return {pool.name: weights.get(pool, 0) / total for pool in self.pools}
@@ -166,25 +188,32 @@ class Split(Generic[V]):
         return {pool: self.weights[pool.name] for pool in self.pools}
 
     def draw(self, count: int, failed: Collection[V] = (), *, moves: bool = False) -> list[V]:
-        """Draw pools for the next `count` sessions; `moves` marks an existing session.
+        """Draw pools by weight for the next `count` sessions.
 
-        If no pool is open, all with a weight take turns: each has its own way to refuse clients.
+        If no pool accepts new sessions, all pools with a weight take turns, because each has its
+        own way to refuse clients.
+
+        Args:
+            failed: the pools that could not serve this request.
+            moves: whether the draw is for an existing session that has to leave its pool.
         """
         self.take_back_picks()
-        avoids_closed = not self.is_fixed or moves or failed
-        weights = (self.open_pools(failed) if avoids_closed else None) or self._all_pools()
+        skips_unavailable = not self.is_fixed or moves or failed
+        weights = (self.open_pools(failed) if skips_unavailable else None) or self._all_pools()
+
         pools = list(weights)
-        bounds = list(accumulate(weights.values()))
-        total = bounds[-1]
+        weight_bounds = list(accumulate(weights.values()))
+        total = weight_bounds[-1]
         draws = self._shared.count_draws(self.name, count)
-        return [pools[bisect(bounds, draw * _GOLDEN_RATIO % 1 * total)] for draw in draws]
+        # Each draw gives a point between 0 and `total`, which falls into the range of one pool.
+        return [pools[bisect(weight_bounds, draw * _GOLDEN_RATIO % 1 * total)] for draw in draws]
 
     def put_back(self, count: int) -> None:
         """Undo the latest `count` draws, which nobody has used."""
         self._shared.count_draws(self.name, -count)
 
     def take_back_picks(self) -> None:
-        """Get back the draws that were made ahead of time; see `Balancer.undo_picks`."""
+        """Undo the unused draws that the fast path made in advance; see `Balancer.undo_picks`."""
         for pool in self.pools:
             pool.chooser.balancer.take_back_picks()
 
@@ -193,29 +222,38 @@ class Split(Generic[V]):
     def inquiry(
         self, request: RequestHead, now: float, asked: Collection[SessionKey] = ()
     ) -> Proposal | None:
-        """Return a claim to await before `choose`; see `BackendChooser.inquiry`."""
-        first = self.pools[0]
+        """Return a claim to await before `choose`, if a session id in `request` has no pin here.
+
+        Another node may have pinned the id in any of the pools, and the claim fetches that pin; see
+        `BackendChooser.inquiry`. The keys in `asked` were already claimed, and are skipped.
+        """
+        first_pool = self.pools[0]  # All pools have the same rules, so any of them finds the ids.
         look_up = self._shared.table.look_up
-        sessions = first.chooser.sessions
-        ids = sessions.ids_to_ask_about(request)
-        if sessions.learning_rules:
-            ids = [(each.rule, each.value) for each in sessions.unknown_ids(request, now)] + ids
+        finder = first_pool.chooser.sessions
+        ids = finder.ids_to_ask_about(request)
+        if finder.learning_rules:
+            ids = [(found.rule, found.value) for found in finder.unknown_ids(request, now)] + ids
         for rule, value in ids:
-            key = first.chooser.hasher.hash_in(self.name, rule, value)
+            key = first_pool.chooser.hasher.hash_in(self.name, rule, value)
             keys = (key, *(pool.chooser.hasher.hash(rule, value) for pool in self.pools))
-            if key not in asked and all(look_up(each, now) is None for each in keys):
-                name = version_name(first.name)
-                return Proposal(key, first.name, name, KeySource.COOKIE, UNKNOWN_ID_TTL_S, None)
+            if key not in asked and all(look_up(any_key, now) is None for any_key in keys):
+                # The claim has to name some pool. `KeySource.COOKIE` keeps the resulting pin from
+                # counting as that of an id which a backend has issued.
+                name = version_name(first_pool.name)
+                return Proposal(
+                    key, first_pool.name, name, KeySource.COOKIE, UNKNOWN_ID_TTL_S, None
+                )
         return None
 
     def follow(self, request: RequestHead | None, client: bytes, now: float) -> V | None:
-        """Return the pool of a session that stays where it is; None: `choose` has to decide."""
+        """Return the pool of a session that stays where it is; None if `choose` has to decide."""
         sessions = self._sessions(request, client, now)
-        issuer = self._issuer(sessions, request, now, ())
-        if issuer is not None:
-            return issuer
-        begun = _begun(sessions)
-        return begun[0][1] if begun and self._keeps(*begun[0], ()) else None
+        issuing_pool = self._issuer(sessions, request, now, ())
+        if issuing_pool is not None:
+            return issuing_pool
+
+        active = _begun(sessions)  # (session, pool) pairs, beginning with the session to follow.
+        return active[0][1] if active and self._keeps(*active[0], ()) else None
 
     def choose(
         self,
@@ -226,34 +264,45 @@ class Split(Generic[V]):
         near: V | None = None,
         failed: Collection[V] = (),
     ) -> tuple[V, Proposal | None]:
-        """Return the pool for `request`, and the claim that has to confirm it; see `agreed`.
+        """Return the pool for `request`, and a proposal that has to be claimed first, if any.
 
-        No state changes until all stick-table look-ups are done.
+        Pass the result of that claim to `agreed`. No state changes until all stick-table look-ups
+        are done.
 
         Args:
             request: None for a client without HTTP.
-            near: a pool that knows the client, and is used if the choice is free.
+            near: a pool that already knows the client, and is used if any pool will do.
             failed: the pools whose backends this request could not reach.
         """
         sessions = self._sessions(request, client, now)
-        issuer = self._issuer(sessions, request, now, failed)
-        if issuer is not None:
-            return issuer, None
-        if begun := _begun(sessions):
-            (session, pool), *others = begun
+        issuing_pool = self._issuer(sessions, request, now, failed)
+        if issuing_pool is not None:
+            return issuing_pool, None
+
+        # A session stays in its pool if it can, or if it has nowhere to go. Otherwise it moves,
+        # preferably to a pool in which the client has another session.
+        if active := _begun(sessions):
+            (session, pool), *others = active
             if self._keeps(session, pool, failed) or not self.open_pools(failed):
                 return pool, None
-            kept = (other for known, other in others if self._keeps(known, other, failed))
-            return self._move(session, pool, failed, next(kept, None))
+            usable_pools = (
+                other_pool
+                for other_session, other_pool in others
+                if self._keeps(other_session, other_pool, failed)
+            )
+            return self._move(session, pool, failed, next(usable_pools, None))
+
         # Only version pins remain: the session has left these pools. Follow its latest move.
-        if left := [each for each in sessions if each[0].backend]:
-            session, pool = max(left, key=lambda each: each[0].pinned_at)
+        if moved := [pair for pair in sessions if pair[0].backend]:
+            session, pool = max(moved, key=lambda pair: pair[0].pinned_at)
             if (target := self._named_by(session.backend, failed)) is not None:
                 return target, _confirmation(session, pool)
             return self._move(session, pool, failed)
+
+        # The client has no session yet.
         if near is not None and (near in failed or self.loses_sessions(near)):
             near = None
-        if not sessions:
+        if not sessions:  # It has no key either, so there is nothing to agree on.
             return near or self.draw(1, failed)[0], None
         return self._begin(sessions, now, near, failed)
 
@@ -261,6 +310,7 @@ class Split(Generic[V]):
         """Return the pool for a request whose claim has ended with `pin`.
 
         If `pin` is not a version pin, another node has found the session a backend in its own pool.
+        If the pool of `pin` cannot be used, the result is the `proposed` one.
         """
         name = pin.backend if pool_named_by(pin.backend) else version_name(pin.pool)
         return self._named_by(name, failed) or proposed
@@ -268,7 +318,7 @@ class Split(Generic[V]):
     def _sessions(
         self, request: RequestHead | None, client: bytes, now: float
     ) -> list[tuple[PoolSession, V]]:
-        """Return what each pool knows of the client, beginning with the session to follow."""
+        """Return each pool's session for the client, with that pool; the one to follow is first."""
         found = [
             (_located(session, pool.chooser, request, now), pool)
             for pool in self.pools
@@ -283,25 +333,33 @@ class Split(Generic[V]):
         now: float,
         failed: Collection[V],
     ) -> V | None:
-        """Return the pool that has issued a session id in `request`, if it can still be used."""
+        """Return the pool whose backend has issued a session id in `request`, if it is usable."""
         if request is None:
             return None
-        first = self.pools[0].chooser
-        ids = first.sessions.ids_in(request) if _yield_to_ids(sessions) else []
-        if first.sessions.learning_rules:  # The pin of such an id may arrive after its version pin.
-            passed = first.rules_asked[: sessions[0][0].found.place if sessions else None]
-            unknown = first.sessions.unknown_ids(request, now)
-            ids = [(each.rule, each.value) for each in unknown if each.rule in passed] + ids
+
+        chooser = self.pools[0].chooser  # All pools have the same rules.
+        ids = chooser.sessions.ids_in(request) if _yield_to_ids(sessions) else []
+        if chooser.sessions.learning_rules:
+            # A rule with `learn` ignores an id without a pin, but that pin may arrive after the
+            # id's version pin. So also try the ignored ids of rules before the one that matched.
+            earlier_rules = chooser.rules_asked[: sessions[0][0].found.place if sessions else None]
+            unknown = chooser.sessions.unknown_ids(request, now)
+            ids = [
+                (found.rule, found.value) for found in unknown if found.rule in earlier_rules
+            ] + ids
+
         for rule, value in ids:
             for pool in self.pools:
                 if pool.chooser.sessions.issued(rule, value, now) is not None:
                     return None if pool in failed or self.loses_sessions(pool) else pool
-            pin = self._shared.table.look_up(first.hasher.hash_in(self.name, rule, value), now)
+            pin = self._shared.table.look_up(chooser.hasher.hash_in(self.name, rule, value), now)
+            # A version pin with another source is from `inquiry`, and not from a response.
             if pin is not None and pin.by is rule.kind.recorded_as:
                 return self._named_by(pin.backend, failed)
         return None
 
     def _keeps(self, session: PoolSession, pool: V, failed: Collection[V]) -> bool:
+        """Return whether `session` can stay in `pool`."""
         if pool in failed or self.loses_sessions(pool):
             return False
         return pool.chooser.can_keep(session.backend, session.pinned_at)
@@ -322,26 +380,34 @@ class Split(Generic[V]):
         self,
         sessions: Sequence[tuple[PoolSession, V]],
         now: float,
-        near: V | None,
+        favoured: V | None,
         failed: Collection[V],
     ) -> tuple[V, Proposal | None]:
-        """Choose for a key that has no pin in any pool."""
+        """Choose the pool for a key that has no pin in any pool, and propose its version pin."""
         session = sessions[0][0].found
         key = self.pools[0].chooser.hasher.hash_in(self.name, session.rule, session.value)
         pin = self._shared.table.look_up(key, now)
         if pin is not None and (pool := self._named_by(pin.backend, failed)) is not None:
             return pool, None
-        pool = near or self.draw(1, failed)[0]
+
+        pool = favoured or self.draw(1, failed)[0]
         if not pool.chooser.balancer.accepts_sessions:
-            return pool, None
-        keys = tuple(each.found.key for each, its in sessions if self._can_begin(its, failed))
-        by_hash = NO_BACKEND if near else self._by_hash(key, failed)
+            return pool, None  # No session will begin there, so there is nothing to pin.
+        keys = tuple(
+            pool_session.found.key
+            for pool_session, its_pool in sessions
+            if self._can_begin(its_pool, failed)
+        )
+        by_hash = NO_BACKEND if favoured else self._by_hash(key, failed)
         return pool, first_version_pin(
             key, pool.name, session.rule, in_place_of=pin, session_keys=keys, by_hash=by_hash
         )
 
     def _by_hash(self, key: bytes, failed: Collection[V]) -> BackendName:
-        """Return the version that every node would choose for `key`; empty if no pool is open."""
+        """Return the `@pool:NAME` that every node would choose for `key`, by rendezvous hashing.
+
+        The result is empty if no pool accepts new sessions.
+        """
         weights = self.open_pools(failed).items()
         scores = [(score(key, pool.name, weight), pool.name) for pool, weight in weights]
         return version_name(max(scores)[1]) if scores else NO_BACKEND
@@ -349,7 +415,11 @@ class Split(Generic[V]):
     def _move(
         self, session: PoolSession, pool: V, failed: Collection[V], target: V | None = None
     ) -> tuple[V, Proposal]:
-        """Move a session out of `pool`: propose a version pin that outlasts its cookie there."""
+        """Move a session out of `pool`, to `target` or else to a pool that is drawn by weight.
+
+        Return the new pool, and the proposal of a version pin that replaces the session's pin in
+        `pool`. It outlasts the session's cookie for that pool.
+        """
         by_hash = NO_BACKEND if target else self._by_hash(session.found.key, failed)
         target = target or self.draw(1, failed, moves=True)[0]
         rule = session.found.rule
@@ -362,11 +432,12 @@ class Split(Generic[V]):
             name,
             rule.kind.recorded_as,
             ttl_s,
-            None,
+            None,  # No `max_age_s`.
             session.backend,
             session.epoch,
             by_hash=by_hash,
-            is_shared=rule.is_shared and not self.loses_sessions(pool),  # Nobody may veto these.
+            # The move of a room may be refused, but not if an operator has ordered it.
+            is_shared=rule.is_shared and not self.loses_sessions(pool),
         )
 
 
@@ -378,8 +449,11 @@ def _located(
     cookie = found.cookie
     if cookie is None or request is None:
         began_at = now if pin is None else pinned_at(pin, None)
-    else:  # Cookies have whole seconds, and clients send the older one first (RFC 6265, 5.4).
+    else:
+        # Cookies have whole seconds. Their order breaks ties, because clients send the older one
+        # first (RFC 6265, 5.4).
         began_at = cookie.made_at + found.position / (len(request.lb_cookies) or 1)
+
     if pin is not None:
         return PoolSession(found, began_at, pin.backend, pin.epoch, pinned_at(pin, cookie))
     if cookie is None or is_over(found.rule, cookie, now):
@@ -390,11 +464,15 @@ def _located(
 
 
 def _yield_to_ids(sessions: Sequence[tuple[PoolSession, V]]) -> bool:
+    """Return whether a session id that a backend has issued may outrank the client's sessions."""
     return not sessions or sessions[0][0].found.yields_to_ids
 
 
 def _confirmation(session: PoolSession, pool: Version) -> Proposal | None:
-    """Return the claim by which a room that has left `pool` waits for its old server to save."""
+    """Return the claim by which a room that has left `pool` waits for its old server to save.
+
+    Return None for a session that is not a room.
+    """
     rule = session.found.rule
     key = session.found.key
     if not rule.is_shared:
@@ -404,18 +482,20 @@ def _confirmation(session: PoolSession, pool: Version) -> Proposal | None:
     )
 
 
-def _precedence(found: tuple[PoolSession, Version]) -> tuple[object, ...]:
+def _precedence(session_and_pool: tuple[PoolSession, Version]) -> tuple[object, ...]:
     """Return the sort key that decides which session to follow, if a client has several.
 
-    Sessions in pools that other routes also lead to come last. Of the rest the newest is in use:
-    the client has left the others while the route did not lead to their pools.
+    The order of the rules counts first, and then how long a session is overdue. After that,
+    sessions in pools that other routes also lead to come last, the oldest first. Of the rest the
+    newest is in use: the client has left the others while the route did not lead to their pools.
     """
-    session = found[0]
-    is_shared = found[1].chooser.has_other_routes
-    rank = session.found.place, 0 if session.found.cookie else session.found.position
-    return rank, session.overdue_s, is_shared, session.began_at if is_shared else -session.began_at
+    session = session_and_pool[0]
+    has_other_routes = session_and_pool[1].chooser.has_other_routes
+    rule_order = session.found.place, 0 if session.found.cookie else session.found.position
+    age_order = session.began_at if has_other_routes else -session.began_at
+    return rule_order, session.overdue_s, has_other_routes, age_order
 
 
 def _begun(sessions: Sequence[tuple[PoolSession, V]]) -> list[tuple[PoolSession, V]]:
-    """Return the sessions that are at a backend."""
-    return [each for each in sessions if each[0].backend and not pool_named_by(each[0].backend)]
+    """Return the sessions that are at a backend, and so are not new, expired or moved away."""
+    return [pair for pair in sessions if pair[0].backend and not pool_named_by(pair[0].backend)]

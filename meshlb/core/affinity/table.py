@@ -1,9 +1,11 @@
 """The stick table as the proxy sees it, independent of its implementation.
 
-It maps each session key to a *pin*, which names the backend. In a node's main process, it is
-implemented by the replica and the claim machine of the process; in a worker process, by the shared
-store and a socket to the main process; in a test, by a dict. The proxy must not know which.
-`ClosedTable` is for a data plane that serves nobody.
+The table maps each session key to a pin, the entry that names the session's backend. To claim a key
+is to have the cluster agree on its pin; two nodes, the key's primary and backup, decide.
+
+In a node's main process, the table is implemented by the local replica and the claim protocol. In a
+worker process, it is implemented by the shared store and a socket to the main process, and in a
+test by a dict. The proxy must not know which. `ClosedTable` is for a data plane that serves nobody.
 
 Spec: protocol/spec/pins.md.
 """
@@ -17,49 +19,54 @@ from meshlb.errors import NoQuorumError
 from meshlb.model import SessionKey
 
 CHANGE_COUNTERS: Final = 1 + (1 << 16)
-"""The length of `StickTable.change_counters`: one counter for all keys, and one for each first two
-bytes."""
+"""The length of `StickTable.change_counters`: one global counter, and one for each value of a key's
+first two bytes.
+"""
 
 
 def counter_index_of(change_counters: memoryview, key: bytes) -> int:
-    """Return the index of the change counter that `key` shares with few others."""
+    """Return the index of the change counter for `key`, which a few other keys use too."""
     return 1 + (key[0] << 8 | key[1]) % (len(change_counters) - 1)
 
 
 def change_count_of(change_counters: memoryview, key: bytes) -> int:
-    """Return a counter that changes when the pin of `key` moves; 0 if moves are not tracked."""
-    of_all = change_counters[0]
-    return of_all and of_all + change_counters[counter_index_of(change_counters, key)]
+    """Return a number that changes when the pin of `key` moves; 0 if moves are not tracked."""
+    global_count = change_counters[0]
+    return global_count and global_count + change_counters[counter_index_of(change_counters, key)]
 
 
 class StickTable(Protocol):
     """The pins of the cluster, shared by all connections of a process.
 
-    With `mode = "available"`, no method raises because the cluster is slow, partitioned or absent:
-    instead stickiness weakens (to a provisional pin), and the client is served. With `mode =
-    "strict"`, a node neither starts nor moves a session while it is cut off from the majority or
-    the cluster does not answer in time: claims end in `NoQuorumError`, and a minted key is claimed
-    like any other. Requests still follow agreed pins.
+    With `mode = "available"`, no method raises because the cluster is slow, partitioned or absent.
+    Instead stickiness weakens (to a provisional pin, which one node makes alone), and the client is
+    served.
+
+    With `mode = "strict"`, a node neither starts nor moves a session while it is cut off from the
+    majority or the cluster does not answer in time. Claims then end in `NoQuorumError`. Even the
+    random key of a new load-balancer cookie is claimed like any other. Requests still follow agreed
+    pins.
     """
 
     @property
     def is_strict(self) -> bool:
-        """Whether a session starts only once primary and backup agree on its pin.
+        """Whether a session starts only once the key's primary and backup agree on its pin.
 
-        If so, a pin is created unclaimed only for a cookie that a client brings back.
+        If so, `create_unclaimed` is only for a cookie that a client brings back.
         """
 
     @property
     def change_counters(self) -> memoryview:
-        """Counters of 8 bytes; a key's count (`change_count_of`) changes when it gets a new pin.
+        """The 8-byte counters by which cached routing decisions are invalidated.
 
-        New keys, touches and expiries do not change it. So a caller that reads it before a look-up
-        may follow the pin without another look-up, until it changes or the pin expires. The first
-        counter is for all keys; if it is 0, every request has to look up its pin.
+        A key's count (`change_count_of`) changes when its pin is replaced, but not for new keys,
+        touches and expiries. So a caller that reads the count before a look-up may follow the pin
+        without another look-up, until the count changes or the pin expires. The first counter is
+        for all keys; if it is 0, every request has to look up its pin.
         """
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
-        """Return the pin of `key` that is live at table time `now`: no tombstone, nothing expired.
+        """Return the pin of `key`; None if it has none, was unpinned, or has expired by `now`.
 
         It is on the hot path of every request, so it never waits and never talks to a peer.
         """
@@ -91,7 +98,7 @@ class StickTable(Protocol):
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
         """Pin a key that no other node can be claiming, and replicate the pin.
 
-        The key is either new, because its load-balancer cookie has just been minted, or from a
+        The key is either new, because it was just minted (generated) for a new cookie, or from a
         cookie that a client brought back and whose pin this table lacks. `epoch` is that of the
         cookie in the second case, and None in the first. If the table holds a newer pin after all,
         that one is returned.
@@ -110,7 +117,8 @@ class StickTable(Protocol):
     def touch_unseen(self, key: SessionKey, ttl_s: float) -> None:
         """Record a use of a session for which `look_up` has found no pin.
 
-        A worker cannot read the pins that the main process has only in memory.
+        The pin may exist nevertheless: a worker cannot read the pins that the main process has only
+        in memory.
         """
 
 

@@ -1,6 +1,8 @@
 """Version pins: stick-table entries that name a pool in place of a backend, as in `@pool:canary`.
 
-They keep two nodes from sending one new session to different pools of a `split`.
+A split divides a route's new sessions between several pools, such as two versions of an
+application. Version pins keep two nodes from sending one new session to different pools; see the
+module `split`.
 
 Spec: protocol/spec/pins.md, "Version pins".
 """
@@ -16,7 +18,9 @@ FIRST_TTL_S: Final = 60.0
 nodes, even if the node that should have sent it has died."""
 
 _PREFIX: Final = "@pool:"
-"""No backend has such a name, and lists and counts of pins leave out all that begin with `@`."""
+"""The start of a version pin's `backend`. No real backend has such a name, and lists and counts of
+pins leave out all whose backend begins with `@`.
+"""
 
 
 def version_name(pool: PoolName) -> BackendName:
@@ -38,8 +42,15 @@ def first_version_pin(
     session_keys: tuple[SessionKey, ...] = (),
     by_hash: BackendName = NO_BACKEND,
 ) -> Proposal:
-    """Return the proposal that a new session begins in `pool`; `key` is that of the split."""
-    left, epoch = (in_place_of.backend, in_place_of.epoch) if in_place_of else (NO_BACKEND, 0)
+    """Return the proposal that a new session begins in `pool`.
+
+    Args:
+        key: the session's key in the split, which is the same for all of its pools.
+        in_place_of: an existing version pin that is to be replaced, if any.
+        session_keys: the session's own keys in the split's pools; see `Proposal`.
+        by_hash: the choice to use instead if this node may have to decide alone.
+    """
+    moved_from, epoch = (in_place_of.backend, in_place_of.epoch) if in_place_of else (NO_BACKEND, 0)
     ttl_s = min(FIRST_TTL_S, rule.ttl_s)
     return Proposal(
         key,
@@ -47,8 +58,8 @@ def first_version_pin(
         version_name(pool),
         rule.kind.recorded_as,
         ttl_s,
-        None,
-        left,
+        None,  # No `max_age_s`.
+        moved_from,
         epoch,
         session_keys=session_keys,
         by_hash=by_hash,
