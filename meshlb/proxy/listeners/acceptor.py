@@ -1,16 +1,18 @@
-"""Accepts the clients of one listener, as long as the process has room for them.
+"""Accepts the clients of one listener, within the limits on connections and descriptors.
 
-The listening socket can be replaced while clients connect. `NewClientGate` says if there is room.
+The listening socket can be replaced while clients connect. `NewClientGate` keeps track of the
+connection limit.
 
 It accepts in the reactor, a limited number of clients at a time. At the limit, or without free
 descriptors, it stops accepting for a moment and leaves new clients in the kernel's queue: waiting
 is better for a client than being refused, and better than a node that crashes.
 
-The kernel's queue is strictly first in, first out, and keeps clients that have left. So a process
-that is *behind* (overloaded) moves new clients to its own `OverloadQueue`.
-Clients with TLS join that queue once their ClientHello has arrived.
+The kernel's queue is strictly first in, first out, and keeps clients that have left. So an
+overloaded process moves new clients to its own `OverloadQueue`. Clients with TLS join that queue
+once their ClientHello has arrived.
 
-Without overload, the C code gets a *credit*: a number of clients that it may accept on its own.
+Without overload, the C fast path may accept a number of clients without calling Python. That number
+is `accept_credit`, and works like the credit in flow control.
 """
 
 import errno
@@ -52,10 +54,10 @@ ACCEPTS_BEHIND_MAX = 64
 ACCEPT_PAUSE_S = 0.1
 
 CREDIT_MAX = 256
-"""How many clients the C code accepts before the limits are looked at again."""
+"""How many clients the C code may accept before Python checks the limits again."""
 
 SAMPLE_EVERY_S = 0.05
-"""How often the kernel is asked how long a new client has waited there."""
+"""How often a new client is sampled, to find out how long it has waited in the kernel's queue."""
 
 FULL_S = 1.0
 """A listener that has accepted no client for this long is reported as full.
@@ -70,7 +72,7 @@ CLIENT_ERRORS = frozenset((errno.ECONNABORTED, errno.ECONNRESET, errno.EPROTO))
 
 
 class AcceptTurn(Protocol):
-    """Decides which process accepts the next client, if several share a socket."""
+    """Balances new clients between the worker processes that share a listening socket."""
 
     def yields(self) -> bool:
         """Return whether another process should accept because it has fewer clients."""
@@ -90,7 +92,10 @@ class Acceptor:
 
     _clients: ListenerClients
     _ready_in_batch: int
-    """The latest reactor batch in which the socket was ready; two in a row mean a backlog."""
+    """The latest batch of reactor events in which the socket was readable.
+
+    The C code updates it, and takes two batches in a row as a sign that clients are queueing up.
+    """
 
     __slots__ = (
         "_accepting",
@@ -127,14 +132,15 @@ class Acceptor:
         turn: AcceptTurn | None,
         part_of: Callable[[int], int],
     ) -> None:
-        """Own `sock`, which is bound, and perhaps listens already.
+        """Take ownership of `sock`, which is bound, and perhaps listens already.
 
         Args:
             on_accepted: called with the socket and the IP address of each new client.
-            on_declined: the same, for a client that the C code has accepted and cannot begin.
-            on_crowded: called with the number of clients that still find no room after a pause.
-            accepts_max: clients accepted per event; 0: other processes accept at this socket.
-            turn: decides when to leave new clients to other processes; None: the socket is not
+            on_declined: the same, for a client that the C code has accepted but cannot serve.
+            on_crowded: called with the number of clients in the kernel's queue, if the listener
+                is still full after a pause. It may close other connections to let them in.
+            accepts_max: clients accepted per event; 0 if only other processes accept here.
+            turn: decides when to leave new clients to other processes; None if the socket is not
                 shared.
             part_of: returns this process's share of a number of connections.
         """
@@ -151,6 +157,7 @@ class Acceptor:
         self._part_of = part_of
         self._accepting = False
         self._paused = False
+        """Whether accepting is suspended for lack of connection slots or descriptors."""
         self._paused_at = 0.0
         self._kept_out = 0
         """How many clients in the kernel's queue this pause has already added to the metrics."""
@@ -160,16 +167,16 @@ class Acceptor:
         self.set_socket(sock)
 
     def set_socket(self, sock: socket.socket) -> None:
-        """Own `sock`, and accept there after `listen`. It may be the current socket."""
+        """Own `sock`, which may be the current socket. Accepting begins with `listen`."""
         self.sock: socket.socket | None = sock
         self._family = sock.family
         self.address = address_of(sock)
 
     def listen(self) -> None:
-        """Accept clients from now on, unless the node has begun to leave in the meantime.
+        """Accept clients from now on, unless a drain has closed the socket in the meantime.
 
         Raises:
-            ListenError: another process listens on the address after all.
+            ListenError: another process has begun to listen on the address since it was bound.
         """
         if self.sock is None or self._accepting:
             return
@@ -179,12 +186,13 @@ class Acceptor:
             self.sock.listen(BACKLOG_CONNECTIONS)
         except OSError as error:
             raise ListenError(f"cannot listen on {self.address}: {describe(error)}") from error
-        if not self._accepts_max:
+        if not self._accepts_max:  # Other processes accept at this socket.
             return
         self._accepting = True
         self._watch(READ)
 
     def _watch(self, interest: int) -> None:
+        """Have the reactor report the events in `interest` for the socket; 0 means no events."""
         if self.sock is not None and self._accepting:
             try:
                 self._reactor.register(self.sock.fileno(), self._on_new_clients, interest)
@@ -195,8 +203,8 @@ class Acceptor:
         """Stop accepting on the current socket; connected clients stay.
 
         Args:
-            close: no other process continues with the socket, so clients in its queue are accepted
-                first.
+            close: whether to close the socket, after accepting the clients in its queue. If False,
+                the socket stays open for its next owner.
         """
         if close:
             self.accept_waiting()
@@ -214,73 +222,88 @@ class Acceptor:
 
     def accept_waiting(self) -> None:
         """Accept all clients that have already connected."""
-        left = BACKLOG_CONNECTIONS
+        remaining = BACKLOG_CONNECTIONS
         try:
-            while self._accepting and left > 0 and self._accept(self._accepts_max):
-                left -= self._accepts_max
+            while self._accepting and remaining > 0 and self._accept(self._accepts_max):
+                remaining -= self._accepts_max
         except Exception:
             abort_after_bug(self)
 
     def _on_new_clients(self, event: int) -> None:
-        turn = self._turn
+        """Handle a readable listening socket: accept clients, or leave them to another worker."""
+        balancer = self._turn
         sock = self.sock
-        if turn is not None and sock is not None and turn.yields():
+        if balancer is not None and sock is not None and balancer.yields():
             self._reactor.watch(sock.fileno(), 0)
-            turn.later(partial(self._resume, sock))
+            balancer.later(partial(self._resume, sock))
         elif self._is_late or self._context.overload_queue or self._reactor.scheduler.is_behind:
             self._accept(ACCEPTS_BEHIND_MAX, is_behind=True)
         else:
             self._accept(self._accepts_max)
-            if turn is None and not self._is_late:
+            # Let the C code accept the next clients without calling Python. On a shared socket it
+            # may not, because it would bypass the balancing between workers.
+            if balancer is None and not self._is_late:
                 self._clients.accept_credit = min(self._gate.room, CREDIT_MAX)
 
     def take_accepted(self, fd: int, peer: bytes) -> None:
-        """Own a connection that the C code has accepted, and leaves to Python."""
+        """Take over a connection that the C code has accepted, but cannot serve.
+
+        `peer` is the client's IP address.
+        """
         kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
         sock = socket.socket(self._family, kind, 0, fd)
         try:
             self._on_declined(sock, peer.decode())
         except Exception:
             drop_failed(self._context, sock)
-        if fd >= self._clients.last_fd:
+        if fd >= self._clients.last_fd:  # The client has got a reserved descriptor.
             self._clients.accept_credit = 0
             self._pause(OUT_OF_DESCRIPTORS)
 
     def _resume(self, sock: socket.socket) -> None:
+        """Watch `sock` again after yielding to other workers, if it is still in use."""
         if self.sock is sock and self._accepting and not self._paused:
             self._watch(READ)
 
     def _accept(self, count: int, *, is_behind: bool = False) -> bool:
-        """Accept up to `count` new clients. Return True if there may be more of them."""
+        """Accept up to `count` new clients. Return True if there may be more of them.
+
+        With `is_behind`, the process is overloaded, and new clients go to its overload queue.
+        """
         # Descriptors from `last_fd` on are reserved for uses other than new clients.
         last_fd = left_to_clients()
         context = self._context
         self._clients.accept_credit = 0
         self._clients.last_fd = last_fd
         free_slots = self._gate.room  # How many more clients the connection limit allows.
+
         while count > 0:
             if self.sock is None:
                 return False
+
+            # The C code goes first. `credit` is the number of clients that it may accept.
             if not is_behind:
                 credit = free_slots
             elif context.has_tls:  # The overload queue may use up to half the descriptors.
                 credit = last_fd // 2 - len(context.overload_queue)
             else:
                 credit = 0  # Python has to put each plain-text client into the overload queue.
-            taken = self._accept_in_c(self.sock, min(count, free_slots, credit))
-            if taken is None:
+            accepted = self._accept_in_c(self.sock, min(count, free_slots, credit))
+            if accepted is None:
                 return False
-            if taken:
-                count -= taken
-                free_slots -= taken
+            if accepted:
+                count -= accepted
+                free_slots -= accepted
                 continue
+
             # C has accepted no client, so Python accepts one.
             count -= 1
             free_slots -= 1
             if free_slots < 0 and self._gate.is_full and not self._make_room():
                 self._pause("the connection limit is reached")
                 return False
-            # Clients that get their turn need descriptors for their backends.
+            # The overload queue may use only half the descriptors, because clients that leave it
+            # need others for their backend connections.
             if is_behind and 2 * len(context.overload_queue) >= last_fd and not self._make_room():
                 return False
             try:
@@ -293,48 +316,59 @@ class Acceptor:
                     continue
                 self._pause_after(error)
                 return False
-            is_last = sock.fileno() >= last_fd
+
+            has_reserved_fd = sock.fileno() >= last_fd
             try:
                 if self._reactor.now >= self._sample_at:
                     self._sample_at = self._reactor.now + SAMPLE_EVERY_S
                     self._is_late = silent_s(sock) >= LONG_S
+                # A TLS client joins the overload queue later, when its ClientHello has arrived.
                 if is_behind and not context.has_tls:
                     WaitingClient(context, sock, partial(self._on_accepted, sock, peer))
                 else:
                     self._on_accepted(sock, peer)
             except Exception:
                 drop_failed(context, sock)
-            if is_last:
+            if has_reserved_fd:
                 self._pause(OUT_OF_DESCRIPTORS)
                 return False
         return True
 
     def _accept_in_c(self, sock: socket.socket, count: int) -> int | None:
-        """Let the C code accept up to `count` clients. Return how many; None: accept no more."""
+        """Let the C code accept up to `count` clients, and return how many it has accepted.
+
+        0 means that Python has to accept the next client. None means that the caller has to stop,
+        because the kernel's queue is empty or a pause has begun.
+        """
         clients = self._clients
         fast_path = self._reactor.fast_path
-        needs_check = self._paused or self._reactor.now >= self._sample_at
-        if needs_check or fast_path is None or clients.opening_plan is None:
+        # Only Python samples how long a client has waited in the kernel's queue.
+        needs_python = self._paused or self._reactor.now >= self._sample_at
+        if needs_python or fast_path is None or clients.opening_plan is None:
             return 0
         clients.accept_credit = count
-        taken = fast_path.accept(self, sock.fileno())
+        accepted = fast_path.accept(self, sock.fileno())
         clients.accept_credit = 0
-        self._is_late &= taken is not None
-        return None if self._paused else taken
+        self._is_late &= accepted is not None  # None: the queue is empty, so no client is delayed.
+        return None if self._paused else accepted
 
     def _make_room(self) -> bool:
-        """Shed a waiting client in favour of one in the kernel's queue; return whether one was."""
+        """Shed a client from the overload queue in favour of one in the kernel's queue.
+
+        Return whether a client was shed. None is shed if the kernel's queue is empty.
+        """
         assert self.sock is not None
         return not is_silent(self.sock.fileno()) and self._context.overload_queue.make_room()
 
     def _pause_after(self, error: OSError) -> None:
+        """Handle an error of `accept` that concerns the process or the listening socket."""
         if error.errno in OUT_OF_RESOURCES:
             self._pause(OUT_OF_DESCRIPTORS)
         else:
             self.abort(f"its socket has failed: {describe(error)}")
 
     def _pause(self, reason: str) -> None:
-        """Stop accepting for a moment."""
+        """Stop accepting until `check_deadline` ends the pause, and log `reason`."""
         if not self._paused and self.sock is not None:
             self._paused = True
             self._paused_at = self._reactor.now
@@ -344,12 +378,14 @@ class Acceptor:
             self._reactor.schedule(self, self._reactor.now + ACCEPT_PAUSE_S)
 
     def check_deadline(self, now: float) -> float | None:
-        """End a pause, unless its reason still holds."""
+        """End a pause; or, if the listener is still full, return when to check again."""
         if self.sock is not None:
             if self._accepting and (self._gate.is_full or _is_short_of_descriptors(self.sock)):
                 # Other processes could have accepted these clients during the pause, but have not.
                 queued = queued_clients(self.sock)
-                self._on_crowded(queued and max(1, self._part_of(queued)))
+                own_share = queued and max(1, self._part_of(queued))
+                self._on_crowded(own_share)
+            # Check again, because `_on_crowded` may have closed connections.
             is_full = self._gate.is_full
             if is_full or _is_short_of_descriptors(self.sock):
                 if now >= self._paused_at + FULL_S:
@@ -371,12 +407,12 @@ class Acceptor:
             self._kept_out = queued
 
     def _report_full(self, *, by_limit: bool, by_descriptors: bool) -> None:
-        """Report whether new clients wait without an answer, and why."""
+        """Set the gauges that say whether the listener is full, and which resource it lacks."""
         counters = self._context.listener_counters
         counters.full_by_limit, counters.full_by_descriptors = int(by_limit), int(by_descriptors)
 
     def abort(self, reason: str = "an internal error") -> None:
-        """Stop accepting after a failure, and begin again in a moment."""
+        """Stop accepting after a failure, and start a task that resumes it in a moment."""
         if self.sock is not None:
             self._context.nursery.start_soon(keep_running, "listeners", reopen, self._listen_again)
             self._reactor.unregister(self.sock.fileno())
@@ -387,7 +423,8 @@ class Acceptor:
         self._paused = False
         self._clients.accept_credit = 0
         if self.sock is not None and self._accepting:
-            self.sock.listen(BACKLOG_CONNECTIONS)  # `ss --kill`, for one, ends the listening.
+            # The socket may have stopped listening, for example because of `ss --kill`.
+            self.sock.listen(BACKLOG_CONNECTIONS)
             self._reactor.register(self.sock.fileno(), self._on_new_clients)
         self._report_full(by_limit=False, by_descriptors=False)
 
@@ -402,6 +439,7 @@ class Acceptor:
 
 def _is_short_of_descriptors(sock: socket.socket) -> bool:
     """Return whether a new client would take a reserved descriptor; `sock` is any open socket."""
+    # The kernel hands out the lowest free descriptor, so a duplicate shows which one is next.
     try:
         next_free = os.dup(sock.fileno())
     except OSError:

@@ -1,7 +1,8 @@
 """Serves a forward proxy: clients name their destination, in CONNECT or in an absolute target.
 
-This module adds the following checks to an ordinary `Exchange`, and builds the head for the next
-*hop*: the destination itself, or a parent proxy. `upstream.destinations` chooses the address.
+This module adds the following checks to an ordinary `Exchange`, and builds the request head for the
+next hop, which is the destination itself or a parent proxy. `upstream.destinations` chooses the
+address.
 
     user known?      otherwise 407, or a task checks the password first
     within limit?    otherwise 429; a limit by address comes before the password
@@ -77,17 +78,18 @@ VIA: Final = b"Via: 1.%d " + VIA_SERVER + b"\r\n"
 NO_LOGIN: Final = "the user name or password for this proxy is missing or wrong"
 
 LOOPS_MAX: Final = 8
-"""The most meshlb proxies in a row; a request that has passed more is taken for a loop."""
+"""The most meshlb proxies in a row; a request that would pass more is taken for a loop."""
 
 
 class ForwardRoutes(RouteTable):
-    """The routes of a forward proxy: one to each destination that `allow` permits.
+    """The routes of a forward proxy: one to each destination that the option `allow` permits.
 
     Attributes:
-        hops: finds the next hop to each destination.
+        hops: finds the next hop (the destination or a parent proxy) for each destination.
         rights: decides which destinations each client may reach.
-        route_to: returns the route to the pool of a hop.
-        users: the users who may use the proxy; None: every client may.
+        route_to: returns the route to the pool of a hop. Each hop has a pool, so that the reverse
+            proxy's code can connect to it.
+        users: the users who may use the proxy; None if the proxy has no login.
     """
 
     __slots__ = ("hops", "rights", "route_to", "users")
@@ -106,9 +108,10 @@ class ForwardRoutes(RouteTable):
     def admits(
         self, request: RequestHead, *, client: bytes, secure: bool, target: str, login: Proof
     ) -> bool | PasswordCheck:
-        """Return whether a request is allowed, as in `RouteTable`.
+        """Return whether the current rules still allow a request that was admitted earlier.
 
-        `target` is the IP address that a tunnel goes to.
+        If that depends on a password that has to be hashed first, return the `PasswordCheck` for
+        it. `target` is the IP address that a tunnel goes to. See also `RouteTable`.
         """
         destination = _destination(request)
         if destination is None:
@@ -123,17 +126,23 @@ class ForwardRoutes(RouteTable):
         return self.hops.allow(destination, allowed, target)
 
     def _user_of(self, request: RequestHead, login: Proof) -> str | PasswordCheck:
-        """Return the user name of an already admitted client, checked against the current users."""
+        """Return the user name of an already admitted client, checked against the current users.
+
+        The result is `ANONYMOUS` if its login is no longer valid, and a `PasswordCheck` if its
+        password has to be verified again.
+        """
         if self.users is None:
             return ANONYMOUS
         credentials = request.field(b"proxy-authorization")
         accepted = self.users.accept(login, credentials)
-        if accepted is not True:
+        if accepted is not True:  # It is False, or a `PasswordCheck`.
             return accepted or ANONYMOUS
+        # If the credentials are not cached, use the proof of the login: (name, password hash).
         return self.users.recall(credentials) or str(login[0])
 
 
 def _destination(request: RequestHead) -> Address | None:
+    """Return the host and port that `request` is for; None if it names no valid ones."""
     is_connect = request.method == CONNECT
     return destination_of(request.host, default_port=None if is_connect else HTTP_PORT)
 
@@ -141,7 +150,10 @@ def _destination(request: RequestHead) -> Address | None:
 def forward_routes(
     settings: ListenerSettings, context: PoolContext, before: ForwardRoutes | None
 ) -> ForwardRoutes:
-    """Return a forward proxy's routes, reusing `before`'s password cache if no user changed.
+    """Build the routes of a forward proxy from its settings.
+
+    In a reload, `before` is the routes so far. Their cache of verified passwords is reused if no
+    user has changed.
 
     Raises:
         ConfigError: a file of users or credentials cannot be used.
@@ -160,10 +172,13 @@ class ForwardedRequest(RequestState):
     """A client's request to a forward proxy.
 
     Attributes:
-        allowed_addresses: where the request may be sent; None: it has not been allowed.
-        login_proof, reusable_line: see `RequestState`.
-        parent: the parent proxy that has the request; None: it goes to its destination.
-        user: the name of the authenticated user.
+        allowed_addresses: the addresses to which the request may be sent; None until the access
+            rules have allowed it.
+        login_proof: the user's name and password hash, for checking the login again after a
+            reload; empty without a login.
+        reusable_line: the request's access-log line, kept in case the request becomes a tunnel.
+        parent: the parent proxy that gets the request; None if it goes directly to its destination.
+        user: the name of the authenticated user; `ANONYMOUS`, which is empty, if there is none.
     """
 
     __slots__ = ("allowed_addresses", "login_proof", "parent", "reusable_line", "user")
@@ -171,7 +186,7 @@ class ForwardedRequest(RequestState):
     login_proof: Proof
 
     def reset(self, request: RequestHead | None, asked_at: float) -> None:
-        """Begin with the next request."""
+        """Clear the state for the connection's next request, which has arrived at `asked_at`."""
         super().reset(request, asked_at)
         self.user = ANONYMOUS
         self.reusable_line = None
@@ -184,14 +199,23 @@ class ForwardedRequest(RequestState):
         return self.route if request is self.request else NOWHERE
 
     def counted_as(self, outcome: Reason) -> Reason:
-        """Return the label to count; the service is not to blame for a client's destination."""
+        """Return the outcome under which the metrics count the request.
+
+        A reverse proxy counts a backend's failure against the service. Here the client has chosen
+        the destination, so its failures, and those of parent proxies, get outcomes of their own.
+        """
         has_parent = self.parent is not None
-        is_ours = outcome in (Reason.OVERLOADED, Reason.LOGIN_UNAVAILABLE, Reason.NODE_STOPPED)
+        is_fault_of_node = outcome in (
+            Reason.OVERLOADED,
+            Reason.LOGIN_UNAVAILABLE,
+            Reason.NODE_STOPPED,
+        )
         if outcome is Reason.DENIED:
             return Reason.NOT_ALLOWED
-        if outcome.blame is Blame.SERVICE and not is_ours:
+        if outcome.blame is Blame.SERVICE and not is_fault_of_node:
             if not has_parent:
                 return Reason.DESTINATION_FAILED
+            # The parent was reachable: it has sent an error, stayed silent or hung up.
             if self.cause in (None, Cause.BACKEND_TIMEOUT) or outcome is Reason.BACKEND_CLOSED:
                 return Reason.PARENT_REFUSED
             return Reason.PARENT_FAILED
@@ -200,7 +224,7 @@ class ForwardedRequest(RequestState):
         return outcome
 
     def amend_line(self, line: AccessLine, backend: Backend | None) -> None:
-        """Add what only a forward proxy knows to `line`, and keep the line for a tunnel."""
+        """Add the full URL, the next hop's address and the user to the access-log `line`."""
         request = self.request
         if request is not None and request.method != CONNECT:
             line.target = b"http://%b%b" % (request.host, line.target)
@@ -209,9 +233,11 @@ class ForwardedRequest(RequestState):
             ip = address.ip if isinstance(address, ResolvedAddress) else address.host
             line.backend = str(Address(ip, address.port))
         line.user = self.user
+        # Show the session key and its pin only if the parent is a configured pool. In other cases
+        # `meshlb explain` could not look the key up.
         if self.parent is None or self.parent.settings.pool is None:
-            line.key, line.pin, line.moved_from = None, None, ""  # `explain` takes no key.
-        self.reusable_line = line
+            line.key, line.pin, line.moved_from = None, None, ""
+        self.reusable_line = line  # A tunnel logs it when it ends.
 
 
 class ForwardExchange(Exchange):
@@ -225,12 +251,15 @@ class ForwardExchange(Exchange):
         """Serve the requests of `connection`, one after the other."""
         super().__init__(context, connection, ForwardedRequest)
         self._hops: list[Hop] = []
-        """The hop that has the request, and those to try after it."""
+        """The request's current hop, followed by the parent proxies to try if that one fails."""
         self._routed_by: RouteTable | None = None
+        """The routes with which `_hops` were chosen; a reload replaces the listener's routes."""
         self._pinned: Endpoint | None = None
-        """The hop's IP address to which this client was pinned before any connection attempt."""
+        """The hop's address to which the stick table bound this client before any attempt to
+        connect.
+        """
         self._silent: tuple[Parent, ...] = ()
-        """The parents that did not answer. They count as down only if another parent answers."""
+        """The parents that have timed out. They count as down only if another parent answers."""
 
     @property
     def _routes(self) -> ForwardRoutes:
@@ -239,46 +268,53 @@ class ForwardExchange(Exchange):
         return routes
 
     def serve(self, request: RequestHead) -> None:
-        """Handle a complete head: identify the user, and continue at once if the user is known."""
+        """Handle a complete request head: apply the limit per client, then authenticate."""
         self.state.reset(request, self.context.reactor.now)
         self.method = request.method
-        self.accepts_chunked = request.minor == 1
+        self.accepts_chunked = request.minor == 1  # HTTP/1.0 has no chunked encoding.
         if self._is_within_limit("client"):
             self._log_in(request)
 
-    def _is_within_limit(self, by: str) -> bool:
-        """Apply `request_limit` if it counts by `by` ("client" or "user"); False: refused."""
-        params = self.context.settings.request_limit
+    def _is_within_limit(self, counted_by: str) -> bool:
+        """Apply the option `request_limit`, if it counts by `counted_by` ("client" or "user").
+
+        Return False if the request exceeds the limit. It has then been answered with 429.
+        """
+        limit_settings = self.context.settings.request_limit
         limit = self._routes.request_limit
-        if params is None or limit is None or params.by != by:
+        if limit_settings is None or limit is None or limit_settings.by != counted_by:
             return True
+
         user = self.state.user
         now = self.context.reactor.now
         key = limit_id_of(user) if user else key_of_address(self.connection.client)
         if limit.admit(key, now):
             return True
+
         reason = "a client exceeded the `request_limit` of the forward proxy"
         refusal = replace(too_many("", limit.wait_s(key, now)), reason=reason)
-        if self.method == CONNECT:  # The bytes that follow it are not a request.
+        if self.method == CONNECT:  # Close the connection: the next bytes are not a request.
             refusal = replace(refusal, goes_on=False)
         self.context.recorder.note_refusal(refusal, self.state.route, self.connection.client)
         answer(self.context, self.connection, self.state, refusal)
         return False
 
     def _log_in(self, request: RequestHead) -> None:
+        """Find out the user from `Proxy-Authorization`, and continue with the access rules."""
         users = self._routes.users
         if users is None:
             self._lead(request)
             return
         credentials = request.field(b"proxy-authorization")
         user = users.recall(credentials)
-        if user is None:
+        if user is None:  # These credentials are not cached, and hashing a password is slow.
             check = partial(self._check_password, users, credentials or b"", request)
             self.wait_in_task(AWAITING_LOGIN, check)
         else:
             self._identify(request, user, users)
 
     async def _check_password(self, users: Users, credentials: bytes, request: RequestHead) -> None:
+        """Verify the password in a task, and then continue with the request."""
         try:
             user = await users.check(credentials, self.context.reactor.scheduler)
         except UpstreamError as error:
@@ -288,7 +324,7 @@ class ForwardExchange(Exchange):
         if self.closed:
             return
         routes = self.context.routes
-        if not isinstance(routes, ForwardRoutes):
+        if not isinstance(routes, ForwardRoutes):  # After a reload, this is no forward proxy.
             self.refuse(503)
         elif routes.users is users:
             self._identify(request, user, users)
@@ -296,6 +332,7 @@ class ForwardExchange(Exchange):
             self._log_in(request)
 
     def _identify(self, request: RequestHead, user: str, users: Users) -> None:
+        """Record the request's `user`; answer 407 if that is anonymous and a login is required."""
         self.state.user = user
         self.state.login_proof = users.proof_of(user)
         if user == ANONYMOUS and self._routes.rights.needs_login:
@@ -304,19 +341,21 @@ class ForwardExchange(Exchange):
             self._lead(request)
 
     def _lead(self, request: RequestHead) -> None:
-        """Connect a client that may use the proxy with its destination, if that is allowed."""
-        if request.is_final_recipient:
+        """Apply the access rules to an authenticated request, and connect if they allow it."""
+        if request.is_final_recipient:  # With `Max-Forwards: 0`, this proxy answers itself.
             self.refuse(200)
             return
         destination = _destination(request)
         if destination is None:
             self._deny(DownstreamError(400, "the request names no host and port"))
             return
-        if (request.field(b"via") or b"").count(b" " + VIA_SERVER) >= LOOPS_MAX:
+        meshlb_proxies_passed = (request.field(b"via") or b"").count(b" " + VIA_SERVER)
+        if meshlb_proxies_passed >= LOOPS_MAX:
             self._deny(
                 DownstreamError(508, "proxy loop: the request has come back to this forward proxy")
             )
             return
+
         routes = self._routes
         client = self.connection.client
         try:
@@ -324,7 +363,7 @@ class ForwardExchange(Exchange):
         except DownstreamError as error:
             self._deny(error)
             return
-        if allowed.needs_addresses:
+        if allowed.needs_addresses:  # The answer depends on what the host name resolves to.
             check = partial(self._check_addresses, request, destination, allowed, routes)
             self.wait_in_task(AWAITING_LOGIN, check)
         else:
@@ -337,7 +376,10 @@ class ForwardExchange(Exchange):
         allowed: AllowedAddresses,
         routes: ForwardRoutes,
     ) -> None:
-        """Apply the rules about addresses. After a reload meanwhile, begin again at the login."""
+        """Resolve the destination in a task, and apply the access rules to its IP addresses.
+
+        If a reload has replaced `routes` meanwhile, start again with the authentication.
+        """
         is_direct = not routes.hops.parents_for(destination)
         try:
             await check_addresses(allowed, destination, is_direct=is_direct)
@@ -351,18 +393,21 @@ class ForwardExchange(Exchange):
             self._go(request, destination, allowed)
         elif isinstance(self.context.routes, ForwardRoutes):
             self._log_in(request)
-        else:
+        else:  # After a reload, the listener is not a forward proxy any more.
             self.refuse(503)
 
     def _go(self, request: RequestHead, destination: Address, allowed: AllowedAddresses) -> None:
-        """Find a connection for a request that is allowed."""
-        if self.state.allowed_addresses is None and not self._is_within_limit("user"):
+        """Choose the hops for a request that is allowed, and get a connection to the first one."""
+        # A request comes here again if a reload restarts it, but counts against the limit once.
+        is_first_pass = self.state.allowed_addresses is None
+        if is_first_pass and not self._is_within_limit("user"):
             return
         self.state.allowed_addresses = allowed
         self._routed_by = self._routes
         self._silent = ()
         is_tunnel = request.method == CONNECT
         self._hops = self._routes.hops.find(destination, allowed, is_tunnel=is_tunnel)
+        # Parents that have failed come later in the list. A probe finds out if they are back.
         for hop in self._hops[1:]:
             if hop.parent is not None:
                 hop.parent.probe_if_due(self.context.nursery)
@@ -373,7 +418,11 @@ class ForwardExchange(Exchange):
             find_connection(self, decision, request)
 
     def _connect_for_tunnel(self, decision: Decision[Backend]) -> None:
-        """Open a connection; a host name, a parent or a second attempt takes a task."""
+        """Open the upstream connection for a CONNECT.
+
+        The first attempt needs no task if it goes directly to a known IP address. A DNS look-up, a
+        parent proxy or a second attempt runs in a task.
+        """
         state = self.state
         backend = decision.backend
         upstream = None
@@ -386,6 +435,7 @@ class ForwardExchange(Exchange):
         self._scope = PendingConnection(self.context.reactor, upstream, self._connected, self)
 
     def _connected(self, upstream: Upstream | None, waited_s: float) -> None:
+        """Handle the end of the first attempt to connect; `upstream` is None if it has failed."""
         self._scope = None
         if upstream is None:
             ConnectionSearch(self).connect_in_task(fresh=True, waited_s=waited_s)
@@ -394,7 +444,7 @@ class ForwardExchange(Exchange):
             self.await_response(upstream, self.state.request)
 
     def _decide(self, destination: Address) -> Decision[Backend]:
-        """Direct the request to the first of its hops."""
+        """Route the request to the first of `_hops`, and return that hop's choice of backend."""
         state = self.state
         hop = self._hops[0]
         state.route = self._routes.route_to(hop.pool)
@@ -415,16 +465,20 @@ class ForwardExchange(Exchange):
         self.refuse(error.status)
 
     def _fail(self, error: DownstreamError | UpstreamError) -> None:
-        """Do as `_deny`, but from a task, in which the client may have disconnected."""
+        """Call `_deny` from a task, unless the client has disconnected in the meantime."""
         self.context.reactor.update_time()
         if not self.closed:
             self._deny(error)
 
     async def may_connect(self) -> bool:
-        """Resolve the destination's name, and return whether the request goes on."""
+        """Resolve the next hop's host name, and return whether to go on and connect.
+
+        After False, the client has disconnected, or the failure has been handled.
+        """
         hop = self._hops[0]
         decision = self.state.decision
         request = self.state.request
+        # A parent proxy that is a configured pool needs no look-up here.
         if not isinstance(hop, HostHop) or decision is None or request is None:
             return not self.closed
         try:
@@ -446,9 +500,12 @@ class ForwardExchange(Exchange):
         hop = self._hops[0]
         decision = self.state.decision
         routes = self.context.routes
+        # The attempts may have moved the client's pin to other addresses, but those have failed
+        # too.
         if isinstance(hop, HostHop) and self._pinned is not None and decision is not None:
             hop.addresses.move_back(decision, self._pinned)
-        if routes is not self._routed_by and isinstance(routes, ForwardRoutes):
+        has_reloaded = routes is not self._routed_by
+        if has_reloaded and isinstance(routes, ForwardRoutes):
             self._log_in(request)
             return
         if hop.parent is not None and error.status != 503:  # A 503 is the fault of this node.
@@ -461,12 +518,18 @@ class ForwardExchange(Exchange):
     def upstream_failed(
         self, upstream: Upstream, error: UpstreamError, *, unanswered: bool = False
     ) -> None:
-        """Ask the next parent if this one has not responded, and the request may be repeated."""
+        """Handle a failed upstream connection, by trying the next parent proxy if possible.
+
+        That requires that the current parent has not begun its response, and that the request is
+        safe to repeat. `unanswered` says that the connection ended without any response.
+        """
         parent = self.state.parent
         request = self.state.request
-        was_stale = (unanswered and upstream.reused) or error.is_unprocessed
-        if parent and request and not (was_stale or upstream.answering or self.closed):
-            if error.status == 504:
+        # The parent is not to blame if it closed an idle connection just as that was reused, or
+        # says that it has not processed the request. The base class handles those cases.
+        is_parent_blameless = (unanswered and upstream.reused) or error.is_unprocessed
+        if parent and request and not (is_parent_blameless or upstream.answering or self.closed):
+            if error.status == 504:  # A time-out may be the destination's fault instead.
                 self._silent += (parent,)
             else:
                 parent.note_failure(str(error))
@@ -478,6 +541,7 @@ class ForwardExchange(Exchange):
         super().upstream_failed(upstream, error, unanswered=unanswered)
 
     def _try_next_parent(self) -> None:
+        """Drop the current hop, and connect to the next one."""
         assert self.state.request is not None
         destination = _destination(self.state.request)
         assert destination is not None
@@ -485,10 +549,11 @@ class ForwardExchange(Exchange):
         self._decide(destination)
         ConnectionSearch(self).connect_in_task(fresh=True)
 
-    # Awaiting the response: the request goes out
+    # Sending the request
 
     def await_response(self, upstream: Upstream, request: RequestHead) -> None:
         """Forward the request to a connected upstream, or begin the tunnel there."""
+        # A destination gets no CONNECT request, so there is no response to wait for.
         if request.method == CONNECT and self.state.parent is None:
             self.state.enter(AWAITING_RESPONSE)
             self.upstream = self.unreleased = upstream
@@ -496,33 +561,35 @@ class ForwardExchange(Exchange):
             return
         super().await_response(upstream, request)
         self.learns = True  # `learn` has to see every response head before the client does.
+        # A parent that has a fallback may have a shorter time-out than the regular check notices.
         if len(self._hops) > 1 and self.upstream is not None:
             timeouts.plan_check(self, self.context.reactor.now)
 
     def _write_head(self, request: RequestHead) -> None:
-        """Render the head for each request, because its next hop may be another one."""
+        """Build the request head anew each time, because it depends on the next hop."""
         self._sent_head = self._head_of(request, self.state.parent)
 
     def _head_of(self, request: RequestHead, parent: Parent | None) -> bytes:
         """Return the head for the next hop, which reveals neither the client nor its password."""
         authorization = b"" if parent is None else parent.authorization
         if request.method == CONNECT:
-            line = b"CONNECT %b HTTP/1.1\r\nHost: %b\r\n" % (request.host, request.host)
+            first_lines = b"CONNECT %b HTTP/1.1\r\nHost: %b\r\n" % (request.host, request.host)
             earlier_hops = request.field(b"via")
-            before = b"" if earlier_hops is None else b"Via: %b\r\n" % earlier_hops
-            return b"".join((line, before, VIA % 1, authorization, b"\r\n"))
-        line = request.line
-        if parent is not None:
+            earlier_via = b"" if earlier_hops is None else b"Via: %b\r\n" % earlier_hops
+            return b"".join((first_lines, earlier_via, VIA % 1, authorization, b"\r\n"))
+        first_lines = request.line
+        if parent is not None:  # A proxy needs the target in absolute form.
             path = b"" if request.target == b"*" else request.target
-            line = b"%b http://%b%b HTTP/1.1\r\n" % (request.method, request.host, path)
-        stated = b"".join(
+            first_lines = b"%b http://%b%b HTTP/1.1\r\n" % (request.method, request.host, path)
+        # The client's own `Forwarded` and `X-Forwarded-*` fields are passed on, without additions.
+        forwarded_fields = b"".join(
             [b"%b: %b\r\n" % (name.title(), value) for name, value in request.forwarded]
         )
         return b"".join(
             (
-                line,
-                request.forward,
-                stated,
+                first_lines,
+                request.forward,  # The other header lines that are forwarded.
+                forwarded_fields,
                 VIA % request.minor,
                 authorization,
                 request.upgrade_forward,
@@ -536,17 +603,23 @@ class ForwardExchange(Exchange):
         decision = self.state.decision
         assert isinstance(connection, ForwardConnection)
         assert decision is not None
+        # The request is complete with its 200. From here on, the bytes belong to the tunnel.
         reporting.finish_at_once(self.state, 200, switched=upstream.backend)
         self.state.sent_bytes = len(received)
         self._detach_upstream()
         self._become_tunnel(upstream, decision, connection.establish(received), is_websocket=False)
 
-    # Awaiting the response: it comes in
+    # Receiving the response
 
     def learn(self, response: ResponseHead, upstream: Upstream) -> bool:
-        """Return whether `response` is discarded, because another parent may be able to connect.
+        """Inspect a response head before the client gets it, and update the parents' health.
 
-        Raise an error for a 407, which is meant for this proxy and not for its client.
+        Returns:
+            True if the response is discarded, because it is a parent's 5xx to a CONNECT and
+            another parent may be able to connect.
+
+        Raises:
+            UpstreamError: the status is 407, which is meant for this proxy and not for its client.
         """
         if response.status == 407:
             raise UpstreamError(502, "the parent proxy rejected the user name or password")
@@ -554,6 +627,7 @@ class ForwardExchange(Exchange):
             return False
         self.state.parent.note_response()
         if response.status < 500:
+            # This parent can serve the request, so those that timed out were at fault.
             for parent in self._silent:
                 parent.note_failure("it does not answer")
         elif self.method == CONNECT and len(self._hops) > 1:
@@ -566,15 +640,15 @@ class ForwardExchange(Exchange):
     def on_response_head(self, response: ResponseHead, body: bytes) -> bool:
         """Send the client the head and the start of the body. Return False to pause the backend."""
         self.state.answer_begins(response.status, len(body))
-        added = b"" if response.is_dated else date_line(int(time.time()))
-        return self.connection.write_head(response, added + VIA % response.minor, body)
+        date_field = b"" if response.is_dated else date_line(int(time.time()))
+        return self.connection.write_head(response, date_field + VIA % response.minor, body)
 
-    def on_upgrade(self, upstream: Upstream, response: ResponseHead, rest: bytes) -> None:
+    def on_upgrade(self, upstream: Upstream, response: ResponseHead, after_head: bytes) -> None:
         """Begin a tunnel: the parent proxy has connected, or the destination accepts an upgrade."""
         if self.method == CONNECT:
-            self._begin_tunnel(upstream, rest)
+            self._begin_tunnel(upstream, after_head)
         else:
-            super().on_upgrade(upstream, response, rest)
+            super().on_upgrade(upstream, response, after_head)
 
 
 class ForwardConnection(Http1Connection):
@@ -595,6 +669,7 @@ class ForwardConnection(Http1Connection):
         self._has_exchange = True
 
     def _collect_head(self, chunk: bytes) -> None:
+        """Buffer a part of a request head; in a CONNECT, turn each bare LF into CRLF first."""
         super()._collect_head(with_crlf(self._buffer, chunk))
 
     def _switch_to_http2(self, received: bytes) -> bool:
@@ -607,7 +682,7 @@ class ForwardConnection(Http1Connection):
         Returns:
             The bytes that the client has already sent to the destination.
         """
-        begun = self._buffer
+        early_bytes = self._buffer
         self._buffer = b""
         self.send(ESTABLISHED + received)
-        return begun
+        return early_bytes

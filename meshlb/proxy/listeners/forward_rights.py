@@ -32,28 +32,38 @@ from meshlb.upstream.destinations import LOOK_UP_S
 
 
 class ForwardRights:
-    """The destinations of each client of one listener.
+    """The access rules of one forward proxy, which say where each client may connect.
 
     Attributes:
-        needs_login: no rule allows anything to a client that has not logged in.
+        needs_login: whether no rule allows anything to a client that has not logged in.
     """
 
     def __init__(self, settings: ListenerSettings) -> None:
         has_users = settings.users_file is not None
-        login = [AccessCondition(users=frozenset([ANY]))] if has_users else []
-        self._rules = [_rule_of(each, login) for each in settings.access]
-        self._rules.append(AccessRule(AllowList(settings.allow), login))
+        # The conditions that make a rule apply only to clients that have logged in, as any user.
+        login_conditions = [AccessCondition(users=frozenset([ANY]))] if has_users else []
+        self._rules = [_rule_of(rule, login_conditions) for rule in settings.access]
+        # The option `allow` acts as a last rule, after those of `access`.
+        self._rules.append(AccessRule(AllowList(settings.allow), login_conditions))
         self._tunnels: Memo[AllowedAddresses] = Memo()
         """A cache of allowed CONNECTs, keyed by destination, user and, if it matters, client."""
         self._reads_client = bool(settings.access)
-        self.needs_login = has_users and not any(each.anonymous for each in settings.access)
+        """Whether a rule may depend on the client's address. Only those of `access` can."""
+        self.needs_login = has_users and not any(rule.anonymous for rule in settings.access)
 
     def clear(
         self, request: RequestHead, destination: Address, client: bytes, user: str
     ) -> AllowedAddresses:
-        """Return where `request` may be sent; raise `DownstreamError` if it is refused."""
+        """Return the addresses to which `request` may be sent.
+
+        `client` is the client's IP address, and `user` is empty without a login.
+
+        Raises:
+            DownstreamError: the rules refuse the request.
+        """
         if request.method != b"CONNECT":
             return self._apply_rules(request, destination, client, user)
+        # A CONNECT has no path for the rules to match, so its result is worth caching.
         key = b"%b %b %a" % (request.host, client if self._reads_client else b"", user)
         if (allowed := self._tunnels.get(key)) is None:
             allowed = self._apply_rules(request, destination, client, user)
@@ -71,19 +81,24 @@ class ForwardRights:
         )
 
 
-def _rule_of(settings: AccessSettings, login: Sequence[AccessCondition]) -> AccessRule:
+def _rule_of(settings: AccessSettings, login_conditions: Sequence[AccessCondition]) -> AccessRule:
+    """Convert one `access` rule of the configuration. Without `allow`, it is a rule that denies."""
+    needs_login = settings.allow and not settings.anonymous
     return AccessRule(
         AllowList(settings.allow, private=settings.private) if settings.allow else None,
         required=[
-            *(login if settings.allow and not settings.anonymous else ()),
+            *(login_conditions if needs_login else ()),
             _condition_of(settings, settings.deny),
-            *(_condition_of(each, each.to) for each in settings.also),
+            *(_condition_of(condition, condition.to) for condition in settings.also),
         ],
-        unless=[_condition_of(each, each.to) for each in settings.unless],
+        unless=[_condition_of(condition, condition.to) for condition in settings.unless],
     )
 
 
-def _condition_of(settings: AccessConditions, to: Sequence[AllowedDestination]) -> AccessCondition:
+def _condition_of(
+    settings: AccessConditions, destinations: Sequence[AllowedDestination]
+) -> AccessCondition:
+    """Convert one set of conditions; empty `destinations` match every destination."""
     return AccessCondition(
         among=Networks.of(settings.from_),
         not_among=Networks.of(settings.not_from),
@@ -92,23 +107,27 @@ def _condition_of(settings: AccessConditions, to: Sequence[AllowedDestination]) 
         hosts=[*map(expression_of, settings.host_regex)],
         paths=[*map(expression_of, settings.path_regex)],
         urls=[*map(expression_of, settings.url_regex)],
-        to=AllowList(with_nat64(to)) if to else None,
+        to=AllowList(with_nat64(destinations)) if destinations else None,
     )
 
 
 async def check_addresses(
     allowed_addresses: AllowedAddresses, destination: Address, *, is_direct: bool
 ) -> None:
-    """Look up a destination, and apply the rules about addresses to its name as a whole.
+    """Resolve a destination, and refuse it if the rules refuse any of its IP addresses.
+
+    `is_direct` says that this node connects to the destination itself, without a parent proxy.
 
     Raises:
-        DownstreamError: the rules refuse it.
+        DownstreamError: the rules refuse the destination.
         UpstreamError: the look-up has failed, and a parent proxy would choose the address.
     """
     try:
         addresses = await _addresses_of(destination)
     except UpstreamError:
-        if is_direct:  # The hop checks each address, and may still know the client's.
+        # A direct connection is safe without this check, because each address is checked before it
+        # is used. It may even succeed, at the address to which the client is pinned.
+        if is_direct:
             return
         raise
     if not allowed_addresses.takes_name(addresses, destination.port):

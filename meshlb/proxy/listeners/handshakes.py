@@ -8,11 +8,11 @@ sending a byte has only checked whether the port is open.
 A client has `timeouts.idle` for each step. Only the client's own time counts: the clock stops while
 the node has not read what the client has sent, because thousands may arrive at once.
 
-Under load, a client waits for its *turn*: the scheduler's call of `take_turn`. Before its first
-turn it waits in the listener's `OverloadQueue`, which may *shed* (reset) it. For TLS,
-`_read` asks for a turn, and `advance` runs OpenSSL until that needs the client again. This repeats
-until `_agreed` or `fail`. The C fast path may begin a handshake, and pass it on
-(`FastPathHandshake`).
+Under load, expensive steps are queued, and the scheduler later runs each by calling `take_turn`.
+Before its first step, a client waits in the listener's `OverloadQueue`, which may shed it, that is,
+reset its connection. For TLS, `_read` runs or queues a step, and `advance` runs OpenSSL until that
+needs the client again. This repeats until `_agreed` or `fail`. The C fast path may begin a
+handshake, and hand it over to Python (`FastPathHandshake`).
 """
 
 import socket
@@ -57,21 +57,21 @@ from meshlb.records import dataclass
 HANDSHAKES_SHARE: Final = 0.5
 """The share of a full listener's clients that may be in a TLS handshake.
 
-Beyond it, the oldest stalled handshakes are closed to make room for waiting clients, so that silent
+Beyond it, the oldest stalled handshakes are evicted in favour of waiting clients, so that silent
 connections cannot keep others out. A listener that is not full closes none.
 """
 
 CROWDED_OUT_MAX: Final = 512
-"""The most handshakes that are closed at a time, which takes about 10 ms."""
+"""The most stalled handshakes that are evicted at a time, which takes about 10 ms."""
 
 STALLED_S: Final = 1.0
 """A handshake is stalled if its client has sent nothing for this long.
 
-One whose client is waiting for this node is not stalled, however long that takes.
+A handshake that is waiting for this node is not stalled, however long that takes.
 """
 
 EXAMINED_MAX: Final = 8
-"""How many of the oldest handshakes are examined for each client that needs room."""
+"""How many of the oldest handshakes are examined for each connection slot that is needed."""
 
 PLAIN, BROKEN_OFF, TIMED_OUT, CROWDED_OUT, REFUSED = FAILURES = (
     "plain-text",
@@ -80,18 +80,23 @@ PLAIN, BROKEN_OFF, TIMED_OUT, CROWDED_OUT, REFUSED = FAILURES = (
     "crowded-out",
     "refused",
 )
-"""The reasons why handshakes fail.
+"""The reasons why handshakes fail, as the metrics show them.
 
-The client does not speak TLS, disconnects, is too slow, or is stalled while another needs its
-place; or both sides have no common parameters, or one rejects the other's certificate.
+    plain-text   the client does not speak TLS
+    broken-off   the client disconnects
+    timed-out    the client is too slow
+    crowded-out  the handshake is stalled, and another client needs its connection slot
+    refused      both sides have no common parameters, or one rejects the other's certificate
 """
 
 _ENDED_BY: Final = {BROKEN_OFF: EndedBy.CLIENT, TIMED_OUT: EndedBy.TIMEOUT}
+"""Who has ended the connection, for the access log. For other failures it is the node."""
 
 PEEKED_BYTES: Final = 4 << 10
 """How many bytes are peeked at. A PROXY header without a certificate is shorter."""
 
 _HANDSHAKE_RECORD: Final = b"\x16"
+"""The first byte of a TLS record of type handshake, and thus of a ClientHello."""
 
 
 Result = TypeVar("Result")
@@ -105,11 +110,15 @@ class Handshake(ReactorStream, Generic[Result]):
     def __init__(
         self, context: ListenerContext, sock: socket.socket, done: Callable[[Result], None]
     ) -> None:
-        """Own `sock` until `done` is called with the result; subclasses join the reactor."""
+        """Own `sock` until `done` is called with the result.
+
+        The subclass has to register the socket with the reactor.
+        """
         super().__init__(context.reactor, sock)
         self._context = context
         self._done = done
         self._plain = sock
+        """The TCP socket itself. `_sock` becomes the TLS channel once a TLS handshake has begun."""
         self._due_at = self._reactor.now + context.settings.timeouts.idle_s
         self.check_at(self._due_at)
 
@@ -119,7 +128,7 @@ class Handshake(ReactorStream, Generic[Result]):
 
     @abstractmethod
     def fail(self, reason: str) -> None:
-        """End the handshake; `reason` is one of `FAILURES`."""
+        """End the handshake as failed; `reason` is one of `FAILURES`."""
 
     def _record_failure(self, client: str, outcome: Reason, failure: str) -> None:
         """Count `outcome`, and log it; `failure` is one of `FAILURES`."""
@@ -131,7 +140,7 @@ class Handshake(ReactorStream, Generic[Result]):
         """Continue when the client has sent something or the socket is writable."""
         now = self._reactor.now
         # Extend the deadline by the time for which the client's bytes have waited for this node.
-        if now - self.progress_at > TICK_S:  # Less does not matter to a time-out.
+        if now - self.progress_at > TICK_S:  # Time-outs are no more precise than a tick.
             self._due_at += min(now - self.progress_at, silent_s(self.sock))
         self.progress_at = now
         if event & (READ | WRITE):
@@ -140,28 +149,28 @@ class Handshake(ReactorStream, Generic[Result]):
             self.fail(BROKEN_OFF)
 
     def check_deadline(self, now: float) -> float | None:
-        """Fail if the client has used up its time."""
+        """Fail if the client has used up its time; otherwise return when to check again."""
         if self.closed:
             return None
         if now < self._due_at:
             return self._due_at
-        if self._has_unread():
+        if self._has_unread():  # This node is late, not the client.
             return now + STALLED_S
         self.fail(TIMED_OUT)
         return None
 
     def _has_unread(self) -> bool:
-        """Return whether the client has sent something that this node has yet to look at."""
+        """Return whether the client has sent bytes that this node has not read yet."""
         return not is_receive_queue_empty(self.fd)
 
     def drain(self) -> None:
-        """Close because the node is leaving, unless the bytes that complete the step are here."""
+        """Close for a drain, unless the bytes that complete this step have already arrived."""
         self._read()
-        self.close()
+        self.close()  # This does nothing if `_read` has handed the socket on.
 
     def _finish(self, result: Result) -> None:
         """Pass the result on, and leave the socket to the next step."""
-        self.spend()
+        self.spend()  # This object counts as closed from now on, but the socket stays open.
         try:
             self._done(result)
         except Exception:
@@ -176,7 +185,7 @@ class Handshake(ReactorStream, Generic[Result]):
 
 
 def drop_failed(context: ListenerContext, sock: SocketChannel) -> None:
-    """Report the exception that is being handled, and disconnect the new client that met it."""
+    """Report the exception that is being handled as a bug, and disconnect the new client."""
     name = context.settings.name
     report_bug("connections", "internal error while accepting a client", listener=name)
     context.reactor.unregister(sock.fileno())
@@ -185,25 +194,29 @@ def drop_failed(context: ListenerContext, sock: SocketChannel) -> None:
 
 
 class WaitingClient(ReactorStream):
-    """A new client without TLS that waits for its turn, outside the reactor (`OverloadQueue`)."""
+    """A new client without TLS that waits in the `OverloadQueue` of an overloaded process.
+
+    Meanwhile its socket is not registered with the reactor, and its request stays unread.
+    """
 
     __slots__ = ("_context", "_done")
 
     def __init__(
         self, context: ListenerContext, sock: socket.socket, done: Callable[[], None]
     ) -> None:
-        """Own `sock` until `done` is called."""
+        """Join the queue, and own `sock` until `done` is called to serve the client."""
         super().__init__(context.reactor, sock)
         self._context = context
         self._done = done
         try:
+            # The queue prefers clients that continue a session.
             context.overload_queue.join(self, resumes=self._has_session())
             context.clients.enter(self)
         except Exception:
             abort_after_bug(self)
 
     def _has_session(self) -> bool:
-        """Return whether the request has a sticky rule's cookie. This is a hint, not a check."""
+        """Peek whether the request has a sticky session's cookie. The cookie is not verified."""
         heads = self._context.heads
         if not heads.session_cookies:
             return False
@@ -223,21 +236,26 @@ class WaitingClient(ReactorStream):
         self._context.clients.forget(self)
 
     def drain(self) -> None:
-        """Stop waiting, as the node is leaving: the client has connected in time."""
+        """Serve the client now: the node is draining, but the client has connected before that."""
         if not self.closed:
             self.take_turn()
 
     def park(self) -> None:
-        """Stop waiting, so that the connection can move to the next process."""
+        """Stop waiting, so that an upgrade can move the connection to the next process."""
         self.drain()
 
     def on_left(self, event: int) -> None:
-        """Close, unless the client may have closed only its own side and wants an answer."""
+        """Handle the end of the client's stream while it waits; `event` is epoll's mask.
+
+        The client is shed, unless it may have closed only its sending side, and still wants an
+        answer.
+        """
         context = self._context
         settings = self._context.settings
         if event & BROKEN or settings.sni or (settings.speaks_http and settings.abort_on_close):
             context.overload_queue.shed(self, LEFT)
         else:
+            # Keep the client queued, but let the queue know that clients may be giving up.
             context.overload_queue.note_loss(self)
             self._reactor.scheduler.forget_hang_up(self.fd)
 
@@ -289,15 +307,15 @@ class ProxyHandshake(Handshake[AddressPair | None]):
     def _read(self) -> None:
         missing = missing_bytes(self._received)
         try:
-            if missing:  # All of it belongs to the header.
+            if missing:  # The header is known to have this many more bytes.
                 piece = self._plain.recv(missing)
-            else:
+            else:  # Its length is unknown, so peek in order not to read beyond it.
                 piece = self._plain.recv(PEEKED_BYTES, socket.MSG_PEEK)
             if piece:
                 self._take(piece, is_peeked=not missing)
             elif self._received:
                 self._refuse("the PROXY header is cut off")
-            else:
+            else:  # The client has only checked whether the port is open.
                 self.close()
         except BlockingIOError:
             return
@@ -305,8 +323,11 @@ class ProxyHandshake(Handshake[AddressPair | None]):
             self.abort()
 
     def _take(self, piece: bytes, *, is_peeked: bool) -> None:
-        """Process `piece`, which is still in the socket if `is_peeked`."""
-        known_bytes = len(self._received)
+        """Add `piece` to the header, and finish if that is complete.
+
+        With `is_peeked`, `piece` is still in the socket, and may extend beyond the header.
+        """
+        consumed_bytes = len(self._received)
         self._received += piece
         header: ProxyHeader | None = None
         if is_peeked or not missing_bytes(self._received):
@@ -315,8 +336,9 @@ class ProxyHandshake(Handshake[AddressPair | None]):
             except ProxyHeaderError as error:
                 self._refuse(str(error))
                 return
+        # Now consume the peeked bytes, as far as they belong to the header.
         if is_peeked:
-            self._plain.recv(len(piece) if header is None else header.size_bytes - known_bytes)
+            self._plain.recv(len(piece) if header is None else header.size_bytes - consumed_bytes)
         if header is not None:
             self._finish(header.address_pair)
 
@@ -334,11 +356,15 @@ class ServerNameResult:
     name: str | None
     """The server that the client names; None if it names none."""
     early: bytes
-    """All bytes read so far, for the server that terminates TLS."""
+    """All bytes read from the client so far. They go to the backend, which terminates TLS."""
 
 
 TlsResult = TlsChannel | ServerNameResult | DownstreamError
-"""The channel, the ClientHello of TLS that is passed through, or an error for plain HTTP."""
+"""The result of a `TlsHandshake`.
+
+It is the encrypted channel; or the ClientHello, if TLS is passed through to a backend; or the error
+to answer with, if the client has sent plain HTTP.
+"""
 
 
 class TlsHandshakes:
@@ -346,22 +372,31 @@ class TlsHandshakes:
 
     def __init__(self) -> None:
         self._open: dict[TlsHandshake, None] = {}
+        """The handshakes, oldest first; the dictionary serves as an ordered set."""
         self.passes_through: Callable[[str], object] | None = None
-        """Returns whether TLS is passed through for a server name; None: it never is."""
+        """A function that says whether TLS is passed through for an SNI name; None if it never is.
+        """
 
     def enter(self, handshake: "TlsHandshake") -> None:
         """Add a handshake."""
         self._open[handshake] = None
 
-    def make_room(self, places: int, clients: int, in_c: int = 0) -> None:
-        """Close up to `places` of the oldest stalled handshakes; `clients` counts all clients.
+    def make_room(self, slots_needed: int, clients: int, handshakes_in_c: int = 0) -> None:
+        """Close the oldest stalled handshakes, as far as handshakes exceed `HANDSHAKES_SHARE`.
 
-        The C code has `in_c` further handshakes, none of which is stalled.
+        Args:
+            slots_needed: how many connection slots are needed; no more handshakes are closed.
+            clients: the number of all clients of the listener.
+            handshakes_in_c: how many more handshakes the C code has; none of those is stalled.
         """
-        surplus = max(0, len(self._open) + in_c - int(clients * HANDSHAKES_SHARE))
-        places = min(places, surplus, CROWDED_OUT_MAX)
-        stalled = (each for each in islice(self._open, places * EXAMINED_MAX) if each.is_stalled)
-        for handshake in list(islice(stalled, places)):
+        surplus = max(0, len(self._open) + handshakes_in_c - int(clients * HANDSHAKES_SHARE))
+        slots_needed = min(slots_needed, surplus, CROWDED_OUT_MAX)
+        stalled = (
+            candidate
+            for candidate in islice(self._open, slots_needed * EXAMINED_MAX)
+            if candidate.is_stalled
+        )
+        for handshake in list(islice(stalled, slots_needed)):
             handshake.fail(CROWDED_OUT)
 
     def leave(self, handshake: "TlsHandshake") -> None:
@@ -370,13 +405,18 @@ class TlsHandshakes:
 
 
 class FastPathHandshake(NamedTuple):
-    """A handshake that the C code has begun."""
+    """The state of a TLS handshake that the C fast path has begun, and hands over to Python."""
 
     channel: TlsChannel | None
+    """The TLS channel; None if OpenSSL has not seen the connection yet."""
     progress_at: float
     due_at: float
+    """When the handshake times out."""
     waiting: QueuedClient | None
-    """The client's C struct, if it is queued. It stays queued, and passes its turn to Python."""
+    """The client's C struct, if that is queued for the scheduler.
+
+    It keeps its position in the queue, and then passes the scheduler's call on to Python.
+    """
     has_waited: bool
     """Whether it has been in the overload queue, and so is known to begin with a TLS record."""
 
@@ -391,7 +431,7 @@ def count_handshake(context: ListenerContext, tls: ServerTls, channel: TlsChanne
 
 
 def shed_departed(context: ListenerContext, client: QueuedClient) -> None:
-    """Shed a waiting client that has stopped sending, and so cannot finish its handshake."""
+    """Shed a queued TLS client that has hung up, and so cannot finish its handshake."""
     context.listener_counters.handshakes_failed[BROKEN_OFF] += 1
     context.overload_queue.shed(client, LEFT)
 
@@ -400,9 +440,9 @@ class TlsHandshake(Handshake[TlsResult]):
     """Performs a TLS handshake, unless the client names a server to which TLS is passed through.
 
     A signature takes more CPU time than hundreds of requests, so handshakes are limited in three
-    ways: in number, in time, and by the scheduler in how many advance in one turn. While a
-    step waits for its turn, the socket is not in the reactor. Every failure ends the connection and
-    is counted.
+    ways: in number, in time, and by the scheduler, which runs only a few steps between two batches
+    of events. While a step is queued, the socket is not in the reactor. Every failure ends the
+    connection and is counted.
     """
 
     __slots__ = (
@@ -428,7 +468,14 @@ class TlsHandshake(Handshake[TlsResult]):
         others: TlsHandshakes,
         handoff: FastPathHandshake | None,
     ) -> None:
-        """Own `sock`, a new connection of `client`; `others` belong to the same listener."""
+        """Take ownership of `sock`, and start or continue its handshake.
+
+        Args:
+            done: called with the result, unless the handshake fails.
+            client: the client's IP address.
+            others: the handshakes in progress at the same listener, which this one joins.
+            handoff: the state so far, if the C fast path has begun the handshake.
+        """
         super().__init__(context, sock, done)
         self._awaits_request = self._is_waiting = self._has_waited = False
         self._channel: TlsChannel | None = None
@@ -439,6 +486,7 @@ class TlsHandshake(Handshake[TlsResult]):
         self._tls = tls
         self._waits_as: QueuedClient | None = None
         """The C struct that represents this handshake in the overload queue, if any."""
+
         others.enter(self)
         if handoff is not None:
             self._channel, self.progress_at, self._due_at, self._waits_as, self._has_waited = (
@@ -459,6 +507,7 @@ class TlsHandshake(Handshake[TlsResult]):
         return is_late and not self._is_waiting and not self._has_unread()
 
     def _has_unread(self) -> bool:
+        """Return whether the client has sent new bytes; those already peeked at do not count."""
         if not self._peeked_bytes:
             return super()._has_unread()
         try:
@@ -469,19 +518,26 @@ class TlsHandshake(Handshake[TlsResult]):
             return False
 
     def drain(self) -> None:
-        """Shorten the time-out for a drain. A client that meets it may still send one request."""
+        """Shorten the time-out for a drain.
+
+        A client that completes its handshake in that time may still send one request.
+        """
         self._due_at = min(self._due_at, self._reactor.now + self._context.settings.timeouts.head_s)
         self.check_at(self._due_at)
 
     def drain_for_move(self) -> None:
-        """Close if the client is idle before or after its handshake: new clients are waiting."""
+        """Drain the connection, because its floating IP address is about to move to another node.
+
+        New clients wait for that move, so a client that is idle before or after its handshake is
+        disconnected at once.
+        """
         if self.closed:
             return
         if self._awaits_request:
             # A client of TLS 1.2 sends nothing until it has this node's last handshake message.
             is_recent = self._reactor.now < self.progress_at + IDLE_IN_MOVE_S
             is_active = is_recent or self.owed_bytes > 0
-        else:
+        else:  # The client is active if it has begun to send its ClientHello.
             is_active = self._channel is not None or self._peeked_bytes > 0
         if is_active or self._is_waiting or self._has_unread():
             self.drain()
@@ -493,17 +549,19 @@ class TlsHandshake(Handshake[TlsResult]):
         self._context.listener_counters.handshakes_failed[reason] += 1
         if reason != REFUSED:  # `_refuse` has recorded a more specific reason.
             self._record_failure(self._client, _outcome_of(reason), reason)
+        # The client may have given up because of its wait, which affects how the queue is served.
         if self._has_waited and reason == BROKEN_OFF:
             self._context.overload_queue.note_loss()
         self.close()
 
     def check_deadline(self, now: float) -> float | None:
-        """Fail if the handshake has timed out; time spent waiting for a turn does not count."""
+        """Fail if the handshake has timed out; time in a queue of this node does not count."""
         if self._is_waiting and not self.closed:
             return now + STALLED_S
         return super().check_deadline(now)
 
     def _read(self) -> None:
+        """Run the handshake's next step now if the scheduler has time for it, or else queue it."""
         scheduler = self._reactor.scheduler
         is_new = self._channel is None and not self._peeked_bytes
         if scheduler.try_now(self.advance, Stage.NEW if is_new else Stage.BEGUN):
@@ -512,10 +570,10 @@ class TlsHandshake(Handshake[TlsResult]):
             self._begin_waiting()
             scheduler.enqueue(self.take_turn, Stage.BEGUN)
         elif not self._join_overload_queue():
-            self.advance()  # There is no ClientHello, so this is cheap and needs no turn.
+            self.advance()  # There is no ClientHello, so this is cheap and need not be queued.
 
     def _join_overload_queue(self) -> bool:
-        """Wait for the first turn if a ClientHello has arrived; return whether one has."""
+        """Join the overload queue if a ClientHello has begun to arrive; return whether it has."""
         try:
             hello = self._plain.recv(PEEKED_BYTES, socket.MSG_PEEK)
         except OSError:
@@ -524,6 +582,7 @@ class TlsHandshake(Handshake[TlsResult]):
             return False
         self._begin_waiting()
         self._has_waited = True
+        # The queue prefers clients with a session ticket.
         self._context.overload_queue.join(self, resumes=offers_ticket(hello))
         return True
 
@@ -532,17 +591,18 @@ class TlsHandshake(Handshake[TlsResult]):
         self._reactor.unregister(self.fd)
 
     def take_turn(self) -> None:
-        """Take the step that has waited."""
+        """Run the step that was queued; the scheduler calls this."""
         if not self.closed:
             self._is_waiting = False
             self._waits_as = None
+            # The time in the queue does not count against the client.
             self._due_at += self._reactor.now - self.progress_at
             self.progress_at = self._reactor.now
             self.open(self._interest or READ)
             self.advance()
 
     def on_left(self, event: int) -> None:
-        """Give up: a client that has stopped sending cannot finish its handshake."""
+        """Handle a hang-up in the overload queue: the client cannot finish its handshake."""
         shed_departed(self._context, self)
 
     def shed(self) -> None:
@@ -556,6 +616,7 @@ class TlsHandshake(Handshake[TlsResult]):
     def on_tls_error(self) -> None:
         """Fail for the reason that OpenSSL has found in a step of the C code."""
         assert self._channel is not None
+        # Repeating the step makes the `ssl` module raise OpenSSL's error.
         try:
             self._channel.do_handshake()
         except (OSError, ValueError) as error:
@@ -564,35 +625,41 @@ class TlsHandshake(Handshake[TlsResult]):
             self.fail(BROKEN_OFF)
 
     def advance(self) -> None:
-        """Take the next step now, without asking the scheduler."""
+        """Run the handshake until it needs the client again, without asking the scheduler."""
         try:
             if self._channel is None and not self._begin():
                 return
             assert self._channel is not None
-            awaited = self._channel.shake_hands()
+            awaited_event = self._channel.shake_hands()
         except BlockingIOError:
             return
         except (OSError, ValueError) as error:
             self._failed(error)
             return
-        if not awaited:
+        if not awaited_event:
             self._agreed(self._channel)
-        elif awaited != self._interest:
-            self._wait_for(awaited)
+        elif awaited_event != self._interest:
+            self._wait_for(awaited_event)
 
     def _begin(self) -> bool:
-        """Peek at the first byte. Return False unless a client that is still there begins TLS."""
-        first = _HANDSHAKE_RECORD if self._has_waited else self._plain.recv(1, socket.MSG_PEEK)
-        if not first:
+        """Peek at the first byte, and set up the TLS channel if it begins a handshake.
+
+        Return True if the channel is ready. Otherwise the connection has been closed or handed on,
+        or more of the ClientHello has to arrive first.
+        """
+        # A client that was in the overload queue has been peeked at before.
+        first_byte = _HANDSHAKE_RECORD if self._has_waited else self._plain.recv(1, socket.MSG_PEEK)
+        if not first_byte:
             self.close()
-        elif first == _HANDSHAKE_RECORD:
-            if has_hung_up(self.fd):
+        elif first_byte == _HANDSHAKE_RECORD:
+            if has_hung_up(self.fd):  # Do not spend a signature on a client that has left.
                 self.fail(BROKEN_OFF)
             elif self._ends_here():
                 self._sock = self._channel = self._tls.wrap(self._plain)
                 speed_up_tls(self._channel)
                 return True
-        elif first.isalpha() and self._context.settings.speaks_http:
+        elif first_byte.isalpha() and self._context.settings.speaks_http:
+            # A letter is probably the start of an HTTP method.
             self._context.listener_counters.handshakes_failed[PLAIN] += 1
             self._finish(DownstreamError(400, "plain HTTP was sent to a TLS port"))
         else:
@@ -600,28 +667,36 @@ class TlsHandshake(Handshake[TlsResult]):
         return False
 
     def _ends_here(self) -> bool:
-        """Return whether TLS ends at this node; otherwise pass it through, or wait for the name.
+        """Return whether this node terminates the connection's TLS, judging by the SNI name.
 
-        The ClientHello stays in the socket, from which OpenSSL reads it.
+        After False, the connection has been handed on for passthrough, or the ClientHello is still
+        incomplete. After True, the ClientHello is still in the socket, from which OpenSSL reads it.
         """
         passes_through = self._others.passes_through
         hello = ClientHelloReader()
-        if passes_through is None and not self._peeked_bytes:
+        if passes_through is None and not self._peeked_bytes:  # The name does not matter.
             return True
+
         peeked = self._plain.recv(2 * HELLO_BYTES_MAX, socket.MSG_PEEK)
-        with suppress(ClientHelloError):  # OpenSSL has the right alert for it.
-            if not hello.feed(peeked) and len(peeked) > self._peeked_bytes:
+        # Leave a malformed ClientHello to OpenSSL, which answers it with the right alert.
+        with suppress(ClientHelloError):
+            is_complete = hello.feed(peeked)
+            if not is_complete and len(peeked) > self._peeked_bytes:
                 self._wait_behind(len(peeked))
                 return False
-        if self._peeked_bytes:
+        if self._peeked_bytes:  # Undo the low-water mark that an earlier call has set.
             self._wait_behind(0)
+
         if hello.name is None or passes_through is None or not passes_through(hello.name):
             return True
         self._finish(ServerNameResult(hello.name, self._plain.recv(len(peeked))))
         return False
 
     def _wait_behind(self, peeked_bytes: int) -> None:
-        """Let the socket become readable only when it has more than these bytes."""
+        """Make the socket count as readable only when it holds more than `peeked_bytes`.
+
+        Otherwise the bytes that were peeked at, and are still there, would keep waking the reactor.
+        """
         self._peeked_bytes = peeked_bytes
         self._plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, peeked_bytes + 1)
 
@@ -631,6 +706,7 @@ class TlsHandshake(Handshake[TlsResult]):
             self._reactor.watch(self.fd, interest)
 
     def _failed(self, error: OSError | ValueError) -> None:
+        """Handle an exception from a step: the client has disconnected, or TLS has refused it."""
         if not isinstance(error, OSError) or was_broken_off(error):
             self.fail(BROKEN_OFF)
             return
@@ -638,6 +714,7 @@ class TlsHandshake(Handshake[TlsResult]):
         self._refuse(reason_with_client(error), handshake_fault(error), certificate)
 
     def _refuse(self, outcome: Reason, reason: str, certificate: bytes) -> None:
+        """Log and count a refused handshake. `certificate` is the client's, or empty."""
         self._context.failure_log.about_handshake(
             reason, now=self._reactor.now, client=self._client, certificate=certificate
         )
@@ -651,12 +728,14 @@ class TlsHandshake(Handshake[TlsResult]):
             self.close()
             return
         if self._context.clients.draining and not self._awaits_request:
-            # A client without a request would be disconnected immediately, so wait for its request.
+            # A drain disconnects a client without a request at once, so wait for its request.
             self._awaits_request = True
             self._wait_for(READ)
             return
-        is_unchecked = self._tls.asks_for_certificates and openssl_of_python() is None
-        if is_unchecked and (refusal := late_refusal(channel.tls)):
+        # If this Python cannot call OpenSSL directly, some checks of the client's certificate could
+        # not be made during the handshake.
+        needs_late_check = self._tls.asks_for_certificates and openssl_of_python() is None
+        if needs_late_check and (refusal := late_refusal(channel.tls)):
             self._refuse(*refusal, channel.tls.getpeercert(True) or b"")
             return
         count_handshake(self._context, self._tls, channel)
@@ -687,7 +766,7 @@ class SniHandshake(Handshake[ServerNameResult]):
         *,
         client: str,
     ) -> None:
-        """Own `sock`, which joins the reactor immediately."""
+        """Own `sock`, and start reading from it. `client` is the client's IP address."""
         super().__init__(context, sock, done)
         self._client = client
         self._hello = ClientHelloReader()
@@ -705,10 +784,11 @@ class SniHandshake(Handshake[ServerNameResult]):
             self._take(piece)
         elif self._hello.received:
             self.fail(BROKEN_OFF)
-        else:
+        else:  # The client has only checked whether the port is open.
             self.close()
 
     def _take(self, piece: bytes) -> None:
+        """Add `piece` to the ClientHello, and finish if that is complete."""
         try:
             if self._hello.feed(piece):
                 self._finish(ServerNameResult(self._hello.name, bytes(self._hello.received)))

@@ -4,6 +4,9 @@ C keeps such a client in a struct, from `accept` through the handshake and HTTP 
 76). `HttpOpening` gives C the listener's settings and the callbacks for a handshake. It also builds
 the `TlsHandshake` or connection object that takes over when a client does something unusual, or
 when Python needs the object, as in a drain.
+
+Throughout, `address` is the client's IP address, and `address_pair` is the source and destination
+in its PROXY header, if it has sent one.
 """
 
 import socket
@@ -42,13 +45,13 @@ from meshlb.upstream.backend import Backend
 
 FIRST_STEP: Final = Stage.NEW
 NEXT_STEP: Final = Stage.BEGUN
-"""The stages in which C asks the scheduler for the steps of a handshake."""
+"""The scheduler priorities with which C runs the first and the later steps of a TLS handshake."""
 
 S = TypeVar("S", bound=ReactorStream)
 
 
 class FirstSteps(Protocol):
-    """The part of `ProtocolChoice` that continues what C has begun."""
+    """The part of `ProtocolChoice` that takes over a new connection from the C code."""
 
     def handshake(
         self,
@@ -58,7 +61,7 @@ class FirstSteps(Protocol):
         tls: ServerTls,
         handoff: FastPathHandshake | None = None,
     ) -> TlsHandshake:
-        """Return the handshake of a client, after which it is served."""
+        """Return a TLS handshake for the client, which goes on to serve it when it succeeds."""
 
     def serve(self, sock: SocketChannel, client: str, address_pair: AddressPair | None) -> None:
         """Serve a client after its handshakes."""
@@ -71,13 +74,16 @@ def opens_alike(before: ListenerSettings, after: ListenerSettings) -> bool:
 
 @c_struct
 class HttpOpening:
-    """How the connections of one listener begin; each reload makes a new plan.
+    """The settings and callbacks with which C sets up the new connections of one listener.
+
+    Each reload makes a new instance. C reads the attributes directly.
 
     Attributes:
+        native: the listener's clients that exist only as C structs.
         idle_s: after this long without a request, C closes a connection with no undelivered bytes.
-        recheck_s: see `ListenerContext`.
-        brief_s: how long C keeps a handshake, or a client that does not close after its last
-            response. Python has the time-outs of both.
+        recheck_s: how often a connection is checked for the listener's time-outs.
+        brief_s: how long C keeps a client that is in its handshake, or that does not close after
+            its last response. It then hands the client to Python, which enforces the time-outs.
         handshakes: how many TLS handshakes are in progress in C.
     """
 
@@ -105,6 +111,7 @@ class HttpOpening:
         self.has_tls = tls is not None
         self.idle_s = context.settings.timeouts.idle_s
         self.recheck_s = context.recheck_s
+        # A handshake has to reach Python before it can count as stalled, or time out.
         self.brief_s = min(STALLED_S, self.idle_s) / 2
         self.overload_queue = context.overload_queue
         self.handshakes = 0
@@ -118,11 +125,14 @@ class HttpOpening:
     # The handshake
 
     def on_left(self, client: QueuedClient) -> None:
-        """Do as `TlsHandshake.on_left`."""
+        """Shed a TLS client that has hung up while it waited in the overload queue."""
         shed_departed(self.context, client)
 
     def wrap(self, fd: int) -> TlsChannel:
-        """Return the channel that owns `fd`. If this raises, the connection is closed."""
+        """Return a TLS channel that owns the socket `fd`.
+
+        If this raises, the connection is closed.
+        """
         assert self._tls is not None
         try:
             channel = self._tls.wrap(fd)
@@ -135,12 +145,16 @@ class HttpOpening:
     def agreed(
         self, channel: TlsChannel, address: bytes
     ) -> tuple[bytes, Http2Session | None] | None:
-        """Count a finished handshake. Return the client, with a session if it speaks HTTP/2.
+        """Count a TLS handshake that C has completed, and prepare the connection for HTTP.
 
-        None: it does not speak HTTP, and C has to call `serve`.
+        Returns:
+            The client's identity, which is its address, with its certificate and SNI name if the
+            listener asks for certificates; and a session if the client speaks HTTP/2, else None.
+
+            None instead of this pair means that no HTTP follows, and that C has to call `serve`.
         """
         assert self._tls is not None
-        if self._tls.is_acme_challenge(channel):
+        if self._tls.is_acme_challenge(channel):  # `serve` closes the connection.
             return None
         count_handshake(self.context, self._tls, channel)
         if not self._is_for_http:
@@ -151,9 +165,9 @@ class HttpOpening:
         return address, new_session(self.context) if is_http2 else None
 
     def serve(self, channel: TlsChannel, address: bytes, address_pair: AddressPair | None) -> None:
-        """Own `channel`, whose client does not speak HTTP after its handshake."""
+        """Take over a TLS connection from C, on which no HTTP follows the handshake."""
         assert self._tls is not None
-        if self._tls.is_acme_challenge(channel):
+        if self._tls.is_acme_challenge(channel):  # A TLS-ALPN challenge needs only the handshake.
             self._close(channel)
         else:
             self._steps.serve(channel, address.decode(), address_pair)
@@ -163,26 +177,32 @@ class HttpOpening:
     def websocket_plan(
         self, route: Route, backend: Backend, decision: Decision[Backend]
     ) -> WebSocketPlan | None:
-        """Return the plan for a request that asks for a WebSocket; None: Python has to check it."""
+        """Return the plan that tells C how to tunnel a WebSocket to `backend`.
+
+        None means that Python has to handle the request, because the connected clients are being
+        checked against changed access rules.
+        """
         if self.context.gate.has_unchecked:
             return None
         rule = decision.rule
-        ttl_s, label = (None, "") if rule is None else (rule.ttl_s, rule.label)
+        ttl_s, rule_label = (None, "") if rule is None else (rule.ttl_s, rule.label)
         key = (
             route.name,
             route.pool,
             backend,
             backend.sockaddr,
             ttl_s,
-            label,
+            rule_label,
             self.context.recorder.access_log,
         )
         if (plan := self._websocket_plans.get(key)) is None:
-            plan = WebSocketPlan(self.context, route, backend, ttl_s, label)
+            plan = WebSocketPlan(self.context, route, backend, ttl_s, rule_label)
             cache(self._websocket_plans, key, plan, PLANS_MAX)
         return plan
 
-    # The objects that take over; the arguments are fields of C's `HttpClient`
+    # Building the Python objects that take over from C. The arguments are fields of C's
+    # `HttpClient`: `progress_at` is when the connection was last active, and `check_at` is when its
+    # time-outs are due to be checked.
 
     def make_handshake(
         self,
@@ -192,17 +212,23 @@ class HttpOpening:
         address_pair: AddressPair | None,
         progress_at: float,
         check_at: float,
-        waiting: QueuedClient | None,
-        has_waited: bool,
+        queue_entry: QueuedClient | None,
+        was_in_overload_queue: bool,
     ) -> TlsHandshake:
-        """Return a `TlsHandshake` that takes over a client from C."""
+        """Return a `TlsHandshake` that takes over a client from C.
+
+        For `queue_entry` and `was_in_overload_queue`, see `FastPathHandshake`.
+        """
         assert self._tls is not None
         sock = socket_of(channel or fd)
         tls = self._tls
-        # Any delay beyond `brief_s` is this node's fault, so it does not count against the client.
-        until = self.context.reactor.now if waiting is None else progress_at
-        due_at = max(check_at, until) - self.brief_s + self.idle_s
-        handoff = FastPathHandshake(channel, progress_at, due_at, waiting, has_waited)
+        # The client gets `idle_s`, of which it has used `brief_s` in C. Any delay beyond that is
+        # this node's fault, so it does not count against the client.
+        handed_over_at = self.context.reactor.now if queue_entry is None else progress_at
+        deadline = max(check_at, handed_over_at) - self.brief_s + self.idle_s
+        handoff = FastPathHandshake(
+            channel, progress_at, deadline, queue_entry, was_in_overload_queue
+        )
         return self._enter(
             sock, lambda: self._steps.handshake(sock, address.decode(), address_pair, tls, handoff)
         )
@@ -219,11 +245,11 @@ class HttpOpening:
     ) -> Http1Connection:
         """Return an `Http1Connection` that takes over a client from C."""
         sock = socket_of(channel or fd)
-        made = self._enter(
+        connection = self._enter(
             sock, lambda: Http1Connection(self.context, sock, address.decode(), address_pair)
         )
-        made.continue_from(progress_at, check_at, is_reused)
-        return made
+        connection.continue_from(progress_at, check_at, is_reused)
+        return connection
 
     def make_http2(
         self,
@@ -236,16 +262,17 @@ class HttpOpening:
         check_at: float,
     ) -> Http2Connection:
         """Return an `Http2Connection` that takes over a client and its `session` from C."""
-        made = self._enter(
+        connection = self._enter(
             channel,
             lambda: Http2Connection(
                 self.context, channel, address.decode(), address_pair, session=session
             ),
         )
-        made.continue_from(began_at, progress_at, check_at)
-        return made
+        connection.continue_from(began_at, progress_at, check_at)
+        return connection
 
     def _enter(self, sock: socket.socket, make: Callable[[], S]) -> S:
+        """Call `make`, and add its result to the listener's clients; close `sock` if it raises."""
         try:
             stream = make()
         except Exception:

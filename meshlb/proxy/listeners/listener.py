@@ -31,7 +31,7 @@ ASK_S = 0.5
 
 
 class StreamListener:
-    """The running part of one `[[listener]]` whose clients have connections."""
+    """A running `[[listener]]` that accepts connections, that is, any but a UDP listener."""
 
     def __init__(
         self,
@@ -62,12 +62,14 @@ class StreamListener:
             part_of=part_of,
         )
         self._reviewed_proxy_protocol = settings.proxy_protocol
+        """The value of `proxy_protocol` under which the connected clients were admitted."""
         self.apply(settings, pools, tls=tls)
 
     def apply(
         self, settings: ListenerSettings, pools: ListenerPools, *, tls: ServerTls | None
     ) -> None:
         """Use other settings from now on; exchanges that have a backend keep the old ones."""
+        # Clients that exist only as C structs depend on the listener's protocol and use of TLS.
         if self.clients.native and not opens_alike(self.settings, settings):
             take_from_c(self.clients.native)
         self.tls = tls
@@ -94,14 +96,19 @@ class StreamListener:
     def review(
         self, clients: Sequence[Client | NativeClient], tunnels: Sequence[Tunnel | NativeClient]
     ) -> None:
-        """Disconnect clients of this listener or its predecessor that are no longer admitted."""
+        """Check clients and tunnels against the current access rules; disconnect refused ones.
+
+        They belong to this listener, or to an earlier one of the same name. Most of the checks run
+        in batches, after this method has returned.
+        """
         self._reactor.update_time()
         self.context.gate.count_unchecked(len(clients))
         if self._reviewed_proxy_protocol == self.settings.proxy_protocol:
             self._reactor.in_turns(clients, partial(self._review_client, None))
         else:
-            # Connections do not record their `proxy_protocol` setting, so refuse all of them, and
-            # at once: one that first became a tunnel would record the new setting.
+            # Connections do not record the `proxy_protocol` setting that admitted them, so refuse
+            # all of them. Do it at once: a connection that first became a tunnel would record the
+            # new setting.
             self._reviewed_proxy_protocol = self.settings.proxy_protocol
             access_policy = ClosedPolicy(self.context, self.tls)
             for client in clients:
@@ -112,22 +119,28 @@ class StreamListener:
         self._reactor.in_turns(tunnels, self._review_tunnel)
 
     def _review_client(
-        self, access_policy: AccessPolicy | None, found: Client | NativeClient
+        self, access_policy: AccessPolicy | None, handle: Client | NativeClient
     ) -> None:
+        """Check one client against `access_policy`; None stands for the current rules."""
         self.context.gate.count_unchecked(-1)
-        client = found.to_python() if hasattr(found, "to_python") else found
-        # The others are in a handshake, after which `ProtocolChoice` checks them.
+        # A client that exists only as a C struct gets its Python object for this.
+        client = handle.to_python() if hasattr(handle, "to_python") else handle
+        # Clients of other types are in a handshake, after which `ProtocolChoice` checks them.
         if isinstance(client, (Http1Connection, Http2Connection, TcpClient)):
             client.review(access_policy or self.access_policy)
 
-    def _review_tunnel(self, found: Tunnel | NativeClient) -> None:
-        if (tunnel := tunnel_of(found)) is not None:
+    def _review_tunnel(self, handle: Tunnel | NativeClient) -> None:
+        if (tunnel := tunnel_of(handle)) is not None:
             self.access_policy.review_tunnel(tunnel)
 
     # Upgrades and drains
 
     def park(self) -> None:
-        """Pause for an upgrade: accept no clients, and read no requests on movable connections."""
+        """Pause for an upgrade of the process.
+
+        No clients are accepted, and connections that can move to the new process read no further
+        request.
+        """
         self.acceptor.pause_accepting()
         self.clients.park()
 
@@ -138,9 +151,10 @@ class StreamListener:
         self.clients.unpark()
 
     def drain(self, *, ask_s: float = 0.0) -> None:
-        """Stop accepting, and drain the clients; see `ListenerClients.drain`.
+        """Stop accepting, and end each connection as soon as it has nothing in progress.
 
-        Clients that have already connected, and perhaps sent a request, are accepted first.
+        Clients that have already connected, and perhaps sent a request, are accepted first. For
+        `ask_s`, idle keep-alive clients may send one more request; see `ListenerClients.drain`.
         """
         self._reactor.update_time()
         self.clients.close_after_response()

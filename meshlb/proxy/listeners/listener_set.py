@@ -35,6 +35,7 @@ class ListenerSet:
         self.current: list[Listener] = []
         self.unbound: Mapping[str, str] = {}
         self._retired: list[Listener] = []
+        """The listeners that a reload has removed, and that may still have clients."""
         self._latecomers: list[Latecomers] = []
 
     def __iter__(self) -> Iterator[Listener]:
@@ -44,42 +45,51 @@ class ListenerSet:
     def held_sockets(self) -> list[HeldSocket]:
         """The sockets of the current listeners."""
         return [
-            HeldSocket(each.acceptor.sock, each.acceptor.address, each.settings)
-            for each in self.current
-            if each.acceptor.sock is not None
+            HeldSocket(listener.acceptor.sock, listener.acceptor.address, listener.settings)
+            for listener in self.current
+            if listener.acceptor.sock is not None
         ]
 
     @property
     def ending_sockets(self) -> list[socket.socket]:
         """The sockets that an earlier reload has replaced, and that are still open."""
-        return [late.sock for late in self._latecomers if not late.is_over]
+        return [replaced.sock for replaced in self._latecomers if not replaced.is_over]
 
     @property
     def for_udp(self) -> list[UdpListener]:
         """The current UDP listeners."""
-        return [each for each in self.current if isinstance(each, UdpListener)]
+        return [listener for listener in self.current if isinstance(listener, UdpListener)]
 
     def transparency_faults(self) -> Iterator[tuple[str, str]]:
-        """Yield the `TransparentSender.faults` of all UDP listeners."""
+        """Yield the name of each UDP pool in which `transparent` cannot work, and the reason."""
         for listener in self.for_udp:
             yield from listener.transparent.faults(listener.pools.every.values())
 
     def release(self, wanted: Sequence[ListenerSettings], sockets: ListenerSockets) -> None:
-        """Begin a reload: drain the listeners that are not wanted, and give up replaced sockets."""
-        by_name = {listener.name: listener for listener in wanted}
-        taken = {*sockets.by_name.values(), *sockets.followed}
-        self._latecomers = [late for late in self._latecomers if not late.is_over]
+        """Begin a reload: drain the listeners that are not wanted, and give up replaced sockets.
+
+        `wanted` is the listeners of the new configuration, and `sockets` is the sockets found for
+        them.
+        """
+        wanted_by_name = {listener.name: listener for listener in wanted}
+        # These sockets stay open: a listener gets them, or they wait for late clients.
+        kept_open = {*sockets.by_name.values(), *sockets.followed}
+        self._latecomers = [replaced for replaced in self._latecomers if not replaced.is_over]
+
         for listener in [*self.current]:
             name = listener.name
-            stays = name in by_name and _speaks_alike(by_name[name], listener.settings)
+            stays = name in wanted_by_name and _speaks_alike(
+                wanted_by_name[name], listener.settings
+            )
             sock = listener.acceptor.sock
             if not stays or sock is not sockets.by_name[name]:
-                listener.acceptor.release_socket(close=sock not in taken)
+                listener.acceptor.release_socket(close=sock not in kept_open)
             if sock is not None and sock in sockets.followed:
                 on_accepted = self._accept_late if self._accepts else None
                 self._latecomers.append(Latecomers(sock, self._reactor, on_accepted))
             if not stays:
-                self.current.remove(listener)  # Undoing a failed reload cannot undo a drain.
+                # Remove it now, because a drain is not undone even if the reload fails later.
+                self.current.remove(listener)
                 self._retired.append(listener)
                 listener.drain()
 
@@ -88,15 +98,20 @@ class ListenerSet:
         wanted: Sequence[ListenerSettings],
         set_up: Callable[[ListenerSettings, Listener | None], Listener],
     ) -> None:
-        """Complete a reload. `set_up` updates a kept listener, or creates one if given None."""
-        staying = {listener.name: listener for listener in self.current}
+        """Complete a reload: make `wanted` the current listeners.
+
+        `set_up` gets each listener's settings, and the running listener of that name, which it
+        updates. If it gets None instead, it creates a listener.
+        """
+        not_updated = {listener.name: listener for listener in self.current}
         self.current = []
         try:
             for settings in wanted:
-                self.current.append(set_up(settings, staying.get(settings.name)))
-                staying.pop(settings.name, None)
+                self.current.append(set_up(settings, not_updated.get(settings.name)))
+                not_updated.pop(settings.name, None)
         finally:
-            self.current += staying.values()  # After an internal error, they keep their rules.
+            # If `set_up` has raised, the remaining listeners go on with their old settings.
+            self.current += not_updated.values()
         with Contained("reloads"):
             self._forget_retired()
 
@@ -107,13 +122,13 @@ class ListenerSet:
             del self._counters.listeners[name]
 
     def _accept_late(self, sock: socket.socket, peer: str) -> None:
-        """Accept a client of a socket that another one has replaced."""
-        place = address_of(sock)
+        """Pass a client of a replaced socket to the listener that now has its local address."""
+        local_address = address_of(sock)
         for listener in self:
             if (
                 isinstance(listener, StreamListener)
                 and listener.acceptor.sock is not None
-                and listener.acceptor.address.meets(place)
+                and listener.acceptor.address.meets(local_address)
             ):
                 listener.protocol_choice.on_accepted(sock, peer)
                 return
@@ -121,10 +136,10 @@ class ListenerSet:
 
     def end_latecomers(self) -> None:
         """Accept the clients that have connected to replaced sockets, and close these sockets."""
-        for late in self._latecomers:
-            late.close()
+        for replaced in self._latecomers:
+            replaced.close()
 
 
-def _speaks_alike(one: ListenerSettings, other: ListenerSettings) -> bool:
+def _speaks_alike(settings: ListenerSettings, other: ListenerSettings) -> bool:
     """Return whether both have the same protocol and use of TLS, so that clients may stay."""
-    return one.protocol == other.protocol and (one.tls is None) == (other.tls is None)
+    return settings.protocol == other.protocol and (settings.tls is None) == (other.tls is None)

@@ -1,6 +1,8 @@
 """Chooses the pool of a TCP connection or UDP flow, if its listener has a `split`.
 
-`pool_at_once` decides locally if it can; otherwise `agreed_pool` waits for the cluster to agree.
+A split divides new sessions between several pools by weight. A sticky session has to get the same
+pool on every node. `pool_at_once` decides locally if it can; otherwise `agreed_pool` waits for the
+cluster to agree.
 """
 
 from collections.abc import Collection
@@ -19,7 +21,11 @@ from meshlb.upstream.pool import Pool
 def route_to(
     target: Pool | Split[Pool] | None, *, earlier: Pool | Split[Pool]
 ) -> CurrentRoute[Pool]:
-    """Return the route of a client that has followed `earlier`; a `target` of None refuses it."""
+    """Describe a client's current route for `Dispatch`, which controls its retries.
+
+    `target` is where the current settings send the client, or None if they refuse it. `earlier` is
+    the target that the client has followed so far.
+    """
     has_changed = target is not earlier
     if isinstance(target, Split):
         return CurrentRoute(target.pools, target, has_changed)
@@ -32,12 +38,16 @@ def pool_at_once(
     client: bytes,
     failed: Collection[Pool] = (),
 ) -> Pool | None:
-    """Return the pool for `client`, or None if the cluster must be asked (`agreed_pool`)."""
+    """Return the pool for `client`, or None if the cluster must be asked (`agreed_pool`).
+
+    `client` is an IP address, and `failed` is the pools that have already failed this client.
+    """
     if isinstance(target, Pool):
         return target
-    if context.table.is_paused:
+    if context.table.is_paused:  # The stick table pauses during an upgrade of the process.
         return None
     now = context.table_now
+    # If no sticky rule applies to the client, any pool will do: draw one by weight.
     if target.pools[0].chooser.sessions.find(None, client, now) is None:
         return target.draw(1, failed)[0]
     pool = target.follow(None, client, now)
@@ -50,7 +60,10 @@ async def agreed_pool(
     client: bytes,
     dispatch: Dispatch[Pool, Backend],
 ) -> Pool | None:
-    """Agree with the cluster on a pool for `client`; None: `dispatch.step` says what follows."""
+    """Agree with the cluster on a pool for `client`, and return it.
+
+    None means that no pool can be used now. `dispatch.step` then says what to do next.
+    """
     if isinstance(target, Pool):
         return target if dispatch.recheck() else None
     table = context.table

@@ -1,7 +1,11 @@
 """Leads a new connection through its first steps, to the object that serves it.
 
-The order is: a PROXY header, the listener's `NewClientGate`, TLS or a server name, and then HTTP/1,
-HTTP/2 or a tunnel. `handshakes` performs the steps; a reload may happen during any of them.
+The order is: a PROXY header, the listener's admission checks (`NewClientGate`), a TLS handshake or
+reading the SNI name, and then HTTP/1, HTTP/2 or a tunnel. `handshakes` performs the steps; a reload
+may happen during any of them.
+
+Throughout, `client` is the client's IP address, as the PROXY header gives it if there is one.
+`address_pair` is the source and destination in that header; None means those of the socket.
 """
 
 import socket
@@ -40,10 +44,15 @@ from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.upstream.pool import Pool
 
 NO_HELLO: Final = ServerNameResult(None, b"")
+"""The ClientHello of a client whose TLS is not passed through: no SNI name, no bytes read."""
 
 
 class ProtocolChoice:
-    """Takes up the new connections of one listener."""
+    """Sets up the new connections of one listener, and hands them to the C fast path if it can.
+
+    C can serve a connection if it has a plan for the listener, that is, an object with the settings
+    and callbacks that it needs: a `TcpPlan` for plain TCP, an `HttpOpening` for HTTP or TLS.
+    """
 
     def __init__(self, context: ListenerContext) -> None:
         """Start without handshakes. Call `apply` next."""
@@ -61,60 +70,72 @@ class ProtocolChoice:
         self._opens_with_http = settings.protocol == "http" and not (
             settings.proxy_protocol or settings.sni or tls or self._context.gate.checks_address
         )
+        """Whether a new connection speaks HTTP/1 at once, without any handshake or check."""
+
         context = self._context
-        self._tcp_plan = plan = TcpPlan(context, self._retry, self._find_target)
-        suits_tcp_plan = (
+        self._tcp_plan = tcp_plan = TcpPlan(context, self._retry, self._find_target)
+        can_use_tcp_plan = (
             self._reactor.fast_path is not None
             and settings.protocol == "tcp"
             and not (settings.sni or tls)
             and isinstance(pools.target, Pool)
-            and plan.begins_with(pools.target)
+            and tcp_plan.begins_with(pools.target)
         )
-        is_checked = settings.proxy_protocol or context.gate.checks_address
-        self._joins_tcp_plan = suits_tcp_plan and is_checked
-        context.clients.opening_plan = plan if suits_tcp_plan and not is_checked else None
-        context.clients.accept_credit = 0
+
+        # If a PROXY header or the client's address has to be checked, Python does that first, and
+        # `_admit` passes the connection to C. Otherwise C gets it directly, by `opening_plan`.
+        needs_python_check = settings.proxy_protocol or context.gate.checks_address
+        self._joins_tcp_plan = can_use_tcp_plan and needs_python_check
+        context.clients.opening_plan = (
+            tcp_plan if can_use_tcp_plan and not needs_python_check else None
+        )
+        context.clients.accept_credit = 0  # C accepts no client until the limits are rechecked.
         self._opening = HttpOpening(context, tls, self) if self._suits_http_opening() else None
-        if self._opening and not is_checked:
+        if self._opening and not needs_python_check:
             context.clients.opening_plan = self._opening
 
     def _suits_http_opening(self) -> bool:
+        """Return whether C can set up this listener's HTTP or TLS connections."""
         if self._reactor.fast_path is None:
             return False
         if self._tls is not None:
             return not self._pools.passes_through and openssl_of_python() is not None
         return self._context.settings.protocol == "http" and not self._context.settings.sni
 
-    def make_room(self, places: int) -> None:
-        """Close stalled handshakes, because this many clients wait at the full listener."""
-        in_c = 0 if self._opening is None else self._opening.handshakes
-        self._handshakes.make_room(places, self._context.clients.total, in_c)
+    def make_room(self, waiting_clients: int) -> None:
+        """Close stalled handshakes, because that many clients wait at the full listener."""
+        handshakes_in_c = 0 if self._opening is None else self._opening.handshakes
+        self._handshakes.make_room(waiting_clients, self._context.clients.total, handshakes_in_c)
 
     def on_accepted(self, sock: socket.socket, peer: str) -> None:
-        """Own `sock`, the connection of a new client from the IP address `peer`."""
+        """Take ownership of `sock`, the connection of a new client from the IP address `peer`.
+
+        The C fast path gets the connection if it can serve it.
+        """
         clients = self._context.clients
+        # This client was not counted in the number of clients that C may still accept.
         clients.accept_credit = 0
         if (plan := clients.opening_plan) is not None:
             fast_path = self._reactor.fast_path
             if fast_path is not None and not (clients.draining or clients.parking):
                 self._reactor.unregister(fd := sock.fileno())  # It may have waited in a queue.
                 if fast_path.begin(plan, fd, peer.encode()):
-                    sock.detach()
+                    sock.detach()  # C owns the descriptor now.
                     clients.accepted += 1
                     return
         self.take_up(sock, peer)
 
     def take_up(self, sock: socket.socket, peer: str) -> None:
-        """Do as `on_accepted`, without offering the connection to the C code."""
+        """Set up a new connection in Python: read its PROXY header, if any, and admit it."""
         self._context.listener_counters.accepted += 1
-        if self._opens_with_http:  # This saves a third of the calls that a connection costs.
+        if self._opens_with_http:  # This shortcut saves a third of the calls for a connection.
             self._start_stream(sock, partial(Http1Connection, self._context, sock, peer, None))
             return
         if not self._context.settings.proxy_protocol:
             self._admit(sock, peer, None)
             return
 
-        def done(address_pair: AddressPair | None) -> None:
+        def on_done(address_pair: AddressPair | None) -> None:
             if self._context.settings.proxy_protocol:
                 self._admit(
                     sock, peer if address_pair is None else address_pair.source.host, address_pair
@@ -122,28 +143,24 @@ class ProtocolChoice:
             else:  # Since a reload, PROXY headers are not trusted any more.
                 self._turn_away(sock, peer)
 
-        self._start_stream(sock, lambda: ProxyHandshake(self._context, sock, done))
+        self._start_stream(sock, lambda: ProxyHandshake(self._context, sock, on_done))
 
     def _admit(self, sock: socket.socket, client: str, address_pair: AddressPair | None) -> None:
-        """Continue with a client whose address is known.
-
-        Args:
-            client: the address for which the connection is served.
-            address_pair: the addresses that a PROXY header gave; None: those of `sock`.
-        """
+        """Apply the address rules and the rate limit to `client`, and start its next step."""
         if not self._context.gate.admit(client):
             self._close(sock)
             return
+
         tls = self._tls
         fast_path = self._reactor.fast_path
-        joins = self._joins_tcp_plan and self._context.may_leave_to_c(self._reactor.now)
-        plan = self._tcp_plan if joins else self._opening
+        uses_tcp_plan = self._joins_tcp_plan and self._context.may_leave_to_c(self._reactor.now)
+        plan = self._tcp_plan if uses_tcp_plan else self._opening
         if (
             plan
             and fast_path
             and fast_path.begin(plan, sock.fileno(), client.encode(), address_pair)
         ):
-            sock.detach()
+            sock.detach()  # C owns the descriptor now.
         elif tls is not None:
             self._start_stream(sock, lambda: self.handshake(sock, client, address_pair, tls))
         elif self._context.settings.sni:
@@ -161,15 +178,17 @@ class ProtocolChoice:
         sock.close()
 
     def _may_go_on(self, sock: SocketChannel, client: str, began_at: float, name: str = "") -> bool:
-        """Return whether a client may be served whose handshake began at `began_at`.
+        """Return whether a client may still be served after a handshake that began at `began_at`.
 
         The access rules may have changed since then. A client that they refuse is disconnected.
-        `name`: the server to which its TLS is passed through.
+        `name` is the SNI name, if the client's TLS is passed through.
         """
-        if began_at > self._context.gate.judged_at:
+        if began_at > self._context.gate.judged_at:  # The rules have not changed since.
             return True
-        shown = credentials_of(self._context, client.encode(), sock, secure=self._tls is not None)
-        if not self._context.gate.access_policy.admit_connection(shown._replace(target=name)):
+        credentials = credentials_of(
+            self._context, client.encode(), sock, secure=self._tls is not None
+        )
+        if not self._context.gate.access_policy.admit_connection(credentials._replace(target=name)):
             self._turn_away(sock, client)
             return False
         return True
@@ -182,10 +201,13 @@ class ProtocolChoice:
         tls: ServerTls,
         handoff: FastPathHandshake | None = None,
     ) -> TlsHandshake:
-        """Return the TLS handshake of a client, after which it is served; see `_admit`."""
+        """Return a TLS handshake for the client, which goes on to serve it when it succeeds.
+
+        `handoff` is the state so far, if the C code has begun the handshake.
+        """
         began_at = self._reactor.now
 
-        def done(result: TlsResult) -> None:
+        def on_done(result: TlsResult) -> None:
             if isinstance(result, DownstreamError):
                 self._refuse(sock, client, address_pair, result)
             elif isinstance(result, ServerNameResult):
@@ -196,7 +218,7 @@ class ProtocolChoice:
         return TlsHandshake(
             self._context,
             sock,
-            done,
+            on_done,
             client=client,
             tls=tls,
             others=self._handshakes,
@@ -206,8 +228,10 @@ class ProtocolChoice:
     def _read_server_name(
         self, sock: socket.socket, client: str, address_pair: AddressPair | None
     ) -> None:
-        done = partial(self._pass_through, sock, client, address_pair, began_at=self._reactor.now)
-        self._start_stream(sock, lambda: SniHandshake(self._context, sock, done, client=client))
+        on_done = partial(
+            self._pass_through, sock, client, address_pair, began_at=self._reactor.now
+        )
+        self._start_stream(sock, lambda: SniHandshake(self._context, sock, on_done, client=client))
 
     def _pass_through(
         self,
@@ -217,13 +241,14 @@ class ProtocolChoice:
         hello: ServerNameResult,
         began_at: float,
     ) -> None:
+        """Tunnel a client's TLS, without decrypting it, to the pool for its SNI name."""
         name = hello.name or ""
         if self._may_go_on(sock, client, began_at, name):
             pool = self._pools.passed_through(name) or self._pools.target
             self._start_tunnel(sock, client, address_pair, pool, hello)
 
     def serve(self, sock: SocketChannel, client: str, address_pair: AddressPair | None) -> None:
-        """Serve a client after its handshakes; see `_admit`."""
+        """Serve a client after its handshakes, with HTTP/2, HTTP/1 or a TCP tunnel."""
         if isinstance(sock, TlsChannel) and sock.tls.selected_alpn_protocol() == "h2":
             self._start_stream(
                 sock, lambda: Http2Connection(self._context, sock, client, address_pair)
@@ -249,18 +274,22 @@ class ProtocolChoice:
         hello: ServerNameResult,
         failed: FailedAttempt | None = None,
     ) -> None:
-        """Start a tunnel to `pool` for a client that has already sent `hello`. See `_admit`."""
+        """Start a tunnel to `pool` for a client that has already sent `hello`.
+
+        `failed` is the attempt to connect that the C code has already made, if any.
+        """
         self._start_stream(
             sock, lambda: TcpClient(self._tcp_plan, sock, client, address_pair, pool, hello, failed)
         )
 
     def _retry(self, sock: SocketChannel, client: str, failed: FailedAttempt) -> None:
+        """Take over a TCP client for which the C code could not connect to a backend."""
         self._start_tunnel(sock, client, None, failed.pool, NO_HELLO, failed)
 
     def _find_target(self, server_name: str) -> Pool | Split[Pool] | None:
-        """Return where the current settings send the tunnel of a client; None: nowhere."""
-        if server_name and (passed := self._pools.passed_through(server_name)):
-            return passed
+        """Return where the current settings send a client's tunnel; None if they allow none."""
+        if server_name and (passthrough_pool := self._pools.passed_through(server_name)):
+            return passthrough_pool
         return None if self._context.settings.speaks_http else self._pools.target
 
     def _refuse(
@@ -270,7 +299,7 @@ class ProtocolChoice:
         address_pair: AddressPair | None,
         error: DownstreamError,
     ) -> None:
-        """Tell a client in plain HTTP why it is not served; see `_admit`."""
+        """Answer a client that has sent plain HTTP to a TLS port with `error`, in plain HTTP."""
 
         def make() -> Http1Connection:
             refused = self._http(sock, client, address_pair)
@@ -282,13 +311,18 @@ class ProtocolChoice:
     def adopt(
         self, sock: socket.socket, client: str, address_pair: AddressPair | None, received: bytes
     ) -> None:
-        """Take over an idle client from another process, which has read `received` of a request.
+        """Take over an idle HTTP/1 client without TLS from another process, as in an upgrade.
 
-        That process may have had other access rules, and the client speaks plain text.
+        `received` is what that process has read of the next request. That process may have had
+        other settings, so the client is disconnected if this listener requires TLS, or if its
+        access rules refuse the client.
         """
+        # This client was not counted in the number of clients that C may still accept.
         self._context.clients.accept_credit = 0
-        shown = credentials_of(self._context, client.encode(), sock, secure=False)
-        if self._tls is not None or not self._context.gate.access_policy.admit_connection(shown):
+        credentials = credentials_of(self._context, client.encode(), sock, secure=False)
+        if self._tls is not None or not self._context.gate.access_policy.admit_connection(
+            credentials
+        ):
             sock.close()
             return
 
@@ -300,16 +334,18 @@ class ProtocolChoice:
         self._start_stream(sock, make)
 
     def _start_stream(self, sock: SocketChannel, make: Callable[[], ReactorStream]) -> None:
+        """Create the object that owns `sock` with `make`, and add it to the listener's clients."""
         try:
             stream = make()
         except Exception:
             drop_failed(self._context, sock)
             return
-        if stream.closed:
+        if stream.closed:  # It has already ended, or handed the socket on.
             return
         clients = self._context.clients
         try:
             clients.enter(stream)
+            # A drain or an upgrade may have begun while the client was in an earlier step.
             if clients.draining and not clients.allows_first_request:
                 stream.drain()
             elif clients.parking:

@@ -18,6 +18,6 @@ async def reopen(watch_again: Callable[[], None]) -> None:
     """Call `watch_again` until it succeeds."""
     while True:
         await trio.sleep(REOPEN_PAUSE_S)
-        with Contained("listeners"):
+        with Contained("listeners"):  # This reports an exception as a bug, and swallows it.
             watch_again()
             return

@@ -34,7 +34,10 @@ from meshlb.net.sockets.tcp import (
 from meshlb.records import dataclass
 
 Bind = Callable[[ListenerSettings, bool], socket.socket]
-"""Returns a new socket. The flag makes it share its port with the sockets that it replaces."""
+"""A function that returns a new socket, bound to a listener's address.
+
+The bool says whether the socket has to share its port with old sockets that it replaces.
+"""
 
 
 class HeldSocket(NamedTuple):
@@ -54,17 +57,25 @@ class ListenerSockets:
     fresh: frozenset[socket.socket]
     """The new sockets, which no listener owns yet."""
     held_back: Mapping[socket.socket, Sequence[socket.socket]]
-    """Maps each new socket that gets no clients before `begin` to the old ones it replaces."""
+    """The new sockets that get no clients before `begin`, each with the old sockets that it
+    replaces.
+
+    Without this delay, they would take clients from those before the reload is committed.
+    """
     followed: frozenset[socket.socket]
-    """The old sockets at whose addresses new ones listen."""
+    """The old TCP sockets that stay open for late clients, as new ones overlap their addresses."""
     unbound: Mapping[str, str]
-    """The bind errors of Gateway listeners, by name; one Gateway must not fail the reload."""
+    """The bind errors of listeners for Kubernetes Gateways, by name.
+
+    They are not raised, because one Gateway must not make the whole reload fail.
+    """
 
     def begin(self) -> None:
         """Direct clients to the new sockets. The old ones are still open."""
-        for sock, former in self.held_back.items():
-            with suppress(OSError):  # Its listener tries again once the others are closed.
-                let_in(sock, beside=former)
+        for sock, old_sockets in self.held_back.items():
+            # After an error, the listener tries again, once the old sockets are closed.
+            with suppress(OSError):
+                let_in(sock, beside=old_sockets)
 
     def close(self) -> None:
         """Drop the change: close the sockets that were opened for it."""
@@ -81,7 +92,7 @@ def find_sockets(
     is_first: bool,
     ending: Iterable[socket.socket],
 ) -> ListenerSockets:
-    """Return a socket for each listener.
+    """Return a socket for each of the `wanted` listeners.
 
     A socket that is already bound as the configuration says is kept, whatever its listener's old
     name.
@@ -89,31 +100,41 @@ def find_sockets(
     Args:
         current: the sockets that listeners have now.
         bind: returns a new socket.
-        listening: new sockets listen at once, so that they cannot fail later.
-        is_first: False: another process has bound the new sockets, and they listen.
-        ending: sockets from earlier reloads that are still open.
+        listening: whether new sockets listen at once, so that they cannot fail later.
+        is_first: whether this process is the first to bind the new sockets. If False, another
+            process has bound them, and they already listen.
+        ending: sockets that earlier reloads have replaced, and that are still open.
 
     Raises:
         ConfigError: lists each address that cannot be bound; nothing is left open.
     """
-    held = _Held(current)
-    # Listeners that accept any port go last: another one may want the port of their socket.
+    available = _Held(current)
+    # Listeners with port 0 (any port) go last: another listener may ask for the port that their
+    # socket happens to have.
     ordered = sorted(wanted, key=lambda settings: settings.bind.port == 0)
-    sockets = {each.name: sock for each in ordered if (sock := held.take(each)) is not None}
-    leaving = held.left(sockets.values())
-    opened = [each for each in ordered if each.name not in sockets]
-    former = [*leaving, *ending] if is_first else []
+    reused = {
+        listener.name: sock
+        for listener in ordered
+        if (sock := available.take(listener)) is not None
+    }
+    unneeded = available.left(reused.values())
+
+    need_new_socket = [listener for listener in ordered if listener.name not in reused]
+    old_sockets = [*unneeded, *ending] if is_first else []
     unbound: dict[str, str] = {}
-    fresh, held_back = _open_all(opened, bind, former, unbound, listening=listening)
-    followed = frozenset(
+    new_sockets, held_back = _open_all(
+        need_new_socket, bind, old_sockets, unbound, listening=listening
+    )
+
+    replaced = frozenset(
         sock
-        for sock in leaving
+        for sock in unneeded
         if listening
         and sock.type is socket.SOCK_STREAM
-        and any(_are_rivals(settings, sock) for settings in opened)
+        and any(_are_rivals(settings, sock) for settings in need_new_socket)
     )
     return ListenerSockets(
-        {**sockets, **fresh}, frozenset(fresh.values()), held_back, followed, unbound
+        {**reused, **new_sockets}, frozenset(new_sockets.values()), held_back, replaced, unbound
     )
 
 
@@ -125,60 +146,66 @@ def _open_all(
     *,
     listening: bool,
 ) -> tuple[dict[str, socket.socket], dict[socket.socket, Sequence[socket.socket]]]:
-    """Return new sockets by listener name, and `ListenerSockets.held_back`; fill `unbound`."""
-    fresh: dict[str, socket.socket] = {}
+    """Open a socket for each of the `wanted` listeners, next to the old sockets in `former`.
+
+    Return the sockets by listener name, and the value for `ListenerSockets.held_back`. Bind errors
+    of Gateway listeners are added to `unbound`; any other raises a `ConfigError`.
+    """
+    new_sockets: dict[str, socket.socket] = {}
     held_back: dict[socket.socket, Sequence[socket.socket]] = {}
     faults: list[str] = []
     for settings in wanted:
-        beside = [sock for sock in former if _are_rivals(settings, sock)]
+        overlapping = [sock for sock in former if _are_rivals(settings, sock)]
         try:
-            sock, is_held_back = _open(settings, bind, beside, listening=listening)
+            sock, is_held_back = _open(settings, bind, overlapping, listening=listening)
         except ListenError as error:
-            if settings.scope:
+            if settings.scope:  # Only a listener for a Kubernetes Gateway has a scope.
                 unbound[settings.name] = str(error)
             else:
                 faults.append(f"listener.{settings.name}.bind: {error}")
             continue
-        fresh[settings.name] = sock
+        new_sockets[settings.name] = sock
         if is_held_back:
-            held_back[sock] = beside
+            held_back[sock] = overlapping
     if faults:
-        for sock in fresh.values():
+        for sock in new_sockets.values():
             sock.close()
         raise ConfigError(faults)
-    return fresh, held_back
+    return new_sockets, held_back
 
 
 class _Held:
-    """The sockets that are open now; each can be taken once."""
+    """The sockets of the running listeners; a reload can give each of them to one listener."""
 
     def __init__(self, current: Iterable[HeldSocket]) -> None:
         self._by_place: dict[tuple[Address, bool], socket.socket] = {}
+        """The sockets by their actual address, and by whether they are for UDP."""
         self._by_name: dict[tuple[str, Address, bool], socket.socket] = {}
+        """The same sockets by listener name and configured address, for listeners with port 0."""
         for sock, address, settings in current:
             is_udp = settings.protocol == "udp"
             self._by_place[address, is_udp] = sock
             self._by_name[settings.name, settings.bind, is_udp] = sock
 
     def take(self, settings: ListenerSettings) -> socket.socket | None:
-        """Return the socket that is bound as `settings` say; None: none is, or it is taken."""
+        """Return the socket that is bound as `settings` say; None if no such socket is left."""
         is_udp = settings.protocol == "udp"
         if settings.bind.port:
             sock = self._by_place.pop((settings.bind, is_udp), None)
-        else:
+        else:  # With port 0, the listener keeps the port that it has got before.
             sock = self._by_name.pop((settings.name, settings.bind, is_udp), None)
-            if sock not in self._by_place.values():
+            if sock not in self._by_place.values():  # A listener with a fixed port may have it.
                 return None
         return sock
 
     def left(self, taken: Iterable[socket.socket]) -> list[socket.socket]:
-        """Return the sockets that are not needed any more."""
-        wanted = set(taken)
-        return [sock for sock in self._by_place.values() if sock not in wanted]
+        """Return the sockets that no listener has taken."""
+        in_use = set(taken)
+        return [sock for sock in self._by_place.values() if sock not in in_use]
 
 
 def is_bound(address: Address, settings: ListenerSettings) -> bool:
-    """Return whether a listener at `address` is where `settings` put it."""
+    """Return whether `address` matches the `bind` of `settings`, where port 0 matches any port."""
     bind = settings.bind
     return address.host == bind.host and bind.port in (0, address.port)
 
@@ -192,19 +219,25 @@ def _are_rivals(settings: ListenerSettings, sock: socket.socket) -> bool:
 def _open(
     settings: ListenerSettings, bind: Bind, beside: Sequence[socket.socket], *, listening: bool
 ) -> tuple[socket.socket, bool]:
-    """Return a new socket, and whether it gets no clients before `let_in`."""
-    takes_over = not settings.bind.is_wildcard and any(
+    """Bind a new socket next to the old sockets in `beside`, whose addresses overlap with its own.
+
+    Also return whether the socket is held back: it then gets no clients until `let_in` is called.
+    """
+    # The kernel prefers a specific address to a wildcard, so such a socket would take clients from
+    # the old one before the reload is committed.
+    replaces_wildcard = not settings.bind.is_wildcard and any(
         address_of(sock).is_wildcard for sock in beside
     )
     with port_shared(beside) as bound:
         sock = bind(settings, bool(beside))
         bound.append(sock)
         if sock.type is socket.SOCK_DGRAM:
-            if takes_over:
+            if replaces_wildcard:
                 hold_back(sock)
-            return sock, takes_over
-        if not listening or takes_over:
-            # No other process can listen there while the wildcard socket does.
+            return sock, replaces_wildcard
+        if not listening or replaces_wildcard:
+            # Listening can wait: no other process can listen there while the wildcard socket does.
+            # A socket that should listen already counts as held back.
             return sock, listening
         try:
             sock.listen(BACKLOG_CONNECTIONS)
@@ -222,11 +255,11 @@ The network may lose one of the packets, which is sent again after a second.
 
 
 class Latecomers:
-    """Accepts clients that were connecting to a socket when another one replaced it.
+    """A replaced listening socket, kept open for the clients that were in their TCP handshake.
 
-    Each process that listens at the socket has an object for it. A process that accepts no clients
-    only keeps the socket open, and for longer than the others: while it is open in any process, a
-    process that does not know the socket cannot bind its address.
+    Each process that listens at the socket has such an object. A process that accepts no clients
+    only keeps the socket open, and does so for longer than the others. That is because a process
+    that has closed the socket could not bind its address while another process still has it open.
     """
 
     def __init__(
@@ -243,15 +276,15 @@ class Latecomers:
         self._reactor = reactor
         self._on_accepted = on_accepted
         self._ends_at = reactor.now + LATE_S_MAX * (1 if on_accepted else 2)
-        leave_newcomers(sock)
+        leave_newcomers(sock)  # Clients that begin to connect from now on reach the new socket.
         if on_accepted is not None:
-            with suppress(OSError):  # `close` accepts the clients then.
+            with suppress(OSError):  # Without the reactor, `close` still accepts the clients.
                 reactor.register(sock.fileno(), self._accept)
         reactor.schedule(self, self._ends_at)
 
     @property
     def is_over(self) -> bool:
-        """Whether no more clients are expected."""
+        """Whether the socket has been closed."""
         return self.sock.fileno() < 0
 
     def _accept(self, event: int) -> None:
@@ -263,7 +296,7 @@ class Latecomers:
                 return
             except OSError as error:
                 if error.errno in OUT_OF_RESOURCES:
-                    # `close` tries once more.
+                    # Stop watching the socket, which would stay readable. `close` tries once more.
                     self._reactor.unregister(self.sock.fileno())
                     return
                 continue
@@ -275,7 +308,7 @@ class Latecomers:
         self.close()
 
     def abort(self) -> None:
-        """Close the socket immediately. This is the reactor's last resort."""
+        """Close the socket immediately, without accepting the clients in its queue."""
         self._reactor.unregister(self.sock.fileno())
         self.sock.close()
 

@@ -1,8 +1,11 @@
 """Serves a client of a TCP listener: chooses a backend once, then starts a tunnel.
 
-The client's bytes are not read before the backend is connected, so nothing has to be buffered.
-If compiled, the C code makes the first attempt to connect (`tcp_plan`); all others take a task,
-which carries out the steps of a `Dispatch`.
+The client's bytes are not read before the backend is connected, so nothing has to be buffered. If
+the C fast path is compiled, it makes the first attempt to connect (see `tcp_plan`). All other
+attempts run in a trio task, which follows `Dispatch`, the state machine for retries and failover.
+
+A pin is the stick table's entry for a session. A new session first has to claim its pin, that is,
+have the cluster agree on its backend.
 """
 
 from contextlib import suppress
@@ -72,12 +75,15 @@ class TcpClient(ReactorStream):
         hello: ServerNameResult,
         failed: FailedAttempt | None = None,
     ) -> None:
-        """Own `sock`, and start choosing a backend immediately.
+        """Take ownership of `sock`, and start choosing a backend immediately.
 
         Args:
-            address_pair: the addresses that a PROXY header gave; None: those of `sock`.
-            hello: what the client has already sent.
-            failed: the attempt that the C code has made for this client.
+            plan: tells the C code how to connect to each backend of this listener.
+            client: the client's IP address.
+            address_pair: the source and destination in the client's PROXY header, if any.
+            target: the client's pool, or a weighted split between several pools.
+            hello: with TLS passthrough, the SNI name and the bytes that were read to find it.
+            failed: the attempt to connect that the C code has already made, if any.
         """
         context = plan.context
         super().__init__(context.reactor, sock)
@@ -89,21 +95,26 @@ class TcpClient(ReactorStream):
         self._pool = target if isinstance(target, Pool) else None
         self._early = hello.early
         self._client = identify_client(sock, client)
-        shown = credentials_of(context, self._client, sock, secure=not self.is_plain)
-        self._credentials = shown._replace(target=hello.name) if hello.name else shown
+        credentials = credentials_of(context, self._client, sock, secure=not self.is_plain)
+        self._credentials = credentials._replace(target=hello.name) if hello.name else credentials
+        """What the access rules check. Its `target` is the SNI name, with TLS passthrough."""
         self._asked_at = self.progress_at
         self._context = context
         self._plan = plan
         self._decisions = context.cache.decisions
+        """The cache of decisions when the client arrived; flushing the cache replaces it."""
         self._waited_s = 0.0
+        """How long the C code has tried to connect before it gave up."""
         self._decision: Decision[Backend] | None = None
         """A choice of backend in `_pool` that has already been made; the task tries it first."""
         self._scope: trio.CancelScope | None = None
         self._upstream: Upstream | None = None
-        if failed is not None:
+
+        if failed is not None:  # Only Python retries.
             self._pool, self._decision, self._asked_at, self._waited_s = failed
             self._start_task()
         elif self._reactor.fast_path is None or context.table.is_paused:
+            # The stick table pauses during an upgrade, and only a task can wait for it.
             self._start_task()
         else:
             try:
@@ -112,24 +123,28 @@ class TcpClient(ReactorStream):
                 abort_after_bug(self)
 
     def _decide_at_once(self) -> None:
+        """Choose the pool and the backend without a task, as far as that needs no waiting."""
         context = self._context
         pool = self._pool = pool_at_once(context, self._target, self._client)
-        if pool is None:
+        if pool is None:  # The cluster has to agree on a pool of the split.
             self._start_task()
             return
         decision = self._decision = pool.chooser.route(None, self._client, context.table_now)
         self._plan.count(pool, decision)
-        if decision.proposal is None:
+        needs_claim = decision.proposal is not None
+        if not needs_claim:
             self._follow_decision()
         else:
-            self.open(0)
+            self.open(0)  # Watch only for a disconnect until `claimed` is called.
             pool.connector.claim_soon(decision, self)
 
     def claimed(self) -> None:
-        """Connect once the pin is agreed, through the scheduler: many claims may end at once."""
-        if not (
-            self.closed or self._reactor.scheduler.try_now(self._follow_decision, Stage.ADMITTED)
-        ):
+        """Connect to the backend, now that the claim of the client's pin has ended."""
+        if self.closed:
+            return
+        # Many claims may end at once, so the scheduler limits how many connect right away.
+        has_run = self._reactor.scheduler.try_now(self._follow_decision, Stage.ADMITTED)
+        if not has_run:
             self._start_task()
 
     def _follow_decision(self) -> None:
@@ -137,28 +152,33 @@ class TcpClient(ReactorStream):
             self._start_task()
 
     def _connect_in_c(self) -> bool:
-        """Leave the client to the C code; return False if that is not possible."""
+        """Hand the client over to the C code to connect; return False if that is impossible."""
         pool = self._pool
         decision = self._decision
         fast_path = self._reactor.fast_path
         assert pool is not None
         assert decision is not None
         assert fast_path is not None
+
+        # C opens no TLS connection, and gets no client that a drain, an upgrade or a change of the
+        # access rules affects.
         if pool.settings.tls or not (self.suits_c and self._context.may_leave_to_c(self._asked_at)):
             return False
         if (plan := self._plan.plan_for(pool, decision)) is None:
-            return False
-        if self._decisions is self._context.cache.decisions:  # Nothing has changed during a claim.
+            return False  # No backend is usable without waiting.
+        # If the cache was replaced during the claim, the decision may be too old to be cached.
+        if self._decisions is self._context.cache.decisions:
             self._plan.remember(self._client, pool, decision, plan)
-        header = pool.connector.header_for(plan.backend, self.fd, self._address_pair)
-        early = self._early
-        attempt = ConnectAttempt(header + early, bool(early), self._take_back)
+        proxy_header = pool.connector.header_for(plan.backend, self.fd, self._address_pair)
+        early_bytes = self._early
+        attempt = ConnectAttempt(proxy_header + early_bytes, bool(early_bytes), self._take_back)
         self._context.clients.forget(self)
-        origin = self._credentials, len(early)
+        origin = self._credentials, len(early_bytes)  # C keeps this for access checks and the log.
         fast_path.connect(plan, self.leave_to_c(0), decision.key, origin, attempt, self._asked_at)
         return True
 
     def _take_back(self, sock: SocketChannel, waited_s: float) -> None:
+        """Take the client's socket back from the C code, which could not connect, and retry."""
         self._sock = sock
         self.closed = False
         self._waited_s = waited_s
@@ -166,9 +186,10 @@ class TcpClient(ReactorStream):
         self._start_task()
 
     def _start_task(self) -> None:
-        self.open(0)  # Nothing is read yet, so any event means a disconnect.
+        self.open(0)  # Ask for no read or write events, so any event means a disconnect.
         self._scope = trio.CancelScope()
-        with suppress(RuntimeError):  # The tasks have ended, and the node cuts its clients next.
+        # If the nursery is closed, the node is stopping, and is about to disconnect its clients.
+        with suppress(RuntimeError):
             self._context.nursery.start_soon(run_or_abort, self, self._decide, self._scope)
 
     async def _decide(self, scope: trio.CancelScope) -> None:
@@ -185,33 +206,35 @@ class TcpClient(ReactorStream):
             context.failure_log.about_connection(str(error), now=self._reactor.now)
             self.abort()
             return
-        if self.closed:
+        if self.closed:  # The client's connection has ended while the backend's was opened.
             release(upstream, UNUSED, reusable=False)
             return
+
         if self._early:
             upstream.send(self._early)
         self._upstream = upstream
         decision = dispatch.decision
         credentials = self._credentials
-        asked_at = self._asked_at
+        started_at = self._asked_at
         context.tunnel(
             self,
             upstream,
             upstream.backend,
             decision,
             credentials,
-            asked_at=asked_at,
+            asked_at=started_at,
             pool=self._pool,
             has_sent=bool(self._early),
             line=self._line(upstream.backend, decision.key),
         )
 
-    def _line(self, backend: Backend | None, key: bytes | None) -> ConnectionLine | None:
-        """Return the connection's line in the access log so far; None: there is no log."""
+    def _line(self, backend: Backend | None, session_key: bytes | None) -> ConnectionLine | None:
+        """Return the access log's line with what is known so far, or None if there is no log."""
         if not self._context.recorder.connections.is_on:
             return None
         wait_s = trio.current_time() - self._asked_at
-        tried = [each.name for each in (*self._failed, backend) if each is not None]
+        tried = [attempted.name for attempted in (*self._failed, backend) if attempted is not None]
+        # In `tried`, `groupby` merges consecutive attempts at the same backend.
         return ConnectionLine(
             "TCP",
             self._client.decode(),
@@ -219,14 +242,14 @@ class TcpClient(ReactorStream):
             received_bytes=len(self._early),
             pool=None if self._pool is None else self._pool.name,
             backend=None if backend is None else backend.name,
-            key=key,
+            key=session_key,
             host=self._credentials.target,
             wait_s=wait_s,
             tried=tuple(name for name, _ in groupby(tried)) if self._failed else (),
         )
 
     async def _reach(self, dispatch: Dispatch[Pool, Backend]) -> Upstream | None:
-        """Carry out the steps of `dispatch`; return None if the client is refused."""
+        """Follow `dispatch` until a backend is connected; return None if the client is refused."""
         if self._pool is not None and self._decision is not None:
             dispatch.follow(self._pool, self._decision)
         else:
@@ -236,6 +259,7 @@ class TcpClient(ReactorStream):
                 if upstream := await self._obtain(dispatch):
                     return upstream
             elif (target := self._current_target()) is not None:
+                # Start over with the choice of a pool, under the settings that apply by now.
                 self._target = target
                 await self._choose(dispatch)
             else:
@@ -243,11 +267,10 @@ class TcpClient(ReactorStream):
         return None
 
     def _current_target(self) -> Pool | Split[Pool] | None:
-        """Return where the current settings send the client; None if they refuse it."""
+        """Return where the current settings send the client, or None if they refuse it."""
         gate = self._context.gate
-        if self._asked_at <= gate.judged_at and not gate.access_policy.admit_connection(
-            self._credentials
-        ):
+        rules_have_changed = self._asked_at <= gate.judged_at
+        if rules_have_changed and not gate.access_policy.admit_connection(self._credentials):
             return None
         return self._plan.find_target(self._credentials.target)
 
@@ -256,20 +279,24 @@ class TcpClient(ReactorStream):
 
     async def _choose(self, dispatch: Dispatch[Pool, Backend]) -> None:
         pool = await agreed_pool(self._context, self._target, self._client, dispatch)
-        if pool is not None:
+        if pool is not None:  # Otherwise `dispatch.step` already says what to do next.
             self._pool = pool
             self._failed.clear()
             self._waited_s = 0.0
             dispatch.follow(pool, await self._route(pool))
 
     async def _route(self, pool: Pool) -> Decision[Backend]:
+        """Choose a backend in `pool`, waiting first if an upgrade has paused the stick table."""
         table = self._context.table
-        route = partial(pool.chooser.route, None, self._client)
-        decision = await table.decide(route) if table.is_paused else route(self._context.table_now)
+        choose = partial(pool.chooser.route, None, self._client)
+        decision = (
+            await table.decide(choose) if table.is_paused else choose(self._context.table_now)
+        )
         self._plan.count(pool, decision)
         return decision
 
     async def _obtain(self, dispatch: Dispatch[Pool, Backend]) -> Upstream | None:
+        """Open a new connection in the dispatch's pool; return None if that does not succeed."""
         connector = dispatch.pool.connector
         address_pair = connector.address_pair_of(self.fd, self._address_pair)
         return await connector.obtain(
@@ -287,25 +314,31 @@ class TcpClient(ReactorStream):
             self.close()
 
     def cut(self) -> None:
-        """Disconnect the client, because the time of a drain has run out."""
+        """Disconnect the client, because a drain has timed out."""
         self._ended_by = EndedBy.NODE
         super().cut()
 
     def close(self) -> None:
-        """Close the connection, and stop choosing a backend."""
+        """Close the connection, and stop choosing a backend.
+
+        If no backend was connected yet, also count and log why the client was not served.
+        """
         if not self.closed:
             super().close()
             self._context.clients.forget(self)
             if self._upstream is not None:
                 release(self._upstream, UNUSED, reusable=False)
             else:
+                # A client that leaves at once, such as a port scanner, has not given up waiting.
                 has_waited = self._reactor.now - self._asked_at >= WAITED_S
                 reason = self._failure or (Reason.GAVE_UP if has_waited else Reason.CLIENT_LEFT)
-                labels = labels_of(self._pool, self._failed[-1] if self._failed else None)
+                last_failed = self._failed[-1] if self._failed else None
+                labels = labels_of(self._pool, last_failed)
                 self._context.listener_counters.count(reason, labels)
                 if (line := self._line(None, None)) is not None:
                     ended_by = self._ended_by if self._failure is None else EndedBy.NODE
-                    error = Cause.ABORTED if self._ended_by is EndedBy.NODE else None
+                    was_cut = self._ended_by is EndedBy.NODE
+                    error = Cause.ABORTED if was_cut else None
                     line = line._replace(ended_by=ended_by, failure=reason, error=error)
                     self._context.recorder.connections.write(line)
             if self._scope is not None:

@@ -1,9 +1,10 @@
 """Tells the C fast path how to connect the TCP clients of one listener to their backends.
 
-A *plan* holds what C needs for one backend, such as its address and time-outs. C
+A plan is an object with what C needs for one backend, such as its address and time-outs. C
 (`native/clients/tcp.h`) finds the plan by a cached decision, or calls `TcpPlan.choose`. A client
-that must first wait, for a pin or a handshake, begins as a `TcpClient` in Python and moves to C
-once it has a backend. If C fails to connect, a `TcpClient` takes over, because only Python retries.
+that must first wait, for a handshake or for the cluster to agree on its pin (its stick-table
+entry), begins as a `TcpClient` in Python and moves to C once it has a backend. If C fails to
+connect, a `TcpClient` takes over, because only Python retries.
 """
 
 from collections.abc import Callable, Hashable
@@ -38,7 +39,8 @@ PLANS_MAX: Final = 1_024
 ATTEMPT_S_MIN: Final = 0.5
 """The shortest time-out for C's attempt to connect, which gets half of `connect_timeout`.
 
-A distant backend could miss two shorter attempts, so Python then makes one with the whole time.
+If that half is shorter, a distant backend could miss both C's attempt and Python's. C then makes no
+attempt, and Python makes one with the whole time.
 """
 
 SHORT_OF_PORTS_S: Final = 1.0
@@ -51,6 +53,7 @@ class FailedAttempt(NamedTuple):
     pool: Pool
     decision: Decision[Backend]
     asked_at: float
+    """When the client's connection began."""
     waited_s: float
 
 
@@ -63,48 +66,59 @@ class ConnectAttempt:
     """The first bytes to send: a PROXY header, and what the client has sent so far."""
     has_client_bytes: bool
     take_back: Callable[[SocketChannel, float], None]
-    """Gets the client's socket after a failure, and the seconds that the attempt took."""
+    """Called after a failure, with the client's socket and the seconds that the attempt took."""
 
 
 class TcpTunnelPlan(TunnelPlan):
-    """The plan for one backend.
+    """What the C code needs in order to connect TCP clients to one backend.
 
-    A tunnel's *origin*, which C keeps for `describe`, is the client's address. For a client that
-    began in Python, it is the pair (`ClientCredentials`, number of bytes already read).
+    For each tunnel, C keeps a value named `origin`, from which `describe` later identifies the
+    client. It is the client's IP address. For a client that began in Python, it is the pair
+    (`ClientCredentials`, number of bytes already read).
     """
 
     __slots__ = ("_context", "_expects_proxy_header", "_pool", "_retry")
 
     def __init__(
-        self, tcp: "TcpPlan", pool: Pool, backend: Backend, ttl_s: float | None, rule: str
+        self, listener_plan: "TcpPlan", pool: Pool, backend: Backend, ttl_s: float | None, rule: str
     ) -> None:
-        context = tcp.context
+        """Make the plan for `backend`, which may be one endpoint (IP address) of a host name.
+
+        `ttl_s` and `rule` are the TTL and the label of the sticky rule that applies. Without a
+        rule, they are None and empty.
+        """
+        context = listener_plan.context
         self._context = context
         self._pool = pool
-        self._retry = tcp.retry
+        self._retry = listener_plan.retry
         self._expects_proxy_header = context.settings.proxy_protocol
+
         tunnels = context.clients.tunnels
         idle_s = context.settings.timeouts.tunnel_idle_s
         labels = labels_of(pool, backend)
+        is_websocket = False
         params = tunnels.params_of(
-            backend.configured_backend, ttl_s, idle_s, False, context.clients, labels, rule
+            backend.configured_backend, ttl_s, idle_s, is_websocket, context.clients, labels, rule
         )
         super().__init__(tunnels.native, params, backend, context.recorder.connections.is_on)
+
         self.connect_s = pool.settings.connect_timeout_s / 2  # Python's attempt has the rest.
-        if backend is not backend.configured_backend:
+        is_endpoint = backend is not backend.configured_backend
+        if is_endpoint:  # Leave time for the other addresses of the host name.
             self.connect_s = min(self.connect_s, ENDPOINT_S_MAX / 2)
+        # Without an address, C leaves connecting to Python.
         if backend.sockaddr and pool.settings.tls is None and self.connect_s >= ATTEMPT_S_MIN:
             self.address = pack_sockaddr(backend.sockaddr)
         self.take_back = self._take_back
 
     def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
-        """Build the client's credentials, and the tally for the access log, from the origin."""
+        """Return a tunnel's client credentials, and its access-log tally (None without a log)."""
         origin = history.origin
-        credentials, early_bytes = (
-            (ClientCredentials(origin, self._expects_proxy_header, False, None), 0)
-            if isinstance(origin, bytes)
-            else origin
-        )
+        if isinstance(origin, bytes):  # The client began in C, so it has no TLS or certificate.
+            credentials = ClientCredentials(origin, self._expects_proxy_header, False, None)
+            early_bytes = 0
+        else:
+            credentials, early_bytes = origin
         if not self.is_logged:
             return credentials, None
         line = ConnectionLine(
@@ -125,35 +139,42 @@ class TcpTunnelPlan(TunnelPlan):
         sock: BareSocket,
         origin: bytes,
         attempt: ConnectAttempt | Decision[Backend],
-        asked_at: float,
+        started_at: float,
         waited_s: float,
     ) -> None:
-        client = socket_of(sock)
+        """Continue in Python with a client for which the C code could not connect.
+
+        `attempt` is a `ConnectAttempt` if the client began in Python, and otherwise the decision
+        that C has followed. `started_at` is when the client's connection began, and `waited_s` is
+        how long C has tried.
+        """
+        client_sock = socket_of(sock)
         try:
             if self.backend is not self.backend.configured_backend and not self.params.ttl_s:
-                # The task makes its own pick.
+                # Without a sticky rule, endpoints are picked by round robin. Undo this pick,
+                # because Python's attempt makes its own.
                 self._pool.connector.endpoints.put_back(self.backend.configured_backend)
             if isinstance(attempt, ConnectAttempt):
-                attempt.take_back(client, waited_s)
+                attempt.take_back(client_sock, waited_s)
             else:
-                failed = FailedAttempt(self._pool, copy(attempt), asked_at, waited_s)
-                self._retry(client, origin.decode(), failed)
+                failed = FailedAttempt(self._pool, copy(attempt), started_at, waited_s)
+                self._retry(client_sock, origin.decode(), failed)
         except Exception:
-            self.reset_unclaimed(client)
+            self.reset_unclaimed(client_sock)
             raise
 
 
 @c_struct
 class TcpPlan:
-    """The plans of one listener, until its settings change.
+    """The plans that C needs for the TCP clients of one listener, until its settings change.
 
     Attributes:
-        pinned_plans: the plans for remembered sessions, by their backends.
-        choose: called with the address of a client without such a session. It returns the plan, the
-            session key and the decision; or None, and Python gets the client.
-        retry: continues with a client that began in the C code, after a failure.
-        find_target: returns where the current settings send a client, by its server name;
-            None: nowhere.
+        pinned_plans: the plan of each backend to which a cached decision sends a sticky client.
+        choose: called with the address of a client that has no cached decision. It returns the
+            plan, the session key and the decision; or None, and Python gets the client.
+        retry: takes over a client that began in the C code, after a failure to connect.
+        find_target: returns where the current settings send a client, by its SNI name; None if
+            they allow no tunnel.
     """
 
     context: ListenerContext
@@ -194,25 +215,33 @@ class TcpPlan:
         return True
 
     def plan_for(self, pool: Pool, decision: Decision[Backend]) -> TcpTunnelPlan | None:
-        """Return the plan that follows `decision`; None if something has to be awaited first."""
+        """Return the plan for the backend of `decision`.
+
+        None means that the backend cannot be used without waiting, for example for the cluster's
+        agreement or a DNS look-up.
+        """
         backend = decision.backend
         rule = decision.rule
+        # The decision may name a backend that the pool does not know yet, or no longer has.
         if backend is None or pool.backends.get(backend.name) is not backend:
             return None
-        if backend.endpoints:
+        if backend.endpoints:  # Its address is a host name, so choose one of the IP addresses.
             backend = pool.connector.endpoints.find_now(decision)
         if backend is None or not backend.accepts_pinned:
             return None
-        ttl_s, label = (None, "") if rule is None else (rule.ttl_s, rule.label)
-        return self._plans(self, pool, backend, ttl_s, label)
+        ttl_s, rule_label = (None, "") if rule is None else (rule.ttl_s, rule.label)
+        return self._plans(self, pool, backend, ttl_s, rule_label)
 
     def _choose(
         self, client: bytes
     ) -> tuple[TcpTunnelPlan, SessionKey | None, Decision[Backend]] | None:
+        """Choose the backend of a client that C has accepted; see the attribute `choose`."""
         context = self.context
         pool = self._pool
-        if context.table.is_paused:
+        if context.table.is_paused:  # The stick table pauses during an upgrade of the process.
             return None
+        # `follow` only uses an existing pin. A new session is left to Python, which can wait for
+        # the cluster to agree.
         decide = pool.chooser.follow if self._is_sticky else pool.chooser.route
         decision = decide(None, client, context.table_now)
         if decision is None or (plan := self.plan_for(pool, decision)) is None:
@@ -223,7 +252,7 @@ class TcpPlan:
         return plan, decision.key, decision
 
     def count(self, pool: Pool, decision: Decision[Backend]) -> None:
-        """Count a decision that Python has made; the C code counts those that it recalls."""
+        """Count a decision that Python has made; the C code counts the cached ones that it uses."""
         if decision.pin is not None:
             self.context.counters.pins_hit += 1
         pool.connector.meter.count(decision)
@@ -231,7 +260,7 @@ class TcpPlan:
     def remember(
         self, client: bytes, pool: Pool, decision: Decision[Backend], plan: TcpTunnelPlan
     ) -> None:
-        """Let the next connections of `client` follow `decision`, if they begin in the C code."""
+        """Cache a sticky `decision`, so that C can use it for the next connections of `client`."""
         if self._is_sticky and self.context.remember(client, pool, decision, plan.backend):
             cache(self.pinned_plans, plan.backend, plan, PLANS_MAX)
 

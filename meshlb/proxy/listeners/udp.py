@@ -1,10 +1,10 @@
 """Runs a UDP listener: the flows of its clients' datagrams, and the replies to them.
 
-A *flow* is the traffic of one client address and port, and has a socket that is connected to a
-single backend. Replies are sent from the address to which the client has sent, even if the listener
-is bound to the wildcard address. A new flow passes the same `NewClientGate` as a connection, and is
-entered in the same register. In a compiled node, the C code reads the socket and owns most flows;
-see `udp_plan`.
+A flow is the traffic of one client address and port, and has a socket that is connected to a single
+backend. Replies are sent from the address to which the client has sent, even if the listener is
+bound to the wildcard address. A new flow passes the same admission checks (`NewClientGate`) as a
+connection, and counts as a client of the listener. If the C fast path is compiled, it reads the
+socket and owns most flows; see `udp_plan`.
 
 UDP does not signal an end, so a flow ends when it has been silent for a while. Source addresses can
 be forged, so a full table must not shut out new clients: the flow whose client has been silent for
@@ -12,8 +12,8 @@ the longest time is closed.
 
 In Python, a datagram goes from `on_datagrams` to `_pass_on`, which finds or admits its `UdpFlow`.
 The flow sends the backend's datagrams back through `reply`. Throughout, `source` is the client's
-address, and `answering` is the ancillary data for `sendmsg` that sets a reply's source address; it
-is empty unless the listener is bound to the wildcard address.
+address, and `reply_ancillary` is the ancillary data for `sendmsg` that sets a reply's source
+address; it is empty unless the listener is bound to the wildcard address.
 """
 
 import math
@@ -64,17 +64,19 @@ from meshlb.upstream.health.closed_port import opens_again
 from meshlb.upstream.pool import Pool
 
 DATAGRAMS_PER_EVENT_MAX = 64
-"""How many datagrams are read before others have their turn."""
+"""How many datagrams are read before the reactor handles other events."""
 
 READS_MAX = 1_024
-"""The most batches read to empty a socket's queue; no queue holds that many datagrams."""
+"""The most batches of datagrams that are read to empty a socket's queue; no queue holds more."""
 
 REFUSED_S = 1.0
-"""A refused source counts as one client for this long, however many datagrams it sends."""
+"""The metrics count a refused source as one client for this long, however much it sends."""
 
 REFUSED_MAX = 256
-"""The most refused sources that count as clients in that time. Addresses can be forged, so further
-ones count only as dropped datagrams."""
+"""The most refused sources that count as clients within `REFUSED_S`.
+
+Addresses can be forged, so further sources count only as dropped datagrams.
+"""
 
 
 class UdpListener:
@@ -82,11 +84,14 @@ class UdpListener:
 
     Attributes:
         buffer: the buffer into which datagrams are read, one at a time.
-        closed_ports: the backends whose port is closed, each with the flows that wait for it.
-        arriving: the flows of the previous process, which `listen` continues.
+        closed_ports: the backends that refuse datagrams (ICMP port unreachable), each with the
+            flows that wait for its port to open again.
+        arriving: the flows that the previous process has handed over in an upgrade. `listen`
+            continues them.
         flow_limit: the lowest of the limits on this listener's flows.
-        evictions: how many of its flows each limit has ended since the last `apply`.
-        recheck_s: how often a flow is checked for time-outs until it has its backend and rule.
+        evictions: how many flows were evicted for each limit since the last `apply`.
+        recheck_s: how often a flow is checked for time-outs until it has a backend. After that,
+            the TTL of its own sticky rule sets the interval.
         tls: None, because datagrams have no TLS.
     """
 
@@ -100,11 +105,12 @@ class UdpListener:
         *,
         serves_datagrams: bool,
     ) -> None:
-        """Set the listener up; `listen` accepts datagrams.
+        """Set the listener up. It reads no datagrams before `listen` is called.
 
         Args:
-            sock: bound; the listener owns it.
-            serves_datagrams: False: another process reads this socket.
+            sock: a bound socket, which the listener takes ownership of.
+            ports: the local ports for flows, which all listeners of the process share.
+            serves_datagrams: whether this process reads the socket; if False, another one does.
         """
         self.name = settings.name
         self.ports = ports
@@ -122,6 +128,7 @@ class UdpListener:
         self.closed_ports: dict[Backend, dict[UdpFlow, None]] = {}
         self.arriving: list[MovingFlow] = []
         self._refused: set[object] = set()
+        """The keys of the sources that have been counted as refused, until `_refused_until`."""
         self._refused_until = -math.inf
         self.backlogs = BacklogBuffer(lambda: self.count_dropped("waiting"))
         self.pacer = BacklogPacer(context)
@@ -147,6 +154,7 @@ class UdpListener:
         self.flow_limit = self.ports.limit_of_listener(settings.max_connections)
         self.evictions: Counter[FlowLimit] = Counter()
         self.context.gate.apply(access_policy, pools.limit, max_connections=self.flow_limit.most)
+        # A check also renews the flow's stick-table entry, so it has to come well within each TTL.
         self.recheck_s = min(
             RECHECK_S_MAX,
             settings.timeouts.idle_s,
@@ -159,13 +167,13 @@ class UdpListener:
         self._plan.apply()
 
     def review(self, clients: Sequence[object], tunnels: Sequence[object]) -> None:
-        """End the flows among `clients` that are no longer admitted."""
+        """End the flows among `clients` that the access rules now refuse; UDP has no tunnels."""
         flows = [client for client in clients if isinstance(client, UdpFlow)]
         self.reactor.in_turns(flows, lambda flow: flow.review(self.context.gate.access_policy))
 
     @property
     def flows(self) -> list[UdpFlow]:
-        """The open flows; the one that has been silent for the longest time is first."""
+        """The open flows, the longest silent one first. Those of the C code are moved to Python."""
         take_from_c(self.clients.native)
         return [flow for flow in self._flows.values() if isinstance(flow, UdpFlow)]
 
@@ -194,11 +202,13 @@ class UdpListener:
                 abort_after_bug(self)
 
     def _watch(self) -> None:
+        """Register the socket with the reactor, and continue any flows of the previous process."""
         self._is_reopening = False
         if self._sock is not None and self._reading:
             self._is_wildcard = self.address.is_wildcard
-            if self._is_wildcard:
+            if self._is_wildcard:  # Replies have to come from the address that the client used.
                 receive_destinations(self._sock)
+            # The C code recognises the plan's handler, and then reads the socket itself.
             reader = self._plan if self._is_compiled else self
             self.reactor.register(self._sock.fileno(), reader.on_datagrams)
             self._adopt_arriving()
@@ -206,26 +216,27 @@ class UdpListener:
     def _adopt_arriving(self) -> None:
         """Continue the flows that the previous process has handed over in an upgrade."""
         self.reactor.update_time()
-        arriving = self.arriving
+        handed_over = self.arriving
         self.arriving = []
-        for state, sock in arriving:
+        for state, sock in handed_over:
             source: Source = tuple(state["source"])
-            answering = [(level, kind, value) for level, kind, value in state["answering"]]
+            reply_ancillary = [(level, kind, value) for level, kind, value in state["answering"]]
             self._make_room()
-            flow = self._add_flow(self._key_of(source, answering), source, answering)
+            flow = self._add_flow(self._key_of(source, reply_ancillary), source, reply_ancillary)
             try:
                 flow.adopt(state, sock)
             except Exception:
                 abort_after_bug(flow)
 
     def set_socket(self, sock: socket.socket) -> None:
-        """Own `sock`, which may be the current socket."""
+        """Take ownership of `sock`, which may be the current socket."""
         enlarge_queue(sock)
         if sock is self._sock:
             return
         self._sock = sock
         self._unread = dropped_by_kernel(sock)
         self._plan.use_socket(sock.fileno(), self._unread)
+        # C may delay its reads to collect datagrams in batches, if the kernel can queue them.
         self._plan.may_pause = has_large_queue(sock)
         self.address: Address = address_of(sock)
         self.transparent = TransparentSender(sock.family, self.address)
@@ -234,7 +245,8 @@ class UdpListener:
         """Give up the current socket, and end its flows, because nothing could send their replies.
 
         Args:
-            close: no other process continues with the socket, so its queue is processed first.
+            close: whether to close the socket, after forwarding the datagrams in its queue. If
+                False, the socket stays open for its next owner.
         """
         if close:
             self._read_out()
@@ -247,75 +259,79 @@ class UdpListener:
             self._forget_socket()
 
     def park(self) -> None:
-        """Leave new datagrams in the kernel's queue, for another process or for `unpark`."""
+        """Pause for an upgrade: leave new datagrams in the kernel's queue, for the next process."""
         self._stop_reading()
 
     def unpark(self) -> None:
-        """Continue after `park`."""
+        """Undo `park`, because the upgrade has failed."""
         self.listen()
 
     def on_datagrams(self, event: int) -> None:
-        """Forward some datagrams of the socket's queue, while the C code owns no flow."""
+        """Read and forward a batch of datagrams. The C code must not own any flow meanwhile."""
         for _ in range(DATAGRAMS_PER_EVENT_MAX):
             if self._sock is None:
                 return
             try:
                 if self._is_wildcard:
-                    size, source, answering = receive(self._sock, self.buffer)
+                    size, source, reply_ancillary = receive(self._sock, self.buffer)
                 else:
                     size, source = self._sock.recvfrom_into(self.buffer)
-                    answering = []
+                    reply_ancillary = []
             except BlockingIOError:
                 break
             except OSError:
                 continue  # The error belongs to an earlier reply, and concerns no flow.
             try:
-                self._pass_on(size, source, answering)
+                self._pass_on(size, source, reply_ancillary)
             except Exception:
                 report_bug("connections")
                 self.count_dropped("unsent")
         self.count_unread()
 
     def _read_out(self) -> None:
-        """Process the datagrams in the socket's queue."""
+        """Read and forward datagrams until the socket's queue is empty."""
         self.reactor.update_time()
         for _ in range(READS_MAX):
             if self._sock is None or not self._reading or is_silent(self._sock.fileno()):
                 break
-            take_from_c(self.clients.native)
+            take_from_c(self.clients.native)  # `on_datagrams` needs all flows as Python objects.
             self.on_datagrams(READ)
 
     def count_unread(self) -> None:
         """Count datagrams that the kernel dropped, as they arrived faster than they were read."""
         if self._sock is not None:
-            before = self._unread
+            counted_drops = self._unread
             self._unread = dropped_by_kernel(self._sock)
-            self.count_dropped("unread", (self._unread - before) % DROPS_MODULUS)
-            if self._unread != before:  # The kernel does not say how many flows they belong to.
+            # The kernel's counter wraps around at `DROPS_MODULUS`.
+            self.count_dropped("unread", (self._unread - counted_drops) % DROPS_MODULUS)
+            # Count one overloaded client, since the kernel does not say how many are affected.
+            if self._unread != counted_drops:
                 self.listener_counters.count(Reason.OVERLOADED)
 
     @property
     def counted_drops(self) -> int:
-        """The result of `dropped_by_kernel` up to which drops have been counted."""
+        """The value of the kernel's drop counter up to which the metrics include the drops."""
         return self._unread
 
     def count_drops_after(self, counted_drops: int) -> None:
-        """Continue to count from the `counted_drops` of the previous process."""
+        """Count drops from the previous process's `counted_drops` on, after an upgrade."""
         self._unread = min(self._unread, counted_drops)
 
-    def _key_of(self, source: Source, answering: Ancillary) -> object:
+    def _key_of(self, source: Source, reply_ancillary: Ancillary) -> object:
         """Return a flow's key: the client's address, plus the local one on a wildcard socket."""
-        if self._is_compiled:
-            return pack_address_pair(source, answering)
-        return (source, answering[0][2]) if answering else source
+        if self._is_compiled:  # The C code looks flows up by the same key.
+            return pack_address_pair(source, reply_ancillary)
+        # The payload of the only ancillary item contains the local address.
+        return (source, reply_ancillary[0][2]) if reply_ancillary else source
 
-    def _pass_on(self, size: int, source: Source, answering: Ancillary) -> None:
-        key = self._key_of(source, answering)
+    def _pass_on(self, size: int, source: Source, reply_ancillary: Ancillary) -> None:
+        """Give the `size` bytes in the buffer to the flow of `source`, which may be a new one."""
+        key = self._key_of(source, reply_ancillary)
         flow = self._flows.get(key)
         if flow is not None:
             self._flows.move_to_end(key)
         elif self.admit(key, source[0]):
-            flow = self._add_flow(key, source, answering)
+            flow = self._add_flow(key, source, reply_ancillary)
         else:
             return
         assert isinstance(flow, UdpFlow)
@@ -326,11 +342,11 @@ class UdpListener:
             self.count_dropped("unsent")
 
     def admit(self, key: object, client: str) -> bool:
-        """Return whether a new flow may begin; if so, make room for it."""
+        """Return whether a new flow from the IP address `client` may begin; evict one if needed."""
         if self.clients.draining:
             self.count_dropped("draining")
             return False
-        if is_mapped(client):  # The socket takes only IPv6, so this source is forged.
+        if is_mapped(client):  # The socket takes only IPv6, so an IPv4-mapped source is forged.
             self.count_dropped("refused")
             return False
         if (reason := self.context.gate.refusal_of(client)) is not None:
@@ -341,6 +357,7 @@ class UdpListener:
         return True
 
     def _refuse(self, key: object, client: str, reason: Reason) -> None:
+        """Count a refused datagram, and count its source as a refused client once per window."""
         self.counters.datagrams_dropped["refused"] += 1
         now = self.reactor.now
         if now >= self._refused_until:
@@ -352,18 +369,19 @@ class UdpListener:
             self.context.gate.count_refused(client, reason)
 
     def _make_room(self) -> None:
+        """Evict a flow if this listener, or all UDP listeners together, are at their limit."""
         if self.context.gate.is_full:
             self._plan.evict(self.flow_limit)
         else:
             self.ports.make_room()
 
-    def _add_flow(self, key: object, source: Source, answering: Ancillary) -> UdpFlow:
-        flow = self._flows[key] = UdpFlow(self, key, source, answering)
+    def _add_flow(self, key: object, source: Source, reply_ancillary: Ancillary) -> UdpFlow:
+        flow = self._flows[key] = UdpFlow(self, key, source, reply_ancillary)
         self.clients.enter(flow)
         return flow
 
     def plan_for(self, pool: Pool, backend: Backend) -> FlowPlan:
-        """Return the plan for a flow that goes to the C code."""
+        """Return what the C code needs to know in order to own a flow to `backend`."""
         return self._plan.plan_for(pool, backend)
 
     def sum_up(self) -> None:
@@ -371,10 +389,13 @@ class UdpListener:
         self._plan.sum_up()
         if self._reading:
             self.count_unread()
-        forget_outcomes(self.listener_counters, self.pools.every)
+        forget_outcomes(self.listener_counters, self.pools.every)  # Drop series of removed pools.
 
     def watch_port(self, pool: Pool, backend: Backend) -> None:
-        """Keep `backend` in `closed_ports` until its port is open, or it is down."""
+        """Note that the port of `backend` is closed, and start probing it.
+
+        The backend stays in `closed_ports` until its port is open, or it is down.
+        """
         if backend not in self.closed_ports:
             self.closed_ports[backend] = {}
             self.context.nursery.start_soon(
@@ -384,41 +405,47 @@ class UdpListener:
 
     async def _wait_for_port(self, backend: Backend) -> None:
         """Wait for a backend's port to reopen, and tell the waiting flows whether it has."""
-        is_back = False
-        waiting = self.closed_ports.get(backend, {})
+        has_reopened = False
+        held_flows = self.closed_ports.get(backend, {})
 
         def divert() -> None:
-            self._end_waits(backend, list(waiting), is_back=False)
+            """Send the waiting flows elsewhere, because the port stays closed for too long."""
+            self._end_waits(backend, list(held_flows), is_back=False)
             if self._sock is None:  # A reload has removed the listener.
                 scope.cancel()
 
         with trio.CancelScope() as scope, Contained("health checks"):
-            is_back = await opens_again(backend, waiting, divert)
-        self._end_waits(backend, list(self.closed_ports.pop(backend, {})), is_back=is_back)
+            has_reopened = await opens_again(backend, held_flows, divert)
+        self._end_waits(backend, list(self.closed_ports.pop(backend, {})), is_back=has_reopened)
 
     def _end_waits(self, backend: Backend, flows: list[UdpFlow], *, is_back: bool) -> None:
         self.reactor.update_time()
         self.reactor.in_turns(flows, lambda flow: flow.end_wait(backend, is_back=is_back))
 
     def leave_drained(self, backend: Backend, is_leaving: IsLeaving) -> None:
-        """End the flows to `backend` that `BackendClosing.close` has selected."""
+        """End some of the flows to a draining backend.
+
+        `is_leaving` comes from `BackendClosing.close`, and selects them by session key and flow
+        key.
+        """
         fast_path = self.reactor.fast_path
-        selected: dict[UdpFlow | NativeClient, object] = {}
+        keys_of_selected: dict[UdpFlow | NativeClient, object] = {}
         for key, flow in self._flows.items():
             if isinstance(flow, UdpFlow):
                 if flow.has_to_leave(backend, is_leaving):
-                    selected[flow] = key
+                    keys_of_selected[flow] = key
             elif fast_path is not None and (route := fast_path.route_of(flow)) is not None:
-                target, decision = route
-                if target.configured_backend is backend and is_leaving(decision.key, key):
-                    selected[flow] = key
+                flow_backend, decision = route
+                if flow_backend.configured_backend is backend and is_leaving(decision.key, key):
+                    keys_of_selected[flow] = key
 
-        def leave(found: UdpFlow | NativeClient) -> None:
-            flow = self._take_flow(selected[found])
+        def leave(selected_flow: UdpFlow | NativeClient) -> None:
+            """End one selected flow. This may run later, so it checks the flow again."""
+            flow = self._take_flow(keys_of_selected[selected_flow])
             if flow is not None and flow.has_to_leave(backend, is_leaving):
                 flow.move_on()
 
-        self.reactor.in_turns(selected, leave)
+        self.reactor.in_turns(keys_of_selected, leave)
 
     async def count_flows(self) -> Counter[str]:
         """Count the flows by the IP address that their clients send to."""
@@ -427,7 +454,7 @@ class UdpListener:
         return Counter(hosts)
 
     async def leave_addresses(self, hosts: Collection[str]) -> None:
-        """End the flows to these IP addresses, which another node has now."""
+        """End the flows to these floating IP addresses, which have moved to another node."""
 
         def leave_if_there(key: object) -> None:
             if self._local_host(key) in hosts and (flow := self._take_flow(key)) is not None:
@@ -437,8 +464,9 @@ class UdpListener:
         await scan(self._flows, leave_if_there)
 
     def _local_host(self, key: object) -> str:
+        """Return the local IP address to which the client of the flow with `key` sends."""
         host = ""
-        if isinstance(key, bytes):
+        if isinstance(key, bytes):  # With the C code, keys are packed addresses.
             host = answering_host(unpack_address_pair(key)[1])
         elif isinstance(flow := self._flows.get(key), UdpFlow):
             host = flow.local_host
@@ -452,15 +480,16 @@ class UdpListener:
             flow = self._flows.get(key)
         return flow if isinstance(flow, UdpFlow) else None
 
-    def reply(self, source: Source, answering: Ancillary, size: int) -> None:
+    def reply(self, source: Source, reply_ancillary: Ancillary, size: int) -> None:
         """Send the first `size` bytes of the buffer to a client."""
+        # Delaying reads to collect batches suits only traffic that gets no replies, such as logs.
         self._plan.may_pause = False
         if self._sock is None:
             self.count_dropped("unsent")
             return
         try:
-            if answering:
-                self._sock.sendmsg([self._view[:size]], answering, 0, source)
+            if reply_ancillary:
+                self._sock.sendmsg([self._view[:size]], reply_ancillary, 0, source)
             else:
                 self._sock.sendto(self._view[:size], source)
         except OSError:
@@ -474,7 +503,7 @@ class UdpListener:
             self.counters.datagrams_dropped[reason] += datagrams
 
     def count_evicted(self, limit: FlowLimit, flows: int = 1) -> None:
-        """Count flows that were ended to keep to `limit`."""
+        """Count flows that were evicted in order to stay within `limit`."""
         if flows:
             self.evictions[limit] += flows
             self.count_dropped("flow-evicted", flows)
@@ -486,7 +515,7 @@ class UdpListener:
         self.clients.forget(flow)
 
     def abort(self) -> None:
-        """Read the socket again in a moment, as the reactor drops a handler that has failed."""
+        """Register the socket again in a moment: the reactor drops it after an internal error."""
         if self._reading and not self._is_reopening:
             self._is_reopening = True
             self.context.nursery.start_soon(keep_running, "listeners", reopen, self._watch)

@@ -1,15 +1,16 @@
-"""Buffers the datagrams that wait for a backend, and paces them once it is ready.
+"""Buffers the UDP datagrams that wait for a backend, and paces them once it is ready.
 
-A *backlog* is the waiting datagrams of one flow. All backlogs of a listener share one buffer, which
-a single flow may fill. If it is full, the largest backlog loses its newest datagrams. Sizes are
-compared by their power of two, so that the largest is found in constant time.
+Each flow (one client address and port) keeps its waiting datagrams in a `Backlog`. All backlogs of
+a listener share one buffer, which a single flow may fill. If it is full, the largest backlog loses
+its newest datagrams. Sizes are compared by their power of two, so that the largest is found in
+constant time.
 
 A socket with Linux's default queue holds only about 200 log lines, so a backend would lose most of
 a backlog that came at once. Backlogs are therefore sent in small bursts. In addition, each new
-datagram of a flow pushes out its oldest, so a backlog shrinks however fast its client sends.
+datagram of a flow causes its oldest to be sent, so a backlog shrinks however fast its client sends.
 
-A flow that has had replies, such as a call, must not queue behind stale datagrams. It keeps at most
-`UNPACED_MAX`, and sends them at once.
+A flow that has had replies, such as a voice call, must not queue behind stale datagrams. It keeps
+at most `UNPACED_MAX`, and sends them at once.
 """
 
 from collections import OrderedDict, deque
@@ -26,49 +27,57 @@ WAITING_BYTES_MAX: Final = 8 << 20
 """The size of a listener's buffer: about 40,000 log lines of 120 bytes."""
 
 OVERHEAD_BYTES: Final = 80
-"""The memory that a datagram takes in addition to its bytes; it limits empty ones too."""
+"""The memory that a datagram takes in addition to its bytes. This limits empty datagrams too."""
 
 UNPACED_MAX: Final = 256
-"""The most datagrams that a flow sends at once, which is about what a default queue holds."""
+"""The most datagrams that a flow sends at once; a socket's default queue holds about as many."""
 
 BURST_MAX: Final = 32
 BURST_BYTES_MAX: Final = 32 << 10
 BURST_EVERY_S: Final = 0.005
-"""A burst takes a fraction of a default queue, and a full buffer is sent in about eight seconds."""
+"""The size and the interval of the bursts in which backlogs are sent to one backend.
+
+A burst fills a fraction of a socket's default queue, and a full buffer is sent in about eight
+seconds.
+"""
 
 
 class BacklogBuffer:
-    """The room that the backlogs of one listener share."""
+    """The memory budget that the backlogs of one listener share."""
 
     def __init__(self, on_dropped: Callable[[], None]) -> None:
         self.size_bytes = 0
         self._on_dropped = on_dropped
         self._by_magnitude: dict[int, OrderedDict[Backlog, None]] = {}
+        """The backlogs that are not empty, grouped by the `bit_length` of their size in bytes."""
 
     def make_room(self, backlog: "Backlog", size_bytes: int) -> bool:
-        """Shorten larger backlogs until `backlog` can grow; False: its datagram is dropped."""
+        """Drop datagrams of larger backlogs until `backlog` can grow by `size_bytes`.
+
+        Return False if there is no larger backlog. The new datagram is then counted as dropped.
+        """
         while self.size_bytes + size_bytes > WAITING_BYTES_MAX:
-            self._on_dropped()
-            largest = max(self._by_magnitude)
-            if largest <= (backlog.size_bytes + size_bytes).bit_length():
+            self._on_dropped()  # One datagram is lost: the new one, or one of another backlog.
+            largest_magnitude = max(self._by_magnitude)
+            if largest_magnitude <= (backlog.size_bytes + size_bytes).bit_length():
                 return False
-            next(iter(self._by_magnitude[largest])).drop_newest()
+            next(iter(self._by_magnitude[largest_magnitude])).drop_newest()
         return True
 
     def resize(self, backlog: "Backlog", change_bytes: int) -> None:
         """Record that `backlog` has grown or shrunk."""
-        before = backlog.size_bytes.bit_length()
+        old_magnitude = backlog.size_bytes.bit_length()
         backlog.size_bytes += change_bytes
         self.size_bytes += change_bytes
-        after = backlog.size_bytes.bit_length()
-        if after == before:
+        new_magnitude = backlog.size_bytes.bit_length()
+        if new_magnitude == old_magnitude:
             return
-        if before:
-            del self._by_magnitude[before][backlog]
-            if not self._by_magnitude[before]:
-                del self._by_magnitude[before]
-        if after:
-            self._by_magnitude.setdefault(after, OrderedDict())[backlog] = None
+        if old_magnitude:
+            del self._by_magnitude[old_magnitude][backlog]
+            if not self._by_magnitude[old_magnitude]:
+                del self._by_magnitude[old_magnitude]
+        if new_magnitude:
+            self._by_magnitude.setdefault(new_magnitude, OrderedDict())[backlog] = None
 
 
 class Backlog:
@@ -85,7 +94,7 @@ class Backlog:
         return len(self._datagrams)
 
     def add(self, datagram: bytearray, *, is_first: bool = False) -> None:
-        """Keep `datagram`, or count it as dropped."""
+        """Add `datagram` at the end or at the front; count it as dropped if it does not fit."""
         size_bytes = len(datagram) + OVERHEAD_BYTES
         if self._buffer.make_room(self, size_bytes):
             self._datagrams.insert(0 if is_first else len(self._datagrams), datagram)
@@ -115,14 +124,15 @@ class PacedFlow(Protocol):
 
 
 class BacklogPacer:
-    """Sends the backlogs of open flows. The flows of each backend take turns."""
+    """Sends the backlogs of open flows in small bursts, round robin among each backend's flows."""
 
     def __init__(self, context: ListenerContext) -> None:
         self._context = context
         self._turns: dict[Backend, OrderedDict[PacedFlow, None]] = {}
+        """The flows that have a backlog, by backend; the flow that sends next is first."""
 
     def add(self, flow: PacedFlow, backend: Backend) -> None:
-        """Give `flow` turns for as long as it has a backlog for `backend`."""
+        """Send the backlog of `flow` bit by bit, for as long as it has one for `backend`."""
         if backend not in self._turns:
             self._context.nursery.start_soon(keep_running, "listeners", self._send_bursts, backend)
             self._turns[backend] = OrderedDict()
@@ -136,14 +146,14 @@ class BacklogPacer:
 
     def _send_burst(self, backend: Backend) -> None:
         self._context.reactor.update_time()
-        turns = self._turns[backend]
-        sent = sent_bytes = 0
-        while turns and sent < BURST_MAX and sent_bytes < BURST_BYTES_MAX:
-            flow, _ = turns.popitem(last=False)
+        queue = self._turns[backend]
+        sent_datagrams = sent_bytes = 0
+        while queue and sent_datagrams < BURST_MAX and sent_bytes < BURST_BYTES_MAX:
+            flow, _ = queue.popitem(last=False)
             try:
                 if flow.has_backlog_for(backend):
                     sent_bytes += flow.send_oldest()
-                    sent += 1
-                    turns[flow] = None
+                    sent_datagrams += 1
+                    queue[flow] = None  # The flow goes to the end of the queue.
             except Exception:
                 abort_after_bug(flow)

@@ -1,9 +1,10 @@
 """Serves one client of a UDP listener: chooses its backend, and forwards its datagrams.
 
-A flow has its own socket to the backend, and is in one of these states:
+A flow is the traffic of one client address and port. It has its own socket to the backend, and is
+in one of these states:
 
-    deciding  a pool and a backend are chosen by the client's address, and claimed if the cluster
-              has to agree; `_sock` is None, and datagrams are buffered
+    deciding  a pool and a backend are chosen by the client's address; for a new sticky session,
+              the cluster has to agree; `_sock` is None, and datagrams are buffered
               → open (a backend is known), closed (no backend is available)
     open      datagrams are forwarded immediately, once the backlog has been sent
               → held (the backend's port is closed), deciding (it has failed otherwise, or accepts
@@ -11,16 +12,18 @@ A flow has its own socket to the backend, and is in one of these states:
     held      the backend may be restarting; the socket stays, and datagrams are buffered
               → open (it is back), deciding (it is not), closed
 
-A flow that has to wait, or whose backend fails, carries out the steps of a `Dispatch`.
+A pin is the stick table's entry that binds a client to its backend, and a claim asks the cluster to
+agree on one. A flow that has to wait for that, or whose backend fails, follows `Dispatch`, the
+state machine for retries and failover.
 
-In a compiled node, an open flow goes to the C code after its claim or its next datagram; see
-`udp_plan`.
+If the C fast path is compiled, it takes over an open flow after the flow's claim or its next
+datagram; see `udp_plan`.
 
-Flows without a sticky rule are held only if nothing but backups is left. A held flow keeps a
-`Backlog`, and tries the port with empty ones. If a backend on another machine does not answer
-those, the wait lasts up to 2.4 s longer than the restart. The node sends a flow's latest datagram
-again if it was refused and has at most 4 KiB. Datagrams that the backend had not read yet, or that
-were on their way with the refused one, are lost.
+Flows without a sticky rule are held only if nothing but backup backends is left. A held flow keeps
+its datagrams in a `Backlog`, while the listener probes the port with empty datagrams. If a backend
+on another machine does not answer those, the wait lasts up to 2.4 s longer than the restart. The
+node sends a flow's latest datagram again if it was refused and has at most 4 KiB. Datagrams that
+the backend had not read yet, or that were on their way with the refused one, are lost.
 """
 
 import errno
@@ -93,11 +96,15 @@ DRAIN_QUIET_S = 1.0
 """A flow that has been silent for this long does not delay a drain."""
 
 MovingFlow = tuple[dict[str, Any], socket.socket | None]
-"""The state of a flow for the next process, and its socket if it has a backend."""
+"""A flow as an upgrade passes it to the next process: its state, and its backend socket if any."""
 
 
 class FlowState(NamedTuple):
-    """A flow as the C code holds it; times are on the reactor's clock."""
+    """The state of a flow, as it passes between the C code and Python.
+
+    Times are on the reactor's clock. "Received" and "sent" are seen from the client's side of the
+    proxy: datagrams are received from the client, and replies are sent to it.
+    """
 
     decision: Decision[Backend]
     latest: bytes | bytearray | None
@@ -108,16 +115,19 @@ class FlowState(NamedTuple):
     due_at: float
     """The time of the next check of its time-outs."""
     progress_at: float
+    """When the last datagram passed, in either direction."""
     asked_at: float
-    """When the oldest unanswered datagram came; 0: there is none."""
+    """When the client's oldest unanswered datagram came; 0 if there is none."""
     served_at: float
+    """When the flow was last counted as served; see `SERVED_EVERY_S`."""
     recheck_s: float
+    """The interval between the checks of its time-outs."""
     received: int
     received_bytes: int
     sent: int
     sent_bytes: int
     unread: int
-    """The replies that the kernel has dropped at `fd`, as far as they have been counted."""
+    """The kernel's count of replies dropped at `fd`, as far as the metrics include them."""
 
 
 def log_flow(
@@ -147,7 +157,7 @@ def log_flow(
 
 
 def is_rolled_back(pools: ListenerPools, pool: Pool) -> bool:
-    """Return whether an operator's override of the split moves sessions out of `pool`."""
+    """Return whether an operator has overridden a split so that sessions leave `pool`."""
     split = pools.target
     return isinstance(split, Split) and pool in split.pools and split.loses_sessions(pool)
 
@@ -160,30 +170,41 @@ def is_diverted(decision: Decision[Backend], backend: Backend) -> bool:
 def _pinned_backend(listener: "FlowHost", pool: Pool, client: bytes) -> Backend | None:
     """Return the backend to which `client` is pinned now, if that is usable."""
     session = pool.chooser.sessions.find(None, client, listener.context.table_now)
-    own = pool.backends.get(session.pin.backend) if session and session.pin else None
-    return own if own is not None and own.accepts_pinned else None
+    pinned = pool.backends.get(session.pin.backend) if session and session.pin else None
+    return pinned if pinned is not None and pinned.accepts_pinned else None
 
 
 def _endpoints_of(backend: Backend) -> Sequence[Backend]:
+    """Return the best endpoints (IP addresses) of a backend; if it has none, the backend itself."""
     return best_endpoints(backend) or [backend]
 
 
-def may_leave_stand_in(listener: "FlowHost", pool: Pool, stand_in: Backend, client: bytes) -> bool:
-    """Return whether `client` can leave `stand_in` for its own backend, or a preferred one.
+def may_leave_stand_in(listener: "FlowHost", pool: Pool, fallback: Backend, client: bytes) -> bool:
+    """Return whether `client` can leave a fallback backend for its pinned one, or a preferred one.
 
-    A backend is a stand-in if it is not sticky, or if the flow `is_diverted`.
+    `fallback` is the fallback: a backend with `sticky = false`, or one to which the flow
+    `is_diverted` from its pinned backend.
     """
-    configured_backend = stand_in.configured_backend
-    if (own := _pinned_backend(listener, pool, client)) is not None:
-        usable = [each for each in _endpoints_of(own) if each not in listener.closed_ports]
+    configured_backend = fallback.configured_backend
+    if (pinned := _pinned_backend(listener, pool, client)) is not None:
+        usable = [
+            candidate
+            for candidate in _endpoints_of(pinned)
+            if candidate not in listener.closed_ports
+        ]
         if configured_backend.is_sticky:
-            # It serves the client fully, so the flow need not take a risk.
-            usable = [each for each in usable if not each.udp_port.may_still_refuse]
-        return own is not configured_backend and bool(usable)
+            # The fallback serves the client fully, so do not risk a port that may still be closed.
+            usable = [candidate for candidate in usable if not candidate.udp_port.may_still_refuse]
+        return pinned is not configured_backend and bool(usable)
+
     if configured_backend.is_sticky:
         return False
-    rank = configured_backend.precedence[0]
-    return any(each.accepts_new and each.precedence[0] < rank for each in pool.backends.values())
+    # The first part of `precedence` is the backend's `backup` number; lower ones are preferred.
+    backup_number = configured_backend.precedence[0]
+    return any(
+        candidate.accepts_new and candidate.precedence[0] < backup_number
+        for candidate in pool.backends.values()
+    )
 
 
 class FlowHost(Protocol):
@@ -204,7 +225,7 @@ class FlowHost(Protocol):
     timeouts: TimeoutSettings
     transparent: TransparentSender
 
-    def reply(self, source: Source, answering: Ancillary, size: int) -> None: ...
+    def reply(self, source: Source, reply_ancillary: Ancillary, size: int) -> None: ...
     def watch_port(self, pool: Pool, backend: Backend) -> None: ...
     def plan_for(self, pool: Pool, backend: Backend) -> object: ...
     def count_dropped(self, reason: str, datagrams: int = 1) -> None: ...
@@ -212,9 +233,11 @@ class FlowHost(Protocol):
 
 
 class UdpFlow:
-    """One client of a `UdpListener`.
+    """One client of a `UdpListener`, with its socket to a backend.
 
     Attributes:
+        key: the flow's key in the listener's table.
+        source: the client's address and port.
         progress_at: monotonic seconds of the last datagram in either direction.
     """
 
@@ -259,50 +282,71 @@ class UdpFlow:
         listener: FlowHost,
         key: object,
         source: Source,
-        answering: Ancillary,
+        reply_ancillary: Ancillary,
         due_at: float | None = None,
     ) -> None:
-        """Start the flow of `source`, identified by `key`.
+        """Start the flow of the client at `source`, identified by `key`.
 
-        `answering` sets the source of replies, and `due_at` the first check of its time-outs.
+        Args:
+            reply_ancillary: the ancillary data for `sendmsg` that sets a reply's source address.
+            due_at: when its time-outs are first checked; None for the default.
         """
         self._listener = listener
-        self._answering = answering
+        self._answering = reply_ancillary
         self._client = source[0].encode()
         self._decision: Decision[Backend] = Decision(None)
         self._backend: Backend | None = None
         self._deciding = False
         self._labels = AT_LISTENER
-        self._asked_at = 0.0  # When the oldest unanswered datagram came; 0: there is none.
+        """The metric labels for the flow's outcomes; they name its pool and backend once known."""
+        self._asked_at = 0.0
+        """When the client's oldest unanswered datagram came; 0 if there is none."""
         self._served_at = -math.inf
+        """When a reply of the current backend was last counted; see `SERVED_EVERY_S`."""
         self._dispatch: Dispatch[Pool, Backend] | None = None
+        """The state of retries. It is created when needed, and dropped when failures are forgotten.
+        """
         self._failed_endpoints: list[Backend] = []
         self._scope: trio.CancelScope | None = None
         self._sock: socket.socket | None = None
         self._waiting = Backlog(listener.backlogs)
         self._unread = 0
+        """The kernel's count of replies dropped at `_sock`, as far as the metrics include them."""
         self._latest: bytearray | None = None
+        """The datagram that was sent last, kept until a reply comes in case the backend refuses it.
+        """
         self._envelope: Envelope | None = None
+        """The header fields for sending from the client's address, in a pool with `transparent`."""
         self._is_held = False
-        self._outcome_of_wait = UNREACHED  # It applies if the port does not open.
+        """Whether the flow buffers its datagrams until the backend's port opens again."""
+        self._outcome_of_wait = UNREACHED
+        """The outcome to record for the backend if the flow is held and the port stays closed."""
         self._pool: Pool | None = None
         self._target = listener.pools.target
+        # These count the datagrams received from the client, and the replies sent to it.
         self._received = self._received_bytes = self._sent = self._sent_bytes = 0
         self._counted_bytes = (0, 0)
+        """The received and the sent bytes that the metrics already include."""
         self.closed = False
         self.key = key
         self.source = source
         self._began_at = self.progress_at = listener.reactor.now
         self._due_at = due_at or self.progress_at + min(listener.recheck_s, SILENT_S)
         self._tick = listener.reactor.schedule(self, self._due_at)
+        """The reactor's tick of the first check, which is needed to cancel that check."""
 
     # Datagrams from the client
 
     def forward(
         self, datagram: bytearray, choice: tuple[Pool, Decision[Backend]] | None = None
     ) -> None:
-        """Forward a datagram of the client; the first may come with the `choice` to follow."""
+        """Forward a datagram of the client, choosing a backend first if the flow has none.
+
+        For the first datagram, the caller may pass a `choice` of pool and backend that it has
+        already made.
+        """
         self._count_received(datagram)
+        # The backend is down, in maintenance or removed if it refuses even its pinned sessions.
         if self._backend is not None and not self._backend.accepts_pinned:
             self._leave_backend()
         self._forward(datagram)
@@ -321,17 +365,20 @@ class UdpFlow:
             self._count(Reason.UNANSWERED)
 
     def _count(self, reason: Reason) -> None:
-        """Count `reason` as the outcome of the datagrams since the previous outcome."""
+        """Count one outcome for the client's datagrams since the previous outcome.
+
+        UDP has no requests, so the metrics count such a series of datagrams as one.
+        """
         self._asked_at = 0.0
         self._listener.listener_counters.count(reason, self._labels)
 
     def _count_bytes(self) -> None:
-        """Add the bytes since the last call to those of the backend."""
+        """Add the bytes relayed since the last call to the backend's metrics."""
         if self._backend is not None:
-            up, down = self._counted_bytes
+            counted_received, counted_sent = self._counted_bytes
             self._counted_bytes = received, sent = self._received_bytes, self._sent_bytes
             self._listener.clients.count_bytes(
-                self._backend.configured_backend, received - up, sent - down
+                self._backend.configured_backend, received - counted_received, sent - counted_sent
             )
 
     def _forward(self, datagram: bytearray) -> None:
@@ -339,6 +386,7 @@ class UdpFlow:
         if self._sock is None or self._is_held:
             self._enqueue(datagram)
         elif self._waiting.size_bytes:
+            # Keep the order, and send one datagram for each new one, so that the backlog shrinks.
             oldest = self._waiting.take_oldest()
             self._enqueue(datagram)
             self._send_next(oldest)
@@ -350,6 +398,8 @@ class UdpFlow:
         assert self._sock is not None
         listener = self._listener
         if listener.closed_ports and self._backend in listener.closed_ports:
+            # The port is already known to be closed, so this flow has no failure of its own to
+            # report.
             self._enqueue(datagram, is_first=True)
             self._wait_or_move(UNUSED)
             return
@@ -367,7 +417,7 @@ class UdpFlow:
             listener.counters.relayed_up_bytes += len(datagram)
 
     def _send(self, sock: socket.socket, datagram: bytearray) -> None:
-        """Send a datagram from the client's address if the pool asks for that, else by `sock`."""
+        """Send a datagram through `sock`, or from the client's address in a `transparent` pool."""
         if self._current_pool.settings.transparent:
             sender = self._listener.transparent
             if self._envelope is None or sender.sock is None:
@@ -379,15 +429,21 @@ class UdpFlow:
         self._latest = datagram if len(datagram) <= KEPT_BYTES_MAX else None
 
     def _enqueue(self, datagram: bytearray, *, is_first: bool = False) -> None:
+        """Add a datagram to the backlog, with `is_first` at its front; or count it as dropped."""
         if self.closed:
             self._listener.count_dropped("no-backend")
         elif self._sent and len(self._waiting) >= UNPACED_MAX:
+            # A flow with replies is interactive, and a long backlog would only delay it.
             self._listener.count_dropped("waiting")
         else:
             self._waiting.add(datagram, is_first=is_first)
 
     def _send_waiting(self) -> None:
-        """Begin to send the backlog; that of a flow without replies goes at the listener's pace."""
+        """Begin to send the backlog.
+
+        A flow that has had replies sends it at once. Any other flow sends one datagram, and leaves
+        the rest to the listener's `BacklogPacer`.
+        """
         for _ in range(UNPACED_MAX if self._sent else 1):
             if not self._waiting or self._sock is None or self._is_held:
                 break
@@ -396,11 +452,11 @@ class UdpFlow:
             self._listener.pacer.add(self, self._backend)
 
     def has_backlog_for(self, backend: Backend) -> bool:
-        """Return whether datagrams wait only for their turn to be sent to `backend`."""
+        """Return whether the flow is open to `backend`, and has buffered datagrams for it."""
         return self._backend is backend and not self._is_held and bool(self._waiting)
 
     def send_oldest(self) -> int:
-        """Take a turn of the `BacklogPacer`; return the number of bytes."""
+        """Send the oldest buffered datagram; return its size, or 0 if the flow has to move."""
         assert self._backend is not None
         self.progress_at = self._listener.reactor.now
         if not self._backend.accepts_pinned:
@@ -412,7 +468,10 @@ class UdpFlow:
         return len(datagram)
 
     def flush(self) -> None:
-        """Send what a backend can take at once, and drop the rest: the flow is about to end."""
+        """Send as much of the backlog as a backend can take at once, and drop the rest.
+
+        This is for a flow that is about to end.
+        """
         if self._sock is None or self._is_held:
             return
         datagrams = self._waiting.take_all()
@@ -428,6 +487,7 @@ class UdpFlow:
     # Choosing a backend
 
     def _decide(self) -> None:
+        """Choose a pool and a backend from scratch, regardless of earlier failures."""
         self._forget_failures()
         self._choose()
 
@@ -444,7 +504,9 @@ class UdpFlow:
         return route_to(self._listener.pools.target, earlier=self._target)
 
     def _take_step(self, dispatch: Dispatch[Pool, Backend]) -> None:
+        """Carry out the step that `dispatch` asks for: claim, connect, give up or choose a pool."""
         if dispatch.step is CLAIM:
+            # `claimed` is called when the cluster has answered.
             dispatch.pool.connector.claim_soon(self._decision, self)
         elif dispatch.step is CONNECT:
             self._connect()
@@ -455,12 +517,13 @@ class UdpFlow:
             self._choose(dispatch.failed_pools)
 
     def _choose(self, failed_pools: tuple[Pool, ...] = ()) -> None:
+        """Choose a pool, avoiding `failed_pools`, and then a backend in it."""
         context = self._listener.context
         context.reactor.update_time()
         self._deciding = True
         self._target = self._listener.pools.target
         pool = pool_at_once(context, self._target, self._client, failed_pools)
-        if pool is None:
+        if pool is None:  # The cluster has to agree on a pool of the split, which takes a task.
             context.nursery.start_soon(
                 run_or_abort, self, self._agree_on_pool, self._ensure_dispatch()
             )
@@ -479,24 +542,28 @@ class UdpFlow:
                 self._route(pool)
 
     def _route(self, pool: Pool) -> None:
+        """Choose a backend in `pool`, count that decision, and act on it."""
         decision = pool.chooser.route(None, self._client, self._listener.context.table_now)
         if decision.pin is not None:
             self._listener.counters.pins_hit += 1
-        if self._pool is None or self._pool.name != pool.name:  # A flow that moves is not new.
+        # The pool counts new flows only, and not one that moves between its backends.
+        if self._pool is None or self._pool.name != pool.name:
             pool.connector.meter.count(decision)
         self._follow(pool, decision)
 
     def _follow(self, pool: Pool, decision: Decision[Backend]) -> None:
+        """Act on `decision`: connect to its backend, or let the dispatch say what comes first."""
         self._deciding = True
         self._pool = pool
         self._decision = decision
+        # In the usual case, without a claim or an earlier failure, no dispatch is needed.
         if decision.backend is not None and self._dispatch is None:
             self._connect()
         else:
             self._take_step(self._dispatch_in(pool))
 
     def _dispatch_in(self, pool: Pool) -> Dispatch[Pool, Backend]:
-        """Return the dispatch, which follows the flow's decision in `pool`."""
+        """Return the flow's dispatch, after setting it to make its attempts in `pool`."""
         dispatch = self._ensure_dispatch()
         if dispatch.has_pool:
             dispatch.pool = pool  # A reload may have replaced it while the flow was open.
@@ -515,13 +582,17 @@ class UdpFlow:
         if self.closed:
             return
         self._resume(self._ensure_dispatch())
+
+        # Hand the flow over to the C fast path, if it is open now.
         listener = self._listener
         reactor = self._listener.reactor
         pool = self._current_pool
         if self._backend is not None and reactor.fast_path is not None:
-            if pool is listener.pools.target and not self._failed:  # It may be at a stand-in.
+            # Cache the decision for the client's next flows. After a failure, do not: the backend
+            # may be only a fallback.
+            if pool is listener.pools.target and not self._failed:
                 listener.context.remember(self._client, pool, copy(self._decision), self._backend)
-            # If the claim was answered at once, its caller still uses this object.
+            # Do it later: if the claim was answered at once, its caller still uses this object.
             reactor.call_after_batch(lambda: reactor.in_turns([self], UdpFlow.leave_to_c))
 
     def _resume(self, dispatch: Dispatch[Pool, Backend]) -> None:
@@ -530,13 +601,17 @@ class UdpFlow:
 
     @property
     def _failed(self) -> Collection[BackendName]:
+        """The names of the backends in the current pool that have failed this flow."""
         return () if self._dispatch is None else self._dispatch.failed
 
     def _give_up(self, reason: Reason) -> None:
-        """Drop the buffered datagrams, because no backend is available."""
+        """Drop the buffered datagrams and end the flow, because no backend is available.
+
+        `reason` is the outcome to count, unless a backend was tried and has failed.
+        """
         self._listener.count_dropped("no-backend", len(self._waiting.take_all()))
         if self._failed:
-            if self._asked_at:  # Otherwise `_redispatch` has counted it.
+            if self._asked_at:  # Otherwise `_redispatch` has already counted this outcome.
                 self._count(Reason.PORT_UNREACHABLE)
             self.close(EndedBy.BACKEND, Reason.PORT_UNREACHABLE)
         else:
@@ -545,6 +620,7 @@ class UdpFlow:
             self.close(EndedBy.NODE, reason)
 
     def _connect(self) -> None:
+        """Open a socket to the chosen backend; a host name is first resolved in a task."""
         backend = self._decision.backend
         assert backend is not None
         if is_ip(backend.address.host):
@@ -556,8 +632,11 @@ class UdpFlow:
             self._listener.context.nursery.start_soon(run_or_abort, self, self._look_up, backend)
 
     async def _look_up(self, backend: Backend) -> None:
+        """Find the IP address of `backend`, and open the flow's socket to it."""
         try:
             with trio.CancelScope() as self._scope:
+                # The pin names a backend that this node does not know yet. Find out whether it
+                # exists, and then decide again.
                 if isinstance(backend, UnknownBackend):
                     dispatch = self._dispatch_in(self._current_pool)
                     await dispatch.pool.connector.identify(self._decision, backend)
@@ -578,6 +657,7 @@ class UdpFlow:
             self._scope = None
 
     def _open(self, backend: Backend, sock: socket.socket) -> None:
+        """Take ownership of `sock`, which is connected to `backend`, and start forwarding."""
         if backend.is_cut_off:  # The backend went down while the flow waited for a pin.
             self.close()
         if self.closed:
@@ -587,7 +667,7 @@ class UdpFlow:
         self._sock = sock
         self._backend = backend
         self._labels = labels_of(self._pool, backend)
-        backend.enter()
+        backend.enter()  # The flow counts as one of the backend's connections.
         self._listener.reactor.update_time()
         self._listener.reactor.register(sock.fileno(), self._on_replies, READ)
         self._send_waiting()
@@ -595,7 +675,7 @@ class UdpFlow:
     # A backend that fails
 
     def on_error(self, error: OSError, unsent: bytes | None = None) -> None:
-        """Handle the network's report that a datagram has not reached the backend.
+        """Handle an ICMP error, which says that an earlier datagram has not reached the backend.
 
         `unsent` is a later datagram, which the C code was about to send.
         """
@@ -603,17 +683,21 @@ class UdpFlow:
         if unsent is not None:
             self._count_received(datagram := bytearray(unsent))
             self._enqueue(datagram)
+
+        # Assume that the error is about the latest datagram, and send that again if it was kept.
         latest = self._latest
         self._latest = None
         if latest is not None:
             self._enqueue(latest, is_first=True)
         else:
             self._listener.count_dropped("unsent")
+
         if error.errno == errno.EMSGSIZE:
-            # A router needs smaller packets, and from now on the kernel makes them.
+            # The path MTU is smaller than assumed. From now on the kernel fragments the datagrams.
             self._send_waiting()
-            self._latest = None  # A router that refuses those too must not cause a loop.
+            self._latest = None  # If a router refuses the fragments too, do not retry for ever.
         elif isinstance(error, ConnectionRefusedError) and self._backend.accepts_pinned:
+            # The machine is there, but the port is closed, so the backend may be restarting.
             assert self._sock is not None
             self._watch_port(self._backend, self._sock)
             self._wait_or_move(UNREACHED)
@@ -622,26 +706,39 @@ class UdpFlow:
             self._redispatch(UNREACHED)
 
     def _watch_port(self, backend: Backend, sock: socket.socket) -> None:
+        """Record that the backend's port has refused a datagram, and have the listener probe it."""
         port = backend.udp_port
-        port.answered_at = max(port.answered_at, self._served_at)  # The C code reports it late.
+        # The C code reports replies late, so add this flow's latest one first.
+        port.answered_at = max(port.answered_at, self._served_at)
         port.note_refusal(sock.getpeername()[0])
         self._listener.watch_port(self._current_pool, backend)
 
     @property
     def _spares_tcp_clients(self) -> bool:
-        """Whether a closed UDP port must leave the backend's state and its pins as they are."""
+        """Whether a closed UDP port must leave the backend's health and its pins as they are.
+
+        That is so if the pool also serves TCP clients, for which the backend may still work, and
+        its health check does not use UDP.
+        """
         pool = self._current_pool
         return pool.has_tcp_clients and pool.settings.health.protocol != "udp"
 
     def _wait_or_move(self, outcome: BackendOutcome) -> None:
-        """Wait for the backend's port to open, unless another backend will do as well."""
+        """Handle a closed port: hold the flow until it opens, or move to another backend.
+
+        A flow without a sticky rule moves if there is an equally good alternative. `outcome` is
+        what is recorded for the backend that it leaves.
+        """
         backend = self._backend
         assert backend is not None
-        stays_closed = backend.udp_port.stays_closed
-        # If the pin is going to stay, each new flow of the client would have to wait again.
+        stays_closed = backend.udp_port.stays_closed  # For longer than a restart would take.
         is_closed_now = stays_closed and backend.udp_port.has_just_refused
-        takes_stand_in = is_closed_now and self._received == 1 and self._spares_tcp_clients
-        if (self._decision.rule is None or takes_stand_in) and (
+        # If the pin stays for the sake of TCP clients, each new flow of the client would have to
+        # wait again. So a flow with only its first datagram goes to a fallback at once.
+        skips_hold = is_closed_now and self._received == 1 and self._spares_tcp_clients
+        may_move = self._decision.rule is None or skips_hold
+        # The alternative is an untried address of the same backend, or another backend.
+        if may_move and (
             len(self._failed_endpoints) + 1 < len(backend.configured_backend.endpoints)
             or self._current_pool.chooser.balancer.has_alternative(
                 backend.configured_backend, self._failed
@@ -654,78 +751,96 @@ class UdpFlow:
             self._listener.closed_ports[backend][self] = None
 
     def end_wait(self, backend: Backend, *, is_back: bool) -> None:
-        """Continue at `backend` if it is back, else at another one."""
+        """Stop holding the flow: continue at `backend` if its port has reopened, else elsewhere.
+
+        Nothing happens if the flow has left `backend` in the meantime.
+        """
         if self._is_held and backend is self._backend:
             self._is_held = False
             self._listener.closed_ports.get(backend, {}).pop(self, None)
-            self.progress_at = self._listener.reactor.now  # Replies get their time from now.
+            self.progress_at = self._listener.reactor.now  # Restart the idle time-out.
             if not backend.accepts_pinned:  # After a reload, its name may have another address.
                 self._leave_backend()
                 self._decide()
             elif not is_back:
                 self._redispatch(self._outcome_of_wait)
-            elif self._sent:
+            elif self._sent:  # Only the backlog of a flow without replies is paced.
                 self._send_waiting()
             else:
                 self._listener.pacer.add(self, backend)
 
     def _redispatch(self, outcome: BackendOutcome) -> None:
-        """Choose another backend, because this one cannot be reached."""
+        """Choose another backend, because this one cannot be reached.
+
+        `outcome` is `UNREACHED` if the failure counts against the backend, and otherwise `UNUSED`.
+        """
         backend = self._backend
         listener = self._listener
         assert backend is not None
         if outcome is UNREACHED:
             self._count(Reason.PORT_UNREACHABLE)
             if self._spares_tcp_clients:
-                outcome = UNUSED  # `health.failures` must not take the backend from TCP clients.
+                # Report the failure, but keep it out of the count for `health.failures`, which
+                # would take the backend away from TCP clients too.
+                outcome = UNUSED
                 backend.configured_backend.on_failure(backend)
         self._leave_backend(outcome)
         if outcome is UNUSED and backend.udp_port.stays_closed and not self._spares_tcp_clients:
-            backend.record(HealthSignal.FAILED)  # This counts, but hurries no probe.
+            # Unlike `UNREACHED`, this counts as a failure without triggering an early health check.
+            backend.record(HealthSignal.FAILED)
         self._deciding = True
         listener.counters.redispatches += 1
         if self._current_pool.name not in listener.pools.every:  # A reload has replaced the pool.
             self._decide()
             return
+        # If the backend is one address of a host name, try the name's other addresses first.
         if backend.configured_backend is not backend:
             self._failed_endpoints.append(backend)
             if best_endpoints(backend.configured_backend, self._failed_endpoints):
                 self._connect()
                 return
+
         dispatch = self._dispatch_in(self._current_pool)
         error = UpstreamError(502, "the port is unreachable", outcome=Reason.PORT_UNREACHABLE)
         is_pinned = self._decision.pin is not None and backend.accepts_pinned
         if is_pinned and self._spares_tcp_clients:
-            dispatch.divert(backend, error)
+            dispatch.divert(backend, error)  # Use a fallback, and leave the pin as it is.
         else:
             dispatch.unreachable(backend, error)
         self._take_step(dispatch)
 
     def _leave_backend(self, outcome: BackendOutcome = UNUSED) -> None:
+        """Close the socket to the backend, record `outcome` for it, and reset the related state."""
         with Contained("connections"):
             self._count_bytes()
         sock = self._sock
         self._sock = None
         backend = self._backend
         self._backend = None
+
         if sock is not None:
             self._listener.reactor.unregister(sock.fileno())
-            if not self._received == self._sent == 1:  # A query with its answer is complete.
+            # After one query and its answer, no late reply is expected. In other cases one could
+            # reach the next client that gets this local port.
+            is_answered_query = self._received == self._sent == 1
+            if not is_answered_query:
                 self._listener.ports.rest(sock.getsockname()[1])
             sock.close()
         if backend is not None:
             backend.leave(outcome)
             if self._is_held:
                 self._listener.closed_ports.get(backend, {}).pop(self, None)
+
         self._is_held = False
         self._latest = None
-        self._served_at = -math.inf  # These replies say nothing about the next backend.
+        self._served_at = -math.inf  # Replies so far say nothing about the next backend.
         self._envelope = None
         self._unread = 0
 
     # Datagrams from the backend
 
     def _on_replies(self, event: int) -> None:
+        """Relay a batch of the backend's replies to the client, and then offer the flow to C."""
         listener = self._listener
         sent_before = self._sent
         for _ in range(REPLIES_PER_EVENT_MAX):
@@ -738,6 +853,7 @@ class UdpFlow:
             except OSError as error:
                 self.on_error(error)
                 return
+
             now = self.progress_at = listener.reactor.now
             self._asked_at = 0.0
             self._latest = None
@@ -749,43 +865,53 @@ class UdpFlow:
                 if self._backend is not None:
                     self._backend.udp_port.answered_at = now
                 self._forget_failures()
+            # A reply ends the backend's series of failures.
             if self._backend is not None and self._backend.failures:
                 self._backend.record(HealthSignal.GOOD)
             listener.reply(self.source, self._answering, size)
-        if self._sock is not None and self._sent > sent_before + 1:  # One reply fills no queue.
-            before = self._unread
+
+        # Ask the kernel for drops only after several replies: a single one fills no queue.
+        if self._sock is not None and self._sent > sent_before + 1:
+            counted_drops = self._unread
             self._unread = dropped_by_kernel(self._sock)
-            listener.count_dropped("unread", (self._unread - before) % DROPS_MODULUS)
+            listener.count_dropped("unread", (self._unread - counted_drops) % DROPS_MODULUS)
         self.leave_to_c()
 
     # Time-outs
 
     def check_deadline(self, now: float) -> float | None:
-        """End a silent flow, and renew the pin of an active one."""
+        """End a silent flow, and postpone the expiry of an active flow's pin.
+
+        Return when to check again, or None if the flow has ended.
+        """
         if self.closed:
             return None
         listener = self._listener
         self._count_bytes()
         if self._asked_at and now - self._asked_at >= WAITED_S:
             self._count(Reason.UNANSWERED)
-        quiet_s = DRAIN_QUIET_S if listener.clients.draining else listener.timeouts.idle_s
+
+        idle_timeout_s = DRAIN_QUIET_S if listener.clients.draining else listener.timeouts.idle_s
         if self._is_held or (self._waiting and self._sock is not None):
-            self.progress_at = now
-        elif now >= self.progress_at + quiet_s:
+            self.progress_at = now  # A flow does not time out while it has to buffer.
+        elif now >= self.progress_at + idle_timeout_s:
             self.close(EndedBy.NODE if listener.clients.draining else EndedBy.TIMEOUT)
             return None
         elif self._backend is not None:
-            self._forget_failures()  # A backend that never replies gives no other occasion.
+            # A reply does this too, but some backends never reply.
+            self._forget_failures()
             pool = self._current_pool
-            is_at_stand_in = self._is_diverted or not self._backend.configured_backend.is_sticky
+            is_at_fallback = self._is_diverted or not self._backend.configured_backend.is_sticky
+            # If the flow ends, the client's next datagram begins a new one, at the better backend.
             if is_rolled_back(listener.pools, pool) or (
-                is_at_stand_in and may_leave_stand_in(listener, pool, self._backend, self._client)
+                is_at_fallback and may_leave_stand_in(listener, pool, self._backend, self._client)
             ):
                 self.close()
                 return None
+
         if self._pool is not None:
             self._current_pool.chooser.pins.renew(self._decision, listener.context.table_now)
-        self._due_at = min(self.progress_at + quiet_s, now + self._recheck_s)
+        self._due_at = min(self.progress_at + idle_timeout_s, now + self._recheck_s)
         return self._due_at
 
     @property
@@ -794,6 +920,7 @@ class UdpFlow:
 
     @property
     def _recheck_s(self) -> float:
+        """The interval between checks of the flow, short enough to renew its pin within the TTL."""
         if self._backend is None:
             return self._listener.recheck_s
         rule = self._decision.rule
@@ -821,7 +948,7 @@ class UdpFlow:
         )
 
     def leave_to_c(self) -> None:
-        """Let the C code own the flow, if that is open and has no failure to remember."""
+        """Hand the flow over to the C code, if it is open, and has no backlog or recent failure."""
         listener = self._listener
         sock = self._sock
         backend = self._backend
@@ -838,15 +965,19 @@ class UdpFlow:
         # Scheduled work, such as a recheck of access rules, may still refer to this object.
         if listener.clients.draining or not listener.reactor.scheduler.is_idle:
             return
+
         self._count_bytes()
         plan = listener.plan_for(self._current_pool, backend)
-        fast_path.own_flow(plan, self.key, self._decision.key and self._client, self._state)
+        sticky_client = self._decision.key and self._client  # None without a session key.
+        fast_path.own_flow(plan, self.key, sticky_client, self._state)
+        # C owns the descriptor now, and the flow still counts as a connection of the backend. So
+        # `_end` must release neither.
         sock.detach()
         self._sock = self._backend = None
         self._end()
 
     def take_from_c(self, pool: Pool, backend: Backend, state: FlowState) -> None:
-        """Take over a flow from the C code, which has already counted it at `backend`."""
+        """Take over a flow from the C code; it already counts as a connection of `backend`."""
         # The backend and the socket come first, so that `abort` frees them if the rest fails.
         self._pool = pool
         self._backend = backend
@@ -866,7 +997,8 @@ class UdpFlow:
         self._sent_bytes = state.sent_bytes
         self._unread = state.unread
         self._counted_bytes = state.received_bytes, state.sent_bytes
-        if state.fd < 0:
+
+        if state.fd < 0:  # The C code has no socket for the flow, so the backend is chosen again.
             self._leave_backend()
         else:
             self._listener.reactor.hand_over(state.fd, self._on_replies)
@@ -874,7 +1006,10 @@ class UdpFlow:
     # Upgrades
 
     def release(self) -> MovingFlow:
-        """End the flow in this process without a log line; return what `adopt` needs."""
+        """End the flow without a log line, so that the next process can continue it in an upgrade.
+
+        Return the arguments for that process's `adopt`.
+        """
         reactor = self._listener.reactor
         sock = self._sock
         backend = self._backend
@@ -888,13 +1023,15 @@ class UdpFlow:
             "counts": (self._received, self._received_bytes, self._sent, self._sent_bytes),
             "waiting": self._waiting.take_all(),
             "is_held": self._is_held,
+            # Whether the backend is known to send replies at all.
             "has_answered": self._served_at > -math.inf
             or (backend is not None and not backend.udp_port.is_one_way),
             "is_diverted": self._is_diverted,
+            # The addresses of the pinned backend to which the flow should not return yet.
             "closed_hosts": [
-                each.address.host
-                for each in self._avoided_endpoints()
-                if each in self._listener.closed_ports or each.udp_port.may_still_refuse
+                endpoint.address.host
+                for endpoint in self._avoided_endpoints()
+                if endpoint in self._listener.closed_ports or endpoint.udp_port.may_still_refuse
             ],
             "unread": self._unread,
         }
@@ -905,22 +1042,26 @@ class UdpFlow:
         return state, sock
 
     def _avoided_endpoints(self) -> Sequence[Backend]:
-        """Return the endpoints of the pinned backend if the flow is diverted from that."""
+        """Return the endpoints of the client's pinned backend, if the flow is at a fallback."""
         if not self._is_diverted:
             return ()
-        own = _pinned_backend(self._listener, self._current_pool, self._client)
-        return () if own is None else _endpoints_of(own)
+        pinned = _pinned_backend(self._listener, self._current_pool, self._client)
+        return () if pinned is None else _endpoints_of(pinned)
 
     def adopt(self, state: dict[str, Any], sock: socket.socket | None) -> None:
-        """Continue a released flow, at its backend if that is still configured."""
+        """Continue a flow that the previous process has handed over with `release`.
+
+        The flow stays at its backend if that is still configured and usable.
+        """
         self._began_at -= state["age_s"]
         self.progress_at -= state["silent_s"]
         self._received, self._received_bytes, self._sent, self._sent_bytes = state["counts"]
         self._counted_bytes = self._received_bytes, self._sent_bytes
         for datagram in state["waiting"]:
             self._enqueue(bytearray(datagram))
-        self.review(self._listener.context.gate.access_policy)
+        self.review(self._listener.context.gate.access_policy)  # The rules may differ here.
         if sock is not None:
+            # Count the replies that the kernel has dropped during the handover.
             drops = dropped_by_kernel(sock)
             uncounted = (drops - state.get("unread", drops)) % DROPS_MODULUS
             self._listener.count_dropped("unread", uncounted)
@@ -930,7 +1071,10 @@ class UdpFlow:
             self._decide()
 
     def _watch_avoided_ports(self, closed_hosts: Container[str]) -> None:
-        """Continue the previous process's tries, so that the flow does not return too early."""
+        """Probe the closed ports of the pinned backend, as the previous process did.
+
+        Otherwise the flow would return from its fallback too early.
+        """
         for endpoint in self._avoided_endpoints():
             if (host := endpoint.address.host) in closed_hosts:
                 if is_ip(host):
@@ -938,14 +1082,17 @@ class UdpFlow:
                 self._listener.watch_port(self._current_pool, endpoint)
 
     def _reopen(self, state: dict[str, Any], sock: socket.socket) -> None:
-        place = ProbeTarget(*state["backend"])
-        pool = self._listener.pools.every.get(PoolName(place.pool))
+        """Continue with a handed-over flow's socket, or close it if its backend is unusable."""
+        backend_id = ProbeTarget(*state["backend"])
+        pool = self._listener.pools.every.get(PoolName(backend_id.pool))
         if pool is not None and (
-            configured_backend := pool.backends.get(BackendName(place.backend))
+            configured_backend := pool.backends.get(BackendName(backend_id.backend))
         ):
             for backend in (configured_backend, *configured_backend.endpoints):
-                if backend.accepts_pinned and ProbeTarget.of(backend, pool) == place:
+                if backend.accepts_pinned and ProbeTarget.of(backend, pool) == backend_id:
                     self._pool, self._decision = pool, Decision(configured_backend)
+
+                    # The decision is not handed over, so rebuild it from the stick table.
                     now = self._listener.context.table_now
                     if session := pool.chooser.sessions.find(None, self._client, now):
                         self._decision = Decision(
@@ -955,8 +1102,12 @@ class UdpFlow:
                     if is_diverted(self._decision, configured_backend) and not state.get(
                         "is_diverted"
                     ):
-                        self._decision.pin = None  # The pin has moved, which ends no flow.
-                    # Its latest reply came after the flow began, but perhaps from another backend.
+                        # The pin has moved since the flow began, which is no reason to end it.
+                        # With that pin, the flow would seem to be at a fallback.
+                        self._decision.pin = None
+
+                    # The flow's replies may have come from another backend, so `has_answered` is
+                    # needed too. Their time is unknown, but it was after the flow began.
                     if self._sent and state.get("has_answered", True):
                         port = backend.udp_port
                         port.answered_at = max(port.answered_at, self._began_at)
@@ -970,12 +1121,16 @@ class UdpFlow:
 
     def review(self, access_policy: AccessPolicy) -> None:
         """End the flow if the access rules in `access_policy` refuse its client."""
+        # The listener's socket takes only IPv6, so an IPv4-mapped source is forged.
         if is_mapped(self.source[0]) or not access_policy.has_place_for(self._client):
             self._listener.count_dropped("refused", len(self._waiting.take_all()))
             self.close()
 
     def cut_off(self, backends: Container[Backend]) -> None:
-        """End the flow if it is at one of `backends`; its waiting datagrams go elsewhere."""
+        """End the flow if it is at one of `backends`, which may keep no connections.
+
+        Its buffered datagrams go to another backend.
+        """
         backend = self._backend
         if backend is None or backend not in backends:
             return
@@ -991,9 +1146,12 @@ class UdpFlow:
             self.close()
 
     def has_to_leave(self, backend: Backend, is_leaving: IsLeaving) -> bool:
-        """Return whether the flow goes to `backend`, and `BackendClosing.close` has selected it."""
-        is_there = self._backend is not None and self._backend.configured_backend is backend
-        return is_there and not self._is_held and is_leaving(self._decision.key, self.key)
+        """Return whether the flow is open to the draining `backend`, and is selected to leave it.
+
+        `is_leaving` comes from `BackendClosing.close`, and selects by session key and flow key.
+        """
+        is_at_backend = self._backend is not None and self._backend.configured_backend is backend
+        return is_at_backend and not self._is_held and is_leaving(self._decision.key, self.key)
 
     @property
     def local_host(self) -> str:
@@ -1001,7 +1159,7 @@ class UdpFlow:
         return answering_host(self._answering)
 
     def leave_address(self) -> None:
-        """End the flow because another node has its address, unless datagrams still wait."""
+        """End the flow, whose floating address has moved away, unless it has a backlog."""
         if not self._waiting:
             self.close()
 
@@ -1015,7 +1173,7 @@ class UdpFlow:
         self.close()
 
     def abort(self) -> None:
-        """End the flow. This is the reactor's last resort."""
+        """End the flow after an internal error, or to evict it."""
         self.close()
 
     def close(self, ended_by: EndedBy = EndedBy.NODE, failure: Reason | None = None) -> None:
@@ -1031,8 +1189,9 @@ class UdpFlow:
             log_flow(context, self.source, self._state, self._pool, backend, ended_by, failure)
 
     def _end(self) -> None:
+        """Release everything that the flow holds in this process, without writing a log line."""
         self.closed = True
-        self._dispatch = None  # It refers to this flow.
+        self._dispatch = None  # This breaks a reference cycle.
         self._listener.reactor.deadlines.forget(self, self._tick)
         self._leave_backend()
         if self._waiting:

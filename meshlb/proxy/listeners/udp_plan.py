@@ -2,9 +2,10 @@
 
 C (`native/clients/udp.h`) reads the listening socket. For a new flow it uses a cached decision or a
 backend chosen in advance, or calls `UdpPlan.begin`. A flow is a Python `UdpFlow` only while it
-needs more, such as a pin or another backend. Both kinds share one table, in LRU order.
+needs more, such as the cluster's agreement on its pin (its stick-table entry), or another backend.
+Both kinds of flow share one table, in LRU order.
 
-A *plan* is an object whose fields the C code reads and updates directly. A flow's `address_pair` is
+A plan is an object whose fields the C code reads and updates directly. A flow's `address_pair` is
 its key in the table: the client's address and, if known, the local one, as packed by
 `pack_address_pair`.
 """
@@ -49,13 +50,19 @@ could age, and any change of the backends discards the choice.
 """
 
 SPARE_SOCKET_S: Final = 2.0
-"""How long the socket of a flow that has timed out waits for a new flow. Each new flow uses or
-closes one, so flows and spare sockets together keep to `max_connections`."""
+"""How long the backend socket of a flow that has timed out is kept, for reuse by a new flow.
+
+Each new flow uses or closes one such spare socket, so flows and spare sockets together stay within
+`max_connections`.
+"""
 
 PAUSE_S_MAX: Final = 0.004
 DATAGRAMS_PER_PAUSE: Final = 16
-"""A busy one-way listener waits for about this many datagrams, but at most that long. Larger bursts
-would save little, and could overflow a backend's socket. See `native/clients/udp_coalescing.h`."""
+"""The limits for coalescing: a busy listener that sends no replies pauses between its reads.
+
+It waits for about `DATAGRAMS_PER_PAUSE` datagrams, but at most for `PAUSE_S_MAX`. Larger bursts
+would save little, and could overflow a backend's socket. See `native/clients/udp_coalescing.h`.
+"""
 
 FlowTable = OrderedDict[Any, UdpFlow | NativeClient]
 """The flows of a listener; the one whose client has been silent for the longest time is first."""
@@ -76,11 +83,15 @@ class PlanHost(FlowHost, Protocol):
 
 @c_struct
 class FlowPlan:
-    """The flows of one listener at one backend, or at an endpoint of it.
+    """What C needs for one listener's flows to one backend, or to one IP address of a backend.
 
     Attributes:
-        address: where the C code connects; empty if a name has to be looked up.
-        flows: how many are open. The other numbers count since `sum_up`.
+        address: the packed address to which C connects; empty if a name has to be looked up.
+        is_sticky: whether sessions get pinned to the backend; its option `sticky`.
+        is_transparent: whether datagrams keep the client's address as their source.
+        flows: how many flows are open.
+        received_bytes, sent_bytes: the bytes from clients and to clients, since `sum_up`.
+        served, unanswered: how often a flow got a reply, or waited for one in vain, since `sum_up`.
     """
 
     listener: "UdpPlan"
@@ -125,7 +136,7 @@ class FlowPlan:
             context.clients.count_bytes(
                 self.backend.configured_backend, self.received_bytes, self.sent_bytes
             )
-        if self.served:
+        if self.served:  # C does not record when the backend has replied, so assume that it is now.
             self.backend.udp_port.answered_at = context.reactor.now
         for reason, times in (Reason.SERVED, self.served), (Reason.UNANSWERED, self.unanswered):
             if times:
@@ -139,23 +150,29 @@ class UdpPlan:
 
     Attributes:
         fd: the listening socket; -1 if there is none.
-        raw_fd: the socket of its `TransparentSender`; -1 until a flow needs it.
-        flows: the listener's table, whose keys come from `pack_address_pair`; `move_to_end` is its
-            method.
-        owners: the plans of all listeners that have a socket; shared with `ports`.
-        cooldowns: recently closed local ports, with the time when each may be reused; also shared.
+        raw_fd: the socket of the listener's `TransparentSender`; -1 until a flow needs it.
+        flows: the listener's table of flows, whose keys come from `pack_address_pair`.
+        move_to_end: the method of `flows` that marks a flow as recently used.
+        flows_max: the limit on the flows of this listener.
         all_flows_max: the limit on the flows of all listeners in this process.
-        is_split: whether the listener has to choose a pool for each flow.
+        owners: the plans of all UDP listeners that have a socket; shared with `ports`.
+        cooldowns: recently closed local ports, with the time when each may be reused; also shared.
+        is_split: whether the listener divides its flows between several pools.
         closed_ports: the backends whose port is closed, each with the flows that wait for it.
-        admitted: the addresses that `from` and `not_from` have let in, with their keys for `rate`.
-        picks: the next backends if the pool has no sticky rule; else None.
-        spares: the sockets that wait for a new flow; see `native/clients/udp_sockets.h`.
-        timers: the timer that ends the listener's pauses, if it has one.
-        may_pause: whether the socket has a large queue, and has never sent a reply.
+        checks_address: whether a new flow has to pass address rules or a rate limit.
+        admitted: a cache of the addresses that the options `from` and `not_from` have let in, each
+            with its key for the rate limit `rate`.
+        picks: the balancer's next choices, made in advance; None with a sticky rule or a split.
+        spares: the backend sockets that a new flow may reuse; see `native/clients/udp_sockets.h`.
+        timers: the timer that ends a pause between two reads, if there is one; see `PAUSE_S_MAX`.
+        may_pause: whether such pauses are allowed: the socket has a large queue, and has never
+            sent a reply.
         reads_per_s: the recent rate of datagrams; `window_reads` have come since `window_at`.
         plans: the `FlowPlan` of each backend that has had flows since `sum_up`.
         unread: the kernel's count of datagrams dropped at `fd`, as the C code last saw it.
-        up_bytes, down_bytes, unsent, evicted, pins_hit: the C code's counts since `sum_up`.
+        up_bytes, down_bytes: the bytes relayed to backends and to clients since `sum_up`.
+        unsent, evicted, pins_hit: the datagrams that could not be sent, the evicted flows, and the
+            new flows that found their pin, since `sum_up`.
     """
 
     context: ListenerContext
@@ -256,7 +273,7 @@ class UdpPlan:
         listener = self._listener
         context = self.context
         target = self._listener.pools.target
-        self.flows_max = context.gate.room + len(self.flows)
+        self.flows_max = context.gate.room + len(self.flows)  # The free slots plus the used ones.
         self.all_flows_max = self.ports.limit.most
         self.idle_s = listener.timeouts.idle_s
         self.recheck_s = listener.recheck_s
@@ -265,10 +282,13 @@ class UdpPlan:
         self.rate = listener.pools.limit
         self.admitted = BriefCache()
         self.is_split = not isinstance(target, Pool)
-        if self.picks is not None:
+
+        if self.picks is not None:  # Return unused choices, so that the balancer keeps its order.
             self.picks.put_back()
         uses_picks = isinstance(target, Pool) and not target.rules
         self.picks = context.cache.picks_of(target) if uses_picks else None
+
+        # The reload may have replaced the pools of open flows, or changed their options.
         for plan in self.plans.values():
             plan.pool = listener.pools.every.get(plan.pool.name, plan.pool)
             plan.is_sticky = plan.backend.configured_backend.is_sticky
@@ -277,7 +297,7 @@ class UdpPlan:
     def plan_for(self, pool: Pool, backend: Backend) -> FlowPlan:
         """Return the plan for a flow that the C code is about to get."""
         if (plan := self.plans.get(backend)) is None:
-            pool = self._listener.pools.every.get(pool.name, pool)
+            pool = self._listener.pools.every.get(pool.name, pool)  # A reload may have replaced it.
             plan = self.plans[backend] = FlowPlan(self, pool, backend)
         return plan
 
@@ -301,15 +321,15 @@ class UdpPlan:
         self._listener.count_evicted(limit)
         next(iter(self.flows.values())).abort()
 
-    def use_socket(self, fd: int, unread: int) -> None:
-        """Note the listening socket, and how many datagrams it has dropped so far."""
+    def use_socket(self, fd: int, kernel_drops: int) -> None:
+        """Note the listening socket, and how many datagrams the kernel has dropped there."""
         self.fd = fd
-        self.unread = unread
+        self.unread = kernel_drops
         if self not in self.owners:
             self.owners.append(self)
 
     def stop_timer(self) -> None:
-        """Keep the C code from reading the socket at the end of a pause."""
+        """Cancel the timer of a pause between reads, so that C does not read the socket again."""
         if self.timers:
             self.timers[0].abort()
 
@@ -319,7 +339,7 @@ class UdpPlan:
         if self in self.owners:
             self.owners.remove(self)
         while self.spares:
-            self.spares[0].abort()
+            self.spares[0].abort()  # This closes the socket, and removes it from the list.
 
     def on_datagrams(self, event: int) -> None:
         """Read the listening socket. C recognises this handler, and runs its own code instead."""
@@ -336,26 +356,31 @@ class UdpPlan:
     def begin(
         self, address_pair: bytes, client: bytes, size: int
     ) -> tuple[FlowPlan, Decision[Backend], bool] | None:
-        """Admit a new flow, whose first datagram is in the buffer.
+        """Admit a new flow and choose its backend. Its first datagram is in the buffer.
+
+        `client` is the client's IP address, and `size` is the datagram's length.
 
         Returns:
-            Its plan, its decision, and whether that has a session key. None if the flow is refused,
-            or has begun as a `UdpFlow`.
+            If C is to serve the flow: its plan, its decision, and whether the decision has a
+            session key. None if the flow is refused, or has begun as a `UdpFlow`.
         """
         listener = self._listener
         context = self.context
         if not listener.admit(address_pair, client.decode()):
             return None
-        if self.checks_address and client not in self.admitted:
+        if self.checks_address and client not in self.admitted:  # Next time, C can admit it.
             self.admitted.keep(client, key_of_address(client), DECISIONS_MAX)
+
         choice = None
         if (pool := pool_at_once(context, listener.pools.target, client)) is not None:
             decision, backend = self._choose(pool, client)
             if backend is not None and (plan := self.plan_for(pool, backend)).address:
+                # Cache the decision, so that C can use it for the client's next flows.
                 if decision.pin is not None and not self.is_split:
                     context.remember(client, pool, decision, backend)
                 return plan, decision, decision.key is not None
             choice = pool, decision
+
         # Python serves this flow with a new socket, so close a spare one; see `SPARE_SOCKET_S`.
         if self.spares:
             self.spares[0].abort()
@@ -373,19 +398,21 @@ class UdpPlan:
         now = self.context.reactor.now
         if (picks := self.picks) is not None:
             if not picks.prepared or now >= picks.until:
-                picks.prepare(now, False)
+                picks.prepare(now, False)  # False: the client does not use TLS.
                 picks.until = now + PICKS_PREPARED_S
             if picks.prepared:
                 pick = picks.prepared.pop()
                 return pick.decision, pick.backend
+
         decision = pool.chooser.route(None, client, context.table_now)
         if decision.pin is not None:
             context.counters.pins_hit += 1
         pool.connector.meter.count(decision)
         backend = decision.backend
+        # The decision may name a backend that the pool does not know yet, or no longer has.
         if backend is None or pool.backends.get(backend.name) is not backend:
             return decision, None
-        if backend.endpoints:
+        if backend.endpoints:  # Its address is a host name, so choose one of the IP addresses.
             return decision, pool.connector.endpoints.find_now(decision)
         return decision, backend
 
@@ -397,7 +424,7 @@ class UdpPlan:
         return flow
 
     def pass_on(self, address_pair: bytes, size: int) -> None:
-        """Give the datagram in the buffer to its `UdpFlow`."""
+        """Give the datagram in the buffer to a flow that Python owns, and offer that flow to C."""
         flow = self.flows[address_pair]
         assert isinstance(flow, UdpFlow)
         self.move_to_end(address_pair)
@@ -437,7 +464,12 @@ class UdpPlan:
     def envelope_for(
         self, address_pair: bytes, backend: bytes
     ) -> tuple[bytes, int, int, int] | None:
-        """Do as `TransparentSender.envelope_for`, with addresses packed by `pack_address_pair`."""
+        """Return the header fields with which C sends a flow's datagrams from the client's address.
+
+        Returns:
+            The packed backend and client addresses, the client's port, the backend's port, and
+            the constant part of the UDP checksum. None if the flow has to use the node's address.
+        """
         sender = self._listener.transparent
         envelope = sender.envelope_for(
             unpack_address_pair(address_pair)[0], unpack_address_pair(backend)[0]
@@ -449,7 +481,10 @@ class UdpPlan:
         return packed, envelope.client_port, envelope.backend_port, envelope.partial_sum
 
     def renew(self, plan: FlowPlan, decision: Decision[Backend], address_pair: bytes) -> bool:
-        """Keep the pins of a flow alive; return False if it has to end instead."""
+        """Postpone the expiry of a flow's pins; return False if the flow has to end instead.
+
+        The client's next datagram then begins a new flow, for which a backend is chosen again.
+        """
         if is_rolled_back(self._listener.pools, plan.pool):
             return False
         if not plan.is_sticky or is_diverted(decision, plan.backend):
@@ -464,7 +499,7 @@ class UdpPlan:
     def log_end(
         self, plan: FlowPlan, address_pair: bytes, fields: tuple[Any, ...], has_timed_out: bool
     ) -> None:
-        """Log a flow that the C code has ended."""
+        """Log a flow that the C code has ended; `fields` are the values for its `FlowState`."""
         source, _ = unpack_address_pair(address_pair)
         ended_by = EndedBy.TIMEOUT if has_timed_out else EndedBy.NODE
         log_flow(self.context, source, FlowState(*fields), plan.pool, plan.backend, ended_by)
@@ -474,5 +509,5 @@ class UdpPlan:
         self._listener.count_dropped("unread", replies)
 
     def count_unread(self) -> None:
-        """Count the datagrams that the kernel has dropped."""
+        """Count the datagrams that the kernel has dropped at the listening socket."""
         self._listener.count_unread()

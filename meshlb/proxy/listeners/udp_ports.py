@@ -1,10 +1,11 @@
 """The local ports of UDP flows, which all listeners of a process share.
 
-Each flow takes a local port and a descriptor, so the flows of all listeners share one limit.
+Each flow (one client address and port) takes a local port and a descriptor for its socket to the
+backend, so the flows of all listeners share one limit.
 
 A backend knows a flow only by its port, and the kernel reuses a closed port at once, so a late
-reply could reach another client. A closed port therefore has a cooldown, as in TCP's
-TIME_WAIT: a new flow that gets it opens another socket. Other programs can still use the port.
+reply could reach another client. A closed port therefore has a cooldown, as in TCP's TIME_WAIT: a
+new flow that gets it opens another socket. Other programs can still use the port.
 """
 
 import enum
@@ -23,20 +24,23 @@ from meshlb.net.sockets.udp import NoLocalPortError, open_udp
 
 PORT_RANGE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 USUAL_PORTS: Final = 28_232
-"""The size of that range by default; it applies to IPv6 too."""
+"""The default number of ports in `PORT_RANGE`, which applies to IPv6 too."""
 
 PORTS_SHARE: Final = 0.75
-"""The share of the port range for flows, and the share of the unused ports that may rest."""
+"""The share of the port range for flows, and the share of unused ports that may be in cooldown."""
 
 REST_S: Final = 120.0
 """The cooldown of a port, which is as long as a NAT has to wait for replies (RFC 4787, REQ-5)."""
 
 PORT_DRAWS_MAX: Final = 64
-"""After this many tries a flow accepts a port in cooldown, as other programs must hold the rest."""
+"""How often a flow opens another socket to avoid a port in cooldown.
+
+After that it accepts such a port, since other programs seem to hold the remaining ones.
+"""
 
 
 class FlowBound(enum.Enum):
-    """What sets a limit on flows."""
+    """The resource or option from which a limit on flows results."""
 
     MAX_CONNECTIONS = enum.auto()
     OPEN_FILES = enum.auto()
@@ -51,11 +55,11 @@ class FlowLimit(NamedTuple):
     most: int
     bound: FlowBound
     is_shared: bool = False
-    """Whether the flows of all listeners count, or those of one."""
+    """Whether the limit is for the flows of all listeners together, and not for one listener."""
 
 
 class FlowOwner(Protocol):
-    """The part of a `UdpPlan` that is needed here."""
+    """The flows of one listener; the part of a `UdpPlan` that is needed here."""
 
     @property
     def flows(self) -> Sized: ...
@@ -102,7 +106,7 @@ class FlowPorts:
         return sum(len(owner.flows) for owner in self.owners)
 
     def make_room(self) -> None:
-        """End a flow if there is no room for another one."""
+        """Evict a flow if the limit for all listeners is reached."""
         if self._flows >= self.limit.most:
             self._fullest.evict(self.limit)
 
@@ -112,14 +116,21 @@ class FlowPorts:
         return max(self.owners, key=lambda owner: len(owner.flows))
 
     def open(self, address: Address) -> socket.socket:
-        """Do as `open_udp`, but avoid ports in cooldown, and end a flow if no port is left."""
+        """Return a socket that is connected to `address`, from a port that is not in cooldown.
+
+        If no local port is left, a flow is evicted to free one. See `PORT_DRAWS_MAX` for the
+        exception to the cooldown.
+        """
         try:
             sock = open_udp(address)
         except NoLocalPortError:
-            if not self.owners or len(self._fullest.flows) < 2:  # One may be the caller's.
+            # A single flow may be the caller's own, so it is not evicted.
+            if not self.owners or len(self._fullest.flows) < 2:
                 raise
             self._fullest.evict(FlowLimit(self._ports, FlowBound.FREE_PORTS, is_shared=True))
             sock = open_udp(address)
+
+        # The kernel chooses the port, so the only way to get another one is a new socket.
         for _ in range(PORT_DRAWS_MAX):
             if not (self.cooldowns and self.is_in_cooldown(sock.getsockname()[1])):
                 break
@@ -137,8 +148,11 @@ class FlowPorts:
         cooldowns = self.cooldowns
         if port in cooldowns:
             now = trio.current_time()
-            most = PORTS_SHARE * (self._ports - self._flows)
-            while cooldowns and (len(cooldowns) > most or next(iter(cooldowns.values())) <= now):
+            cooldowns_max = PORTS_SHARE * (self._ports - self._flows)
+            # Forget cooldowns that have ended, and the oldest ones if too few ports are left.
+            while cooldowns and (
+                len(cooldowns) > cooldowns_max or next(iter(cooldowns.values())) <= now
+            ):
                 cooldowns.popitem(last=False)
         return port in cooldowns
 

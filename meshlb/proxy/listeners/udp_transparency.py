@@ -1,7 +1,8 @@
 """Owns the raw socket through which a UDP listener serves its pools with `transparent`.
 
-A flow of such a pool still has its own socket to the backend. It uses that socket if the client's
-address cannot be kept, or once a reload has turned the option off.
+With that option, a backend sees the client's address as the source of each datagram. A flow of such
+a pool still has its own socket to the backend. It uses that socket if the client's address cannot
+be kept, or once a reload has turned the option off.
 """
 
 import ipaddress
@@ -40,7 +41,11 @@ class TransparentSender:
         return ""
 
     def envelope_for(self, client: Source, backend: Source) -> Envelope | None:
-        """Return a flow's envelope; None if the flow has to use the node's address."""
+        """Return the header fields with which datagrams reach `backend` from the address `client`.
+
+        None means that the flow has to use the node's address: there is no raw socket, or the
+        backend is this listener itself.
+        """
         self._open()
         if self.sock is None or leads_back(self._address, backend):
             return None
@@ -53,9 +58,11 @@ class TransparentSender:
                 yield pool.name, reason
 
     def _fault_of(self, pool: Pool) -> str:
+        """Return why a backend of `pool` cannot be reached transparently, or an empty string."""
         for backend in pool.backends.values():
             for endpoint in backend.endpoints or (backend,):
                 sockaddr = known_sockaddr(endpoint.address)
+                # Skip a host name that is not resolved yet, and the path of a Unix socket.
                 if sockaddr is None or isinstance(target := sockaddr[1], str):
                     continue
                 ip = ipaddress.ip_address(target[0])
