@@ -1,13 +1,13 @@
-"""Serves files from a folder, over a connection like that to any backend.
+"""Serves static files from a folder, which the rest of the proxy treats like a backend.
 
-The connection exists only in memory, but files get the same back-pressure, counters and logs as
-responses from backends. Threads make every system call on a file, so a slow disk delays only the
-clients that request files. Checks apply to the opened file, because its path may lead elsewhere a
-moment later. `core.protocols.http.file_response` decides which part is sent.
+The connection to this backend exists only in memory, but files get the same back-pressure, counters
+and logs as responses from real backends. Threads make every system call on a file, so a slow disk
+delays only the clients that request files. Checks apply to the opened file, because its path may
+lead elsewhere a moment later. `core.protocols.http.file_response` handles ranges and conditional
+requests.
 
 `FileConnector` gives each request a `FileUpstream`. That runs `FileFolder.answer` in a thread, and
-parses the resulting `FileReply` as if a backend had sent it. Below, `block` is the header lines of
-the request, and `lines` those of the response.
+parses the resulting `FileReply` as if a backend had sent it.
 """
 
 import contextlib
@@ -57,11 +57,12 @@ SERVER: Final = BackendSettings.model_construct(
 """A placeholder backend. Nothing connects to its address, and no program can listen there."""
 
 SETTINGS: Final = PoolSettings().model_copy(update={"backends": (SERVER,)})
+"""The settings of the pool that stands for a folder."""
 
 INDEX: Final = b"index.html"
 
 THREADS_MAX: Final = 16
-"""The most requests for which disks are read at a time; others wait.
+"""The most requests that read from disks at a time; others wait.
 
 A client that reads slowly does not occupy a thread.
 """
@@ -82,18 +83,25 @@ _OPEN_FLAGS: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 """These flags prevent waiting for a device or a pipe."""
 
 _thread_pools: Final = WeakValueDictionary[int, JobThreadPool]()
-"""The threads that all folders of a data plane share, by the `id` of its nursery."""
+"""The thread pool that all folders of a data plane share, by the `id` of the plane's nursery."""
 
 _NOT_THERE: Final = frozenset(
     (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.ELOOP, errno.ENXIO)
 )
+"""The errors from opening a file that count as "not found"."""
 
 log = structlog.get_logger()
 
 
 @dataclass(slots=True)
 class FileReply:
-    """The rest of a response: the bytes `ready`, and then a part of the open file `fd`."""
+    """The unsent part of a response: the bytes in `ready`, and then a part of an open file.
+
+    Attributes:
+        fd: the open file; -1 if nothing follows `ready`.
+        start: the offset in the file of the next piece.
+        left_bytes: how much of the file remains to be read.
+    """
 
     ready: bytes
     fd: int = -1
@@ -116,53 +124,66 @@ class FileReply:
         if fd >= 0:
             os.close(fd)
 
-    __del__ = close  # No thread is left to do it while the node stops.
+    # Normally a thread closes the file, but none is left to do so while the node stops.
+    __del__ = close
 
 
 class FileFolder:
-    """The files below one folder. All methods but `lacks` read the disk: use a thread."""
+    """The files below one folder.
+
+    All methods except `lacks` may wait for the disk, so call them in a thread.
+    """
 
     def __init__(self, route: RouteSettings, pages: tuple[ErrorPages, ...]) -> None:
-        """Serve the files of `route`; `pages` are for errors."""
+        """Serve the files of `route`; `pages` are the operator's error pages."""
         assert route.files is not None
         self._path = route.files
-        self._prefix = os.fsencode(f"{route.files}/")  # A `DraftPath` would look at the disk.
+        # Format the path first: `os.fsencode` of a `DraftPath` object would access the disk.
+        self._prefix = os.fsencode(f"{route.files}/")
         self._fallback = (route.fallback or "").encode().split(b"/")
+        """The path segments of the file that replaces a missing one; `[b""]` if there is none."""
         self._ending = (route.ending or "").encode()
+        """The extension, such as `.html`, that is appended if a path names no file."""
         self._is_listed = route.listing
         self._pages = pages
         self._throttle = LogThrottle(LOG_EVERY_S)
 
     def answer(self, request: bytes) -> FileReply:
         """Return the reply to a request with a complete and valid head."""
-        line, _, block = request.partition(b"\r\n")
-        method, target, _ = line.split(b" ")
-        path, mark, query = target.partition(b"?")
-        block = b"\n" + block
+        request_line, _, request_fields = request.partition(b"\r\n")
+        method, target, _ = request_line.split(b" ")
+        path, question_mark, query = target.partition(b"?")
+        # `field_value` expects a line feed before each field.
+        request_fields = b"\n" + request_fields
         if method not in (b"GET", b"HEAD"):
-            return self._refuse(405, method, block, b"Allow: GET, HEAD\r\n")
+            return self._refuse(405, method, request_fields, b"Allow: GET, HEAD\r\n")
+
         path = plain_path(path)
         segments = segments_of(path)
         is_folder = path.endswith(b"/")
-        if segments is None:
-            return self._show_fallback(method, block)
+        if segments is None:  # The path names nothing that may be served.
+            return self._show_fallback(method, request_fields)
         if is_folder:
             segments.append(INDEX)
+
         try:
             fd = self._find(segments, is_folder=is_folder)
         except OSError as error:
             if error.errno not in _NOT_THERE:
-                return self._fail(segments, error, method, block)
+                return self._fail(segments, error, method, request_fields)
+            # A folder without an index gets a listing, if the route allows that.
             names = self._names_in(segments[:-1]) if self._is_listed and is_folder else None
-            return (
-                self._show_fallback(method, block)
-                if names is None
-                else _listing(names, path, method)
-            )
-        # The URL is relative, because a prefix may have been removed.
-        folder_url = b"" if is_folder else b"./%b/%b%b" % (path.rpartition(b"/")[2], mark, query)
-        reply = self._show(fd, segments[-1], method, block, folder_url)
-        return reply or self._show_fallback(method, block)
+            if names is None:
+                return self._show_fallback(method, request_fields)
+            return _listing(names, path, method)
+
+        # If `/docs` turns out to be a folder, the client is redirected to `./docs/`. That URL is
+        # relative, because a prefix may have been removed from the path.
+        folder_url = (
+            b"" if is_folder else b"./%b/%b%b" % (path.rpartition(b"/")[2], question_mark, query)
+        )
+        reply = self._show(fd, segments[-1], method, request_fields, folder_url)
+        return reply or self._show_fallback(method, request_fields)
 
     def has(self, target: bytes) -> bool:
         """Return whether there is a file for `target`, or an index of the folder that it names."""
@@ -170,9 +191,10 @@ class FileFolder:
         segments = segments_of(path)
         if segments is None:
             return False
+        # A path without a final slash may name a file, or a folder with an index.
         for is_folder in (True,) if path.endswith(b"/") else (False, True):
             try:
-                fd = self._find(segments + [INDEX] * is_folder, is_folder=is_folder)
+                fd = self._find(segments + ([INDEX] if is_folder else []), is_folder=is_folder)
             except OSError:
                 continue
             is_file = stat.S_ISREG(os.fstat(fd).st_mode)
@@ -182,7 +204,10 @@ class FileFolder:
         return False
 
     def lacks(self, target: bytes) -> bool:
-        """Return whether the kernel's cache shows that `has` would return False."""
+        """Return whether the kernel's cache of names proves that `has` would return False.
+
+        This does not wait for the disk. False means that the file exists, or that it is not known.
+        """
         path = plain_path(target.partition(b"?")[0])
         segments = segments_of(path)
         if segments is None:
@@ -193,55 +218,61 @@ class FileFolder:
             return False
         return not self._ending or path.endswith(b"/") or is_known_missing(name + self._ending)
 
-    def _show_fallback(self, method: bytes, block: bytes) -> FileReply:
+    def _show_fallback(self, method: bytes, request_fields: bytes) -> FileReply:
         """Return the reply if there is no file: the fallback, or a 404."""
         if self._fallback != [b""]:
             try:
                 fd = self._open(self._fallback)
             except OSError as error:
-                return self._fail(self._fallback, error, method, block)
-            if (reply := self._show(fd, self._fallback[-1], method, block)) is not None:
+                return self._fail(self._fallback, error, method, request_fields)
+            if (reply := self._show(fd, self._fallback[-1], method, request_fields)) is not None:
                 return reply
-        return self._refuse(404, method, block)
+        return self._refuse(404, method, request_fields)
 
     def _fail(
-        self, segments: list[bytes], error: OSError, method: bytes, block: bytes
+        self, segments: list[bytes], error: OSError, method: bytes, request_fields: bytes
     ) -> FileReply:
+        """Return the reply for a file that cannot be opened; raise a 503 if descriptors run out."""
         if error.errno in (errno.EMFILE, errno.ENFILE):
             raise UpstreamError(503, "the node is out of descriptors")
         self._log_failure(segments, error)
         if error.errno in _NOT_THERE:
-            return self._refuse(404, method, block)
-        return self._refuse(403 if isinstance(error, PermissionError) else 500, method, block)
+            return self._refuse(404, method, request_fields)
+        return self._refuse(
+            403 if isinstance(error, PermissionError) else 500, method, request_fields
+        )
 
     def _show(
-        self, fd: int, name: bytes, method: bytes, block: bytes, folder_url: bytes = b""
+        self, fd: int, name: bytes, method: bytes, request_fields: bytes, folder_url: bytes = b""
     ) -> FileReply | None:
         """Return the reply with the file `fd`, or None if it is not a regular file.
 
         A folder is redirected to `folder_url`, if given. `fd` is closed unless the reply needs it.
         """
         try:
-            facts = os.fstat(fd)
-            if folder_url and stat.S_ISDIR(facts.st_mode):
-                return self._refuse(301, method, block, b"Location: %b\r\n" % folder_url)
-            if not stat.S_ISREG(facts.st_mode):
+            file_stat = os.fstat(fd)
+            if folder_url and stat.S_ISDIR(file_stat.st_mode):
+                return self._refuse(301, method, request_fields, b"Location: %b\r\n" % folder_url)
+            if not stat.S_ISREG(file_stat.st_mode):
                 return None
-            response = respond(block, name, FileMetadata(facts.st_size, facts.st_mtime_ns))
+            response = respond(
+                request_fields, name, FileMetadata(file_stat.st_size, file_stat.st_mtime_ns)
+            )
+            # These are Precondition Failed and Range Not Satisfiable.
             if response.status in (412, 416):
-                return self._refuse(response.status, method, block, response.lines)
+                return self._refuse(response.status, method, request_fields, response.lines)
             reply = _reply(response, fd, has_body=method == b"GET")
             if reply.fd >= 0:
-                fd = -1
+                fd = -1  # The reply owns the descriptor now.
             return reply
         finally:
             if fd >= 0:
                 os.close(fd)
 
     def _names_in(self, folder: list[bytes]) -> list[bytes] | None:
-        """Return the visible names in a folder, or None if there is none.
+        """Return the names in `folder` that are not hidden, or None if it cannot be read.
 
-        Names of folders end with a slash.
+        Names of folders end with a slash, and are sorted first.
         """
         try:
             fd = self._open(folder or [b"."])
@@ -249,10 +280,10 @@ class FileFolder:
             return None
         try:
             with os.scandir(fd) as entries:
-                shown = (each for each in entries if not each.name.startswith("."))
+                visible = (entry for entry in entries if not entry.name.startswith("."))
                 names = [
-                    os.fsencode(each.name) + (b"/" if each.is_dir() else b"")
-                    for each in itertools.islice(shown, LISTED_MAX)
+                    os.fsencode(entry.name) + (b"/" if entry.is_dir() else b"")
+                    for entry in itertools.islice(visible, LISTED_MAX)
                 ]
         except OSError:
             return None
@@ -261,28 +292,29 @@ class FileFolder:
         return sorted(names, key=lambda name: (not name.endswith(b"/"), name.lower()))
 
     def _find(self, segments: list[bytes], *, is_folder: bool) -> int:
-        """Open the file for a path, or the file of that name with `ending` appended.
+        """Open the file for a path, and return its descriptor.
 
-        If `ending` is used, it is also appended to the last of `segments`.
+        If the path names nothing or a folder, try it with `_ending` appended. If that succeeds, the
+        ending is also appended to the last of the caller's `segments`.
 
         Raises:
             OSError: neither exists, or it cannot be opened.
         """
         fd = -1
-        fault = None
+        open_error = None
         try:
             fd = self._open(segments)
         except OSError as error:
-            fault = error
+            open_error = error
         if self._ending and not is_folder and (fd < 0 or stat.S_ISDIR(os.fstat(fd).st_mode)):
             with contextlib.suppress(OSError):
-                other = self._open([*segments[:-1], segments[-1] + self._ending])
+                fd_with_ending = self._open([*segments[:-1], segments[-1] + self._ending])
                 segments[-1] += self._ending
                 if fd >= 0:
                     os.close(fd)
-                return other
-        if fault is not None:
-            raise fault
+                return fd_with_ending
+        if open_error is not None:
+            raise open_error
         return fd
 
     def _open(self, segments: list[bytes]) -> int:
@@ -292,10 +324,12 @@ class FileFolder:
             OSError: it cannot be opened, or is elsewhere.
         """
         name = b"/".join(segments)
-        # Only `..`, which a `fallback` may have, and links can lead out of the folder.
+        # Only `..`, which a `fallback` may have, and symbolic links can lead out of the folder.
         fd = None if b".." in segments else open_without_links(self._prefix + name, _OPEN_FLAGS)
         if fd is not None:
             return fd
+
+        # Otherwise open the file, and then ask the kernel where it really is.
         root = os.open(self._path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             fd = os.open(name, _OPEN_FLAGS, dir_fd=root)
@@ -320,23 +354,32 @@ class FileFolder:
                 "cannot read a static file", folder=folder, file=name, reason=error.strerror
             )
 
-    def _refuse(self, status: int, method: bytes, block: bytes, lines: bytes = b"") -> FileReply:
-        """Return a reply without a file: a page from the configuration, or a short line."""
+    def _refuse(
+        self, status: int, method: bytes, request_fields: bytes, response_lines: bytes = b""
+    ) -> FileReply:
+        """Return an error or a redirect, with the operator's page or else one line as its body."""
         reason = HTTPStatus(status).phrase.encode()
-        page = find_page(self._pages, status, field_value(block, b"accept"), in_maintenance=False)
-        kind = b"text/plain"
+        page = find_page(
+            self._pages, status, field_value(request_fields, b"accept"), in_maintenance=False
+        )
+        content_type = b"text/plain"
         body = b"%d %b\n" % (status, reason)
         if page is not None:
-            asked = field_value(block, b"x-request-id") or os.urandom(16).hex().encode()
-            kind = page.kind
-            body = page.render(status, asked)
-        lines += b"Content-Type: %b; charset=utf-8\r\n" % kind
+            request_id = (
+                field_value(request_fields, b"x-request-id") or os.urandom(16).hex().encode()
+            )
+            content_type = page.kind
+            body = page.render(status, request_id)
+        response_lines += b"Content-Type: %b; charset=utf-8\r\n" % content_type
         if status >= HTTPStatus.BAD_REQUEST:
-            lines += b"Cache-Control: no-store\r\n"  # The file may exist a moment later.
-        return FileReply(_head(status, lines, len(body)) + (b"" if method == b"HEAD" else body))
+            response_lines += b"Cache-Control: no-store\r\n"  # The file may exist a moment later.
+        return FileReply(
+            _head(status, response_lines, len(body)) + (b"" if method == b"HEAD" else body)
+        )
 
 
 def _listing(names: list[bytes], path: bytes, method: bytes) -> FileReply:
+    """Return an HTML page with links to the `names` in the folder at `path`."""
     title = html.escape(unquote_to_bytes(path).decode(errors="replace"))
     links = [
         f'<li><a href="./{quote(name)}">{html.escape(name.decode(errors="replace"))}</a></li>\n'
@@ -352,7 +395,7 @@ def _listing(names: list[bytes], path: bytes, method: bytes) -> FileReply:
 
 
 def _place(fd: int) -> str:
-    """Return the path of an open file, without links."""
+    """Return the path of an open file, with all symbolic links resolved."""
     return os.readlink(f"/proc/self/fd/{fd}")
 
 
@@ -370,6 +413,8 @@ def _reply(response: FileResponse, fd: int, *, has_body: bool) -> FileReply:
     if not has_body or not size_bytes:
         return FileReply(head)
     if size_bytes > WHOLE_BYTES_MAX:
+        # The kernel uses the lowest free number, so a high `fd` means that many are open. A large
+        # file would stay open for as long as its client takes.
         if fd >= left_to_requests():
             raise UpstreamError(503, "the node is out of descriptors")
         return FileReply(head, fd, response.start, size_bytes)
@@ -381,7 +426,11 @@ class FileServer:
     """A folder, and the threads that read it."""
 
     def __init__(self, folder: FileFolder, nursery: trio.Nursery) -> None:
-        """Run the threads in `nursery`; running nodes of releases up to 0.3.1 also call this."""
+        """Run the threads in `nursery`.
+
+        Running nodes of releases up to 0.3.1 may import this module and call this, so the
+        parameters have to stay as they are.
+        """
         self.folder = folder
         self._nursery = nursery
         self._throttle = LogThrottle(LOG_EVERY_S)
@@ -395,9 +444,9 @@ class FileServer:
         """Return whether there is a file for `target`; see `FileFolder.has`."""
         with contextlib.ExitStack() as on_exit:
 
-            def ask(take: Callable[[bool | Exception], None]) -> None:
-                self.threads.submit(partial(self.folder.has, target), take)
-                on_exit.callback(self.threads.withdraw, take)
+            def ask(on_result: Callable[[bool | Exception], None]) -> None:
+                self.threads.submit(partial(self.folder.has, target), on_result)
+                on_exit.callback(self.threads.withdraw, on_result)
 
             return await answer_of(ask)
 
@@ -408,7 +457,7 @@ class FileServer:
 
 
 class _NoSocket:
-    """The `SocketChannel` of a `FileUpstream`, which discards the body of a request."""
+    """Stands in for the socket of a `FileUpstream`, and discards the body of a request."""
 
     def fileno(self) -> int:
         return -1
@@ -426,20 +475,24 @@ class _NoSocket:
 
 
 class FileUpstream(Upstream):
-    """Gets the response to one request from threads, piece by piece as the client takes it."""
+    """An in-memory backend connection, which reads the response to one request in threads.
+
+    The next piece of a file is read only when the client can take it.
+    """
 
     __slots__ = ("_is_reading", "_reply", "server")
 
     server: FileServer
 
     def open(self, interest: int = READ) -> None:
-        """Begin without joining the reactor, as there is no socket."""
+        """Start without registering with the event loop, as there is no socket."""
         self._interest = interest
         self._is_reading = False
         self._reply: FileReply | None = None
 
     def send_request(self, client: ResponseReceiver, head: bytes) -> bool:
         """Let a thread look for the file."""
+        # The request was sent in no batch of socket events, hence -1.
         self.resume(client, begun_in=-1)
         self._read_in_thread(partial(self.server.folder.answer, head.removesuffix(b"\r\n")))
         return True
@@ -449,14 +502,17 @@ class FileUpstream(Upstream):
         self.server.threads.submit(job, self._take_result)
 
     def _take_result(self, result: FileReply | Exception) -> None:
+        """Pass a thread's result to the response parser, for which b"" means end of file."""
         self._is_reading = False
         if isinstance(result, FileReply):
             self._reply = result
             piece = result.ready
             result.ready = b""
             self.received(piece)
+            # A complete response closes this connection. If it is still open although nothing is
+            # left to read, the file has become shorter than its `Content-Length`.
             if result.fd < 0 and not self.closed:
-                self.received(b"")  # The file has become shorter.
+                self.received(b"")
         elif isinstance(result, OSError):
             self.server.log_read_error(result)
             self.received(b"")
@@ -467,6 +523,7 @@ class FileUpstream(Upstream):
         self._read_on()
 
     def _watch(self, interest: int) -> None:
+        """Record whether the client wants more (`READ`), where a socket would tell the poller."""
         self._interest = interest
         self._read_on()
 
@@ -477,21 +534,22 @@ class FileUpstream(Upstream):
             return
         if self.closed:
             self._reply = None
-            # Closing waits for the disk if it frees a file that has been replaced.
+            # Close it in a thread: that waits for the disk if it frees a file that was replaced.
             self.server.threads.submit(reply.close, lambda _: None)
         elif self._interest & READ:
             self._read_in_thread(reply.read_piece)
 
     def close(self) -> None:
         """End the response. The file is closed once no thread reads it."""
-        self.spend()
+        self.spend()  # This marks the connection as closed; there is no socket to close.
+        # Cancel a read that no thread has started yet.
         if self.server.threads.withdraw(self._take_result):
             self._is_reading = False
         self._read_on()
 
 
 class FileConnector(Connector):
-    """Connects to a `FileServer`."""
+    """Gives each request a `FileUpstream`, where other connectors open a socket."""
 
     @property
     def server(self) -> FileServer:
@@ -505,7 +563,7 @@ class FileConnector(Connector):
 
     def _open(self, backend: Backend, *, is_in_pieces: bool) -> Upstream:
         upstream = self._open_file(backend)
-        backend.enter()
+        backend.enter()  # Count the connection as in use.
         return upstream
 
     async def _connect(

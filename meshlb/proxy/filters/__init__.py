@@ -1,1 +1,1 @@
-"""What a route does to requests and responses: one module for each filter, listed in `order`."""
+"""The middleware of routes: one module for each filter. `order` lists them all."""

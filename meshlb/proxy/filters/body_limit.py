@@ -13,12 +13,12 @@ from meshlb.proxy.route_parts.route_source import RouteSource
 from meshlb.records import dataclass
 
 FRAMING_SHARE: Final = 64
-"""A chunked body may exceed the limit by one part in this many, for its chunk headers."""
+"""A chunked body may exceed the limit by the limit divided by this, for its chunk headers."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class BodyLimit(Filter):
-    """Refuses a body by its stated length, or else as soon as it has grown too large."""
+    """Refuses a body by its `Content-Length`, or else as soon as it has grown too large."""
 
     max_body_bytes: int
     route_name: str
@@ -31,22 +31,27 @@ class BodyLimit(Filter):
         return self._too_large() if request.body.length > self.max_body_bytes else None
 
     def readmit(
-        self, state: FilteredRequest, request: RequestHead, earlier: Filter | None
+        self, state: FilteredRequest, request: RequestHead, previous: Filter | None
     ) -> Objection:
         """Apply a new or lower limit, also to the part of the body that has already been read."""
-        if isinstance(earlier, BodyLimit) and earlier.max_body_bytes <= self.max_body_bytes:
-            return None  # A buffered body may have used the allowance for chunk headers.
+        if isinstance(previous, BodyLimit) and previous.max_body_bytes <= self.max_body_bytes:
+            # The request has passed a limit that was at least as strict. Another check could refuse
+            # a buffered body that has used the allowance for chunk headers.
+            return None
         return self.admit(state, request) or self.admit_body(state.received_bytes)
 
     def admit_body(self, size_bytes: int) -> OwnAnswer | None:
-        most = self.max_body_bytes
-        return self._too_large() if size_bytes > most + most // FRAMING_SHARE else None
+        limit_bytes = self.max_body_bytes
+        return (
+            self._too_large() if size_bytes > limit_bytes + limit_bytes // FRAMING_SHARE else None
+        )
 
     def _too_large(self) -> OwnAnswer:
         reason = f"a body is larger than `max_body` of the route {self.route_name or 'for all'}"
         return OwnAnswer(413, goes_on=False, limit="body", reason=reason)
 
     def plan(self, draft: PlanDraft) -> None:
+        """Have the C code hand a request over to Python once its body may be too large."""
         draft.admit.append(Step(Do.LIMIT_BODY, self.max_body_bytes))
 
     def explain(self) -> str:

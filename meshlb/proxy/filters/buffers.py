@@ -26,13 +26,13 @@ from meshlb.upstream.pool import Pool
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Buffers(Filter):
-    """Buffers bodies as the route says, or else as its pools say.
+    """Buffers bodies according to the route's options, or else those of its pools.
 
     Attributes:
-        has_requests: requests are buffered. One pool of a split decides that for all, because the
-            body comes before the choice of a pool.
+        has_requests: whether requests are buffered. On a route with several pools (a split), one
+            pool that buffers is enough, because the body is read before a pool is chosen.
         response_pools: the pools whose responses are buffered.
-        max_body_bytes: the route's limit; 0: it has none.
+        max_body_bytes: the route's limit for request bodies; 0 if it has none.
     """
 
     has_requests: bool
@@ -41,25 +41,32 @@ class Buffers(Filter):
 
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
-        pools = {name: source.pools[name].settings for name in settings.pools}
-        requests = settings.buffer_requests
-        responses = settings.buffer_responses
-        if requests is None:
-            requests = any(pool.buffer_requests for pool in pools.values())
-        names = [
+        pool_settings = {name: source.pools[name].settings for name in settings.pools}
+        buffers_requests = settings.buffer_requests
+        buffers_responses = settings.buffer_responses
+        # An option that the route leaves unset (None) is taken from its pools.
+        if buffers_requests is None:
+            buffers_requests = any(pool.buffer_requests for pool in pool_settings.values())
+        response_pools = [
             name
-            for name, pool in pools.items()
-            if (pool.buffer_responses if responses is None else responses)
+            for name, pool in pool_settings.items()
+            if (pool.buffer_responses if buffers_responses is None else buffers_responses)
         ]
-        if not (requests or names):
+        if not (buffers_requests or response_pools):
             return None
-        limit = settings.max_body_bytes or 0
-        return cls(has_requests=requests, response_pools=frozenset(names), max_body_bytes=limit)
+        limit_bytes = settings.max_body_bytes or 0
+        return cls(
+            has_requests=buffers_requests,
+            response_pools=frozenset(response_pools),
+            max_body_bytes=limit_bytes,
+        )
 
     def for_responder(self, responder: Responder) -> None:
         """Return None: only the route's backends need this protection."""
 
     def collect_body(self, state: FilteredRequest, request: RequestHead) -> int | None:
+        # In an upgrade or an RPC stream, the client may wait for the response before it ends its
+        # request, so neither direction is buffered.
         return self.max_body_bytes if self.has_requests and not is_conversation(request) else None
 
     def reads_ahead(
@@ -67,12 +74,14 @@ class Buffers(Filter):
     ) -> bool:
         if not self._has_responses_of(state.destination) or is_conversation(request):
             return False
+        # The backend of a live stream has to notice that its client reads slowly.
         return response is None or not is_stream(response)
 
     def _has_responses_of(self, destination: Pool | Split[Pool] | None) -> bool:
         return isinstance(destination, Pool) and destination.name in self.response_pools
 
     def plan(self, draft: PlanDraft) -> None:
+        """Have the C code, which does not buffer, hand incomplete bodies over to Python."""
         if self.has_requests:
             draft.admit.append(Step(Do.LEAVE_UNLESS_WHOLE))
         if self._has_responses_of(draft.destination):

@@ -24,15 +24,21 @@ _PHASES: Final = (
     "edit_response",
     "reads_ahead",
 )
-"""The phases that each forwarded request passes. The rarer ones visit all filters."""
+"""The methods of `Filter` that run for each forwarded request.
+
+The chain keeps a list of filters for each of them. Rarer methods are called on all filters.
+"""
 
 
 class FilterChain:
-    """The filters of a route. Each phase has an attribute, such as `admit`, with its filters.
+    """The filters of a route.
+
+    Each of `_PHASES` has an attribute of the same name. For example, `admit` holds the filters that
+    override `Filter.admit`.
 
     Attributes:
         all: all filters, in their order.
-        edits_requests: backends may get another head than the client has sent.
+        edits_requests: whether any filter edits the head of a request.
     """
 
     __slots__ = ("all", "edits_requests", *_PHASES)
@@ -52,83 +58,98 @@ class FilterChain:
     def __init__(self, *filters: Filter) -> None:
         self.all = filters
         for positions, phases in _layout(*map(type, filters)).items():
-            is_all = len(positions) == len(filters)
-            acting = filters if is_all else tuple([filters[at] for at in positions])
+            # Phases with the same filters share one tuple.
+            includes_all = len(positions) == len(filters)
+            phase_filters = (
+                filters if includes_all else tuple([filters[index] for index in positions])
+            )
             for phase in phases:
-                setattr(self, phase, acting)
+                setattr(self, phase, phase_filters)
         self.edits_requests = bool(
             self.edit_target or self.edit_client_fields or self.edit_request or self.finish_request
         )
 
     def find(self, kind: type[F]) -> F | None:
-        """Return the filter of a `kind`, or None if the route has none."""
-        for each in self.all:
-            if type(each) is kind:
-                return each
+        """Return the filter of the class `kind`, or None if the route has none."""
+        for route_filter in self.all:
+            if type(route_filter) is kind:
+                return route_filter
         return None
 
     def replacing(self, new: Filter) -> "FilterChain":
-        """Return these filters with `new` in place of the one of its kind."""
-        return FilterChain(*[new if type(each) is type(new) else each for each in self.all])
+        """Return a copy of this chain in which `new` replaces the filter of the same class."""
+        return FilterChain(
+            *[new if type(route_filter) is type(new) else route_filter for route_filter in self.all]
+        )
 
     def for_responder(self, responder: Responder) -> "FilterChain":
         """Return the filters that apply if `responder` responds."""
-        applying = tuple(filter(None, [each.for_responder(responder) for each in self.all]))
+        applying = tuple(
+            filter(None, [route_filter.for_responder(responder) for route_filter in self.all])
+        )
         return self if applying == self.all else FilterChain(*applying)
 
     def backend_target(self, target: bytes) -> bytes:
         """Return `target` as the backend gets it, or the same object if no filter changes it."""
-        for each in self.edit_target:
-            if (edited := each.edit_target(target)) is not None:
+        for route_filter in self.edit_target:
+            if (edited := route_filter.edit_target(target)) is not None:
                 return edited
         return target
 
     def backend_head(self, state: FilteredRequest, request: RequestHead) -> bytes:
-        """Return the head for the backend."""
-        line = request.line
+        """Return the request's head for the backend, with the edits of all filters."""
+        request_line = request.line
         lines = request.forward
-        of_client = state.client_of(request).lines
+        client_lines = state.client_of(request).lines  # `X-Forwarded-For` and the like.
         if not self.edits_requests:
-            return b"%b%b%b%b\r\n" % (line, lines, of_client, request.upgrade_forward)
+            return b"%b%b%b%b\r\n" % (request_line, lines, client_lines, request.upgrade_forward)
+
         if (target := self.backend_target(request.target)) is not request.target:
-            line = b"%b %b HTTP/1.1\r\n" % (request.method, target)
-        for each in self.edit_client_fields:
-            lines = each.edit_client_fields(request, lines)
-        lines += of_client
-        for each in self.edit_request:
-            lines = each.edit_request(state, request, lines)
-        head = b"%b%b%b\r\n" % (line, lines, request.upgrade_forward)
-        for each in self.finish_request:
-            head = each.finish_request(state, request, head)
+            request_line = b"%b %b HTTP/1.1\r\n" % (request.method, target)
+        for route_filter in self.edit_client_fields:
+            lines = route_filter.edit_client_fields(request, lines)
+        lines += client_lines
+        for route_filter in self.edit_request:
+            lines = route_filter.edit_request(state, request, lines)
+        head = b"%b%b%b\r\n" % (request_line, lines, request.upgrade_forward)
+        for route_filter in self.finish_request:
+            head = route_filter.finish_request(state, request, head)
         return head
 
     def withholds(self, name: bytes) -> bool:
         """Return whether a client's field with the lower-case `name` is kept from the backend."""
-        return any(each.withholds(name) for each in self.all)
+        return any(route_filter.withholds(name) for route_filter in self.all)
 
     def changed_body(self, request: RequestHead, origin: Address) -> ChangedBody | None:
-        """Return the change to the body that the backend at `origin` sends, or None if it stays."""
-        changed = None
-        for each in reversed(self.change_body):
-            changed = each.change_body(request, origin, changed)
-        return changed
+        """Return the transformer for the body from the backend at `origin`, or None if none."""
+        transformer = None
+        # Each transformer feeds that of the next filter, so they are built from last to first.
+        for route_filter in reversed(self.change_body):
+            transformer = route_filter.change_body(request, origin, transformer)
+        return transformer
 
     def switching_head(
         self, request: RequestHead, response: ResponseHead, origin: Address
     ) -> ResponseHead:
-        """Return the 101 of the backend at `origin` as the client gets it."""
-        for each in self.all:
-            response = each.edit_switch(request, response, origin)
+        """Return the 101 `response` of the backend at `origin` as the client gets it."""
+        for route_filter in self.all:
+            response = route_filter.edit_switch(request, response, origin)
         return response
 
 
 @cache
 def _layout(*kinds: type[Filter]) -> dict[tuple[int, ...], list[str]]:
-    """Return which filter positions act in which phases, such as `{(0, 2): ["admit"]}`."""
+    """Return which of the filter classes override which phases.
+
+    A key holds indexes into `kinds`. For example, `{(0, 2): ["admit"]}` means that the first and
+    the third class override `admit`.
+    """
     layout: dict[tuple[int, ...], list[str]] = {}
     for phase in _PHASES:
-        idle = getattr(Filter, phase)
-        positions = tuple(at for at, kind in enumerate(kinds) if getattr(kind, phase) is not idle)
+        default_method = getattr(Filter, phase)
+        positions = tuple(
+            index for index, kind in enumerate(kinds) if getattr(kind, phase) is not default_method
+        )
         layout.setdefault(positions, []).append(phase)
     return layout
 

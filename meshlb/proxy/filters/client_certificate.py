@@ -23,16 +23,19 @@ class ClientCertificate(Filter):
 
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+        # The filter has no settings, so all routes of the listener share one instance.
         return source.shared(cls, cls) if settings.require_certificate else None
 
     def for_responder(self, responder: Responder) -> Filter | None:
+        """Return this filter, which applies to responses from any source."""
         return self
 
     def refusal_of(self, client: bytes) -> FixedAnswer | None:
-        """Return the action that replaces the route's own for `client`; None: it is admitted."""
+        """Return a 403 to send instead of the route's action, or None if `client` is admitted."""
         return None if has_certificate(client) else FixedAnswer(403, refuses=True)
 
     def plan(self, draft: PlanDraft) -> None:
+        """Have the C code hand clients without a certificate over to Python."""
         draft.admit.append(Step(Do.LEAVE_UNLESS, _IS_CERTIFIED, Count.LOGIN))
 
     def explain(self) -> str:
@@ -40,7 +43,9 @@ class ClientCertificate(Filter):
 
 
 def _is_certified(asked: PlanRequest) -> Decided:
+    """Tell the C code whether the client has a certificate; it may cache that for `ALWAYS`."""
     return ALWAYS, has_certificate(asked.client.address)
 
 
 _IS_CERTIFIED: Final = question([VERIFIED], _is_certified)
+"""The callback for the C code, whose result is cached by the certificate's verification status."""

@@ -38,7 +38,7 @@ LEVEL: Final = 1
 """
 
 STATUSES: Final = frozenset((200, 201, 203, 400, 401, 403, 404, 410, 422, 500, 502, 503))
-"""Statuses whose responses have a whole body; a range (206) refers to the uncompressed one."""
+"""The statuses that are compressed. 206 is not: its range refers to the uncompressed body."""
 
 GZIP_LIBRARY: Final = "isal.isal_zlib" if importlib.util.find_spec("isal") else "zlib"
 """The module for gzip. ISA-L, from the package `isal`, takes a third of zlib's time."""
@@ -58,6 +58,7 @@ class Compression(Filter):
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         compresses = source.listener.compress if settings.compress is None else settings.compress
+        # The filter has no settings, so all routes of the listener share one instance.
         return source.shared(cls, cls) if compresses and has_backends(settings) else None
 
     def change_body(
@@ -67,9 +68,11 @@ class Compression(Filter):
         if request.upgrade:
             return None
         coding = chosen(request.field(b"accept-encoding"))
+        # Of the protocol versions, only HTTP/1.1 (`minor` 1) has chunked encoding.
         return CompressedResponse(coding, accepts_chunked=request.minor == 1)
 
     def plan(self, draft: PlanDraft) -> None:
+        """Have the C code look up in `_codings` how to compress each response."""
         draft.inspect.append(Step(Do.COMPRESS, _codings, (DECIDING_FIELDS, BODY_FIELDS)))
 
     def explain(self) -> str:
@@ -83,47 +86,58 @@ def _library(name: str) -> Any:
 
 
 class CompressorOutput:
-    """A body compressed by an object with the interface of zlib's compressors."""
+    """Compresses one body piece by piece, with an object like zlib's `compressobj`."""
 
-    def __init__(self, compressor: Any, flush_block: int, *, is_held: bool) -> None:
-        """Flush in the mode `flush_block` after each piece, unless `is_held` allows buffering."""
+    def __init__(self, compressor: Any, flush_mode: int, *, is_held: bool) -> None:
+        """Wrap `compressor`.
+
+        Args:
+            flush_mode: the mode of `compressor.flush` that emits pending output, but keeps the
+                compressed stream open.
+            is_held: whether output may be held back until more of the body arrives. If not, it is
+                flushed after each piece.
+        """
         self._compressor = compressor
-        self._flush_block = flush_block
+        self._flush_block = flush_mode
         self._is_held = is_held
 
     def feed(self, piece: bytes) -> bytes:
-        """Compress `piece`; see `BodyChange`."""
+        """Compress `piece`, and return the output that can be sent now."""
         if not piece:
             return b""
-        packed: bytes = self._compressor.compress(piece)
-        return packed if self._is_held else packed + self._compressor.flush(self._flush_block)
+        compressed: bytes = self._compressor.compress(piece)
+        if self._is_held:
+            return compressed
+        flushed: bytes = self._compressor.flush(self._flush_block)
+        return compressed + flushed
 
     def rest(self) -> bytes:
-        """Return the end of the compressed body; see `BodyChange`."""
-        left: bytes = self._compressor.flush()
-        return left
+        """Return the remaining output, once the body has ended."""
+        remaining: bytes = self._compressor.flush()
+        return remaining
 
 
 def to_gzip(*, is_held: bool, library: str = GZIP_LIBRARY) -> CompressorOutput:
     """Return a gzip compressor from zlib or a compatible module; see `CompressorOutput`."""
-    made = _library(library).compressobj(LEVEL, zlib.DEFLATED, 16 + zlib.MAX_WBITS)
-    return CompressorOutput(made, zlib.Z_SYNC_FLUSH, is_held=is_held)
+    # Adding 16 to the window size selects the gzip format.
+    compressor = _library(library).compressobj(LEVEL, zlib.DEFLATED, 16 + zlib.MAX_WBITS)
+    return CompressorOutput(compressor, zlib.Z_SYNC_FLUSH, is_held=is_held)
 
 
 def to_zstd(*, is_held: bool) -> CompressorOutput:
     """Return a Zstandard compressor; see `CompressorOutput`."""
     zstandard = _library("zstandard")
-    made = zstandard.ZstdCompressor(level=LEVEL).compressobj()
-    return CompressorOutput(made, zstandard.COMPRESSOBJ_FLUSH_BLOCK, is_held=is_held)
+    compressor = zstandard.ZstdCompressor(level=LEVEL).compressobj()
+    return CompressorOutput(compressor, zstandard.COMPRESSOBJ_FLUSH_BLOCK, is_held=is_held)
 
 
 def _pack(coding: bytes, body: bytes) -> bytes:
-    """Compress a whole `body`. One call of gzip's library saves a quarter of the time."""
+    """Compress a complete `body`. For gzip, a single call saves a quarter of the time."""
     if coding == b"gzip":
-        packed: bytes = _library(GZIP_LIBRARY).compress(body, LEVEL, 16 + zlib.MAX_WBITS)
-        return packed
-    change = CODINGS[coding](is_held=True)
-    return change.feed(body) + change.rest()
+        compressed: bytes = _library(GZIP_LIBRARY).compress(body, LEVEL, 16 + zlib.MAX_WBITS)
+        return compressed
+    compressor = CODINGS[coding](is_held=True)
+    return compressor.feed(body) + compressor.rest()
 
 
 CODINGS: Final[Mapping[bytes, Callable[..., BodyChange]]] = MappingProxyType(
@@ -133,24 +147,26 @@ CODINGS: Final[Mapping[bytes, Callable[..., BodyChange]]] = MappingProxyType(
 
 
 _chosen: Final[Memo[bytes]] = Memo()
+"""The cache of `chosen`, by the value of `Accept-Encoding`."""
 
 
-def chosen(accepted: bytes | None) -> bytes:
-    """Return the coding for a client with this `Accept-Encoding`; empty: no compression."""
-    if accepted is None:
+def chosen(accept_encoding: bytes | None) -> bytes:
+    """Return the coding for a client with this `Accept-Encoding`, or b"" for no compression."""
+    if accept_encoding is None:
         return b""
-    best = _chosen.get(accepted)
+    best = _chosen.get(accept_encoding)
     if best is None:
-        best = _choose(accepted)
-        _chosen.keep(accepted, best)
+        best = _choose(accept_encoding)
+        _chosen.keep(accept_encoding, best)
     return best
 
 
-def _choose(accepted: bytes) -> bytes:
-    weights = weights_of(accepted)
-    others = weights.get(b"*", 0.0)
-    best = max(CODINGS, key=lambda name: weights.get(name, others))
-    return best if weights.get(best, others) > 0 else b""
+def _choose(accept_encoding: bytes) -> bytes:
+    """Return the coding with the highest q-value; among equals, the first of `CODINGS`."""
+    weights = weights_of(accept_encoding)
+    wildcard_weight = weights.get(b"*", 0.0)
+    best = max(CODINGS, key=lambda name: weights.get(name, wildcard_weight))
+    return best if weights.get(best, wildcard_weight) > 0 else b""
 
 
 class CompressedResponse(ChangedBody):
@@ -165,76 +181,97 @@ class CompressedResponse(ChangedBody):
 
     @classmethod
     def behind_head(cls, coding: bytes, has_length: bool, accepts_chunked: bool) -> Self:
-        """Return the compressor for a response whose head the C code has written."""
-        made = cls(coding, accepts_chunked=accepts_chunked)
-        made._change = CODINGS[coding](is_held=has_length)
-        made._is_framed = accepts_chunked
-        return made
+        """Return the compressor for a body whose head the C code has already written.
+
+        `has_length` says whether the backend has sent a `Content-Length`.
+        """
+        response = cls(coding, accepts_chunked=accepts_chunked)
+        response._change = CODINGS[coding](is_held=has_length)
+        response._is_framed = accepts_chunked
+        return response
 
     def pass_on(self, piece: bytes, is_last: bool) -> bytes:
-        """Return what the client gets for `piece`; the C code calls this."""
+        """Compress `piece`, and return the bytes for the client. The C code calls this."""
         return self._changed(piece) + self.rest() if is_last else self._changed(piece)
 
     def _look_at(self, response: ResponseHead, found: Found) -> tuple[bytes, BodyChange | None]:
-        size_bytes = response.body.length
+        """Return the header lines to add, and a compressor or None if the body is not changed."""
+        size_bytes = response.body.length  # Negative if there is no `Content-Length`.
         if 0 <= size_bytes < LEAST_BYTES:
             return b"", None
-        added = _added_lines(response.status, found, self._coding)
-        if not (added and self._coding):
-            return added, None
-        if tag := found.get(b"etag"):
-            added += b"ETag: %b%b\r\n" % (b"" if tag[0].startswith(b"W/") else b"W/", tag[0])
-        return added, CODINGS[self._coding](is_held=size_bytes >= 0)
+        added_lines = _added_lines(response.status, found, self._coding)
+        if not (added_lines and self._coding):
+            return added_lines, None
+        # The compressed body has other bytes, so its ETag can only be a weak one.
+        if etags := found.get(b"etag"):
+            weak_prefix = b"" if etags[0].startswith(b"W/") else b"W/"
+            added_lines += b"ETag: %b%b\r\n" % (weak_prefix, etags[0])
+        # A body of unknown length may be a live stream, whose pieces should not wait.
+        return added_lines, CODINGS[self._coding](is_held=size_bytes >= 0)
 
 
 class ResponseCoding(NamedTuple):
-    """How to treat a response of `LEAST_BYTES` or more. C reads the fields in this order."""
+    """Tells the C code how to compress a response of `LEAST_BYTES` or more.
+
+    The C code reads the fields in this order.
+    """
 
     lines: bytes
     """The `Content-Encoding` and `Vary` lines, which go in front of the other fields."""
     pack: Callable[[bytes], bytes] | None
-    """Compresses a whole body; None: this client gets it unchanged."""
+    """Compresses a complete body; None if this client gets the body uncompressed."""
     begin: Callable[[bool, bool], CompressedResponse]
-    """See `CompressedResponse.behind_head`."""
+    """Creates the compressor for a streamed body; see `CompressedResponse.behind_head`."""
 
 
 class ResponseCodings(Memo[ResponseCoding | None]):
-    """The decisions for the C code; None: a response stays as it is.
+    """A cache in which the C code looks up how to compress a response; None means not to change it.
 
-    A key has the status, the request's `Accept-Encoding`, and a line for each of `DECIDING_FIELDS`.
+    A key is the status, directly followed by the request's `Accept-Encoding`, and then a line for
+    each of the response's `DECIDING_FIELDS`. For example:
+
+        200gzip, br
+        Content-Type: text/html
     """
 
     def __missing__(self, key: bytes) -> ResponseCoding | None:
-        accepted, *lines = key[3:].split(b"\n")
-        found: dict[bytes, list[bytes]] = {}
+        accept_encoding, *lines = key[3:].split(b"\n")
+        fields: dict[bytes, list[bytes]] = {}
         for line in lines:
             name, _, value = line.partition(b":")
-            found.setdefault(name.lower(), []).append(value.strip(b" "))
-        coding = chosen(accepted)
-        decided = None
-        if added := _added_lines(int(key[:3]), found, coding):
-            pack = partial(_pack, coding) if coding else None
-            decided = ResponseCoding(added, pack, partial(CompressedResponse.behind_head, coding))
-        self.keep(key, decided)
-        return decided
+            fields.setdefault(name.lower(), []).append(value.strip(b" "))
+
+        coding = chosen(accept_encoding)
+        response_coding = None
+        if added_lines := _added_lines(int(key[:3]), fields, coding):
+            compress = partial(_pack, coding) if coding else None
+            response_coding = ResponseCoding(
+                added_lines, compress, partial(CompressedResponse.behind_head, coding)
+            )
+        self.keep(key, response_coding)
+        return response_coding
 
 
 _codings: Final = ResponseCodings()
 
 
-def _added_lines(status: int, found: Found, coding: bytes) -> bytes:
-    """Return `Content-Encoding` and `Vary` for a long response; nothing if it stays as it is."""
+def _added_lines(status: int, fields: Found, coding: bytes) -> bytes:
+    """Return the `Content-Encoding` and `Vary` lines for a response that is large enough.
+
+    `fields` has the response's fields by name. If `coding` is empty, only `Vary` is added. The
+    result is empty if the response is not suitable for compression.
+    """
     if (
         status not in STATUSES
-        or not _gains(found.get(b"content-type", [b""])[0])
-        or b"content-encoding" in found
-        or b"no-transform" in _items_of(found, b"cache-control")
+        or not _gains(fields.get(b"content-type", [b""])[0])
+        or b"content-encoding" in fields
+        or b"no-transform" in _items_of(fields, b"cache-control")
     ):
         return b""
-    varies = {b"*", b"accept-encoding"}.isdisjoint(_items_of(found, b"vary"))
-    added = b"Vary: Accept-Encoding\r\n" if varies else b""
-    return b"Content-Encoding: %b\r\n%b" % (coding, added) if coding else added
+    needs_vary = {b"*", b"accept-encoding"}.isdisjoint(_items_of(fields, b"vary"))
+    vary_line = b"Vary: Accept-Encoding\r\n" if needs_vary else b""
+    return b"Content-Encoding: %b\r\n%b" % (coding, vary_line) if coding else vary_line
 
 
-def _items_of(found: Found, name: bytes) -> list[bytes]:
-    return list_items(found[name]) if name in found else []
+def _items_of(fields: Found, name: bytes) -> list[bytes]:
+    return list_items(fields[name]) if name in fields else []

@@ -1,4 +1,8 @@
-"""Strips the server name from a cookie (`web1~abc` becomes `abc`), for a pool's `old_proxy`."""
+"""Strips a server's name from a cookie, so that `web1~abc` becomes `abc`.
+
+HAProxy's `cookie ... prefix` adds such names. After a migration (a pool's option `old_proxy`),
+clients still send them, but the backends expect the values that they have set.
+"""
 
 from typing import Self
 
@@ -20,8 +24,12 @@ class CookiePrefix(Filter):
 
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
-        olds = (source.pools[name].settings.old_proxy for name in settings.pools)
-        names = {old.cookie.encode() for old in olds if old and old.cookie and old.part == "prefix"}
+        old_proxies = (source.pools[name].settings.old_proxy for name in settings.pools)
+        names = {
+            old_proxy.cookie.encode()
+            for old_proxy in old_proxies
+            if old_proxy and old_proxy.cookie and old_proxy.part == "prefix"
+        }
         return cls(tuple(sorted(names))) if names else None
 
     def edit_client_fields(self, request: RequestHead, lines: bytes) -> bytes:

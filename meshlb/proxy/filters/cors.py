@@ -39,6 +39,7 @@ _VARY: Final = b"Vary: Origin\r\n"
 
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _SAFELISTED: Final = ("GET", "HEAD", "POST")
+"""The methods that browsers allow even if the response to a preflight does not list them."""
 _NORMALIZED: Final = frozenset(("DELETE", "GET", "HEAD", "OPTIONS", "POST", "PUT"))
 """The methods that browsers send in upper case, however a page writes them."""
 
@@ -50,11 +51,11 @@ _is_names = re.compile(rb"[\w!#$%&'*+.^`|~, -]+").fullmatch
 
 
 class Cors(Filter):
-    """The policy of one route.
+    """The CORS policy of one route.
 
     Attributes:
-        names: the lower-case names of the fields that it sets or removes.
-        allows_all: every client gets the same fields.
+        names: the lower-case names of the response fields that the policy sets or removes.
+        allows_all: whether the origin `*` is allowed, so that every client gets the same fields.
     """
 
     __slots__ = (
@@ -73,25 +74,32 @@ class Cors(Filter):
 
     def __init__(self, settings: CorsSettings) -> None:
         max_age_s = settings.max_age_s
-        values = {
+        all_fields = {
             b"Access-Control-Allow-Credentials": "true" if settings.credentials else "",
             _ALLOW_METHODS: ", ".join(dict.fromkeys(_spellings(settings.methods))),
             _ALLOW_HEADERS: ",".join(settings.headers),
             b"Access-Control-Expose-Headers": ", ".join(settings.expose),
             b"Access-Control-Max-Age": "" if max_age_s is None else str(int(max_age_s)),
         }
-        fields = {name: value.encode() for name, value in values.items() if value}
-        self._lines = b"".join([b"%b: %b\r\n" % field for field in fields.items()])
+        nonempty_fields = {name: value.encode() for name, value in all_fields.items() if value}
+        self._lines = b"".join([b"%b: %b\r\n" % field for field in nonempty_fields.items()])
+        """The CORS header lines that are the same for all allowed origins."""
+
         origins = [origin.lower() for origin in settings.origins]
         self._origins = frozenset(each.encode() for each in (*origins, *map(_serialized, origins)))
         self.allows_all = ANY_ORIGIN in settings.origins
         self._endings = [each.split(b"**") for each in self._origins if b"//**" in each]
+        """The text before and after the stars of each origin like `https://**.example.com`."""
+
         self._is_exclusive = settings.exclusive
-        replaced = values if settings.exclusive else fields
+        """Whether backends may allow nothing beyond this policy, not even to other origins."""
+        replaced = all_fields if settings.exclusive else nonempty_fields
         self.names = tuple(name.lower() for name in (_ALLOW_ORIGIN, *replaced))
+
         self._methods = {each.encode() for each in _spellings((*_SAFELISTED, *settings.methods))}
         self._headers = {each.lower().encode() for each in settings.headers}
         self._wildcards: dict[bytes, bytes] = {}
+        """Maps each response field with a `*` to the preflight's field that replaces the `*`."""
         if "*" in settings.methods and settings.credentials:
             self._wildcards[_ALLOW_METHODS] = b"Access-Control-Request-Method"
         if "*" in settings.headers:
@@ -102,13 +110,15 @@ class Cors(Filter):
         return None if settings.cors is None else cls(settings.cors)
 
     def for_responder(self, responder: Responder) -> Filter | None:
+        """Return this filter, since responses from any source get the CORS fields."""
         return self
 
     def admit(self, state: FilteredRequest, request: RequestHead) -> Objection:
+        # `edit_answer` adds the CORS fields to this response.
         return OwnAnswer(204) if self.is_preflight(request) else None
 
     def readmit(
-        self, state: FilteredRequest, request: RequestHead, earlier: Filter | None
+        self, state: FilteredRequest, request: RequestHead, previous: Filter | None
     ) -> Objection:
         return OwnAnswer(204, goes_on=False) if self.is_preflight(request) else None
 
@@ -125,14 +135,21 @@ class Cors(Filter):
         return lines if request is None else self.added_to(lines, request)
 
     def plan(self, draft: PlanDraft) -> None:
+        # The C code caches the response to a preflight by these properties of the request.
         facts = [*draft.answer_facts, *(Piece(Fact.FIELD, name) for name in PREFLIGHT_FIELDS)]
         draft.admit.append(Step(Do.ANSWER, question(facts, self._which_answer), b"OPTIONS"))
-        by_origin = Piece(Fact.FIELD, b"origin", self.lines_for, default=self.lines_for(b""))
-        lines = template(by_origin.default if self.allows_all else by_origin)
+
+        # To other responses it adds `lines_for` the request's `Origin`. If the backend has sent
+        # CORS fields of its own, Python edits the head instead.
+        lines_by_origin = Piece(Fact.FIELD, b"origin", self.lines_for, default=self.lines_for(b""))
+        lines = template(lines_by_origin.default if self.allows_all else lines_by_origin)
         draft.response.extend((Step(Do.ASK_IF_FIELD, self.names), Step(Do.ADD, lines)))
 
     def _which_answer(self, asked: PlanRequest) -> Decided:
-        """Decide on the response to a preflight; Python carries other requests with OPTIONS."""
+        """Tell the C code how to answer an OPTIONS request; return (cache expiry, response).
+
+        The response is None if the request is not a preflight. Python then serves it.
+        """
         if not self.is_preflight(asked.request):
             return ALWAYS, None
         return asked.repeated(OwnAnswer(204))
@@ -144,40 +161,54 @@ class Cors(Filter):
         if self.allows_all:
             return True
         origin = origin.lower()
-        known = self._origins
-        return b"*" not in origin and (
-            origin in known
-            or _first_label.sub(b"*", origin, count=1) in known
-            or (b"**" in known and _is_site(origin) is not None)
-            or any(
-                origin.startswith(scheme)
-                and origin.endswith(ending)
-                and _is_labels(origin[len(scheme) :].removesuffix(ending))
-                for scheme, ending in self._endings
+        allowed = self._origins
+        # An origin with a star could be equal to one of the patterns.
+        return (
+            b"*" not in origin
+            and (
+                origin in allowed
+                # `https://*.example.com` matches one label.
+                or _first_label.sub(b"*", origin, count=1) in allowed
+                # `**` alone matches any well-formed origin.
+                or (b"**" in allowed and _is_site(origin) is not None)
+                # `https://**.example.com` matches one or more labels.
+                or any(
+                    origin.startswith(scheme)
+                    and origin.endswith(suffix)
+                    and _is_labels(origin[len(scheme) :].removesuffix(suffix))
+                    for scheme, suffix in self._endings
+                )
             )
         )
 
     def is_preflight(self, request: RequestHead) -> bool:
-        """Return whether this node answers `request` itself."""
+        """Return whether `request` is a preflight that this node answers itself.
+
+        Preflights from origins that are not allowed go to the backend, unless the policy is
+        exclusive.
+        """
         if request.method != b"OPTIONS" or not request.field(_REQUEST_METHOD):
             return False
         origin = _origin_of(request)
         return bool(origin) and (self._is_exclusive or self._allows(origin))
 
     def granted_method(self, request: RequestHead) -> bytes:
-        """Return the method that a preflight asks for, or empty if the policy denies any part."""
+        """Return the method that a preflight asks for, or b"" if the policy denies any part."""
         if not (self.is_preflight(request) and self._allows(_origin_of(request))):
             return b""
-        names = (request.field(_REQUEST_HEADERS) or b"").lower().replace(b",", b" ").split()
-        if b"*" not in self._headers and not self._headers.issuperset(names):
+        requested_headers = (
+            (request.field(_REQUEST_HEADERS) or b"").lower().replace(b",", b" ").split()
+        )
+        if b"*" not in self._headers and not self._headers.issuperset(requested_headers):
             return b""
         method = request.field(_REQUEST_METHOD) or b""
         return method if method in self._methods or b"*" in self._methods else b""
 
     def lines_for(self, origin: bytes) -> bytes:
-        """Return the lines for a request with this `Origin`, which may be empty.
+        """Return the CORS header lines for a request with this `Origin`, which may be empty.
 
-        Other origins get `Vary` too, or else a cache would give their response to allowed ones.
+        An origin that is not allowed gets `Vary` too, or else a cache would give its response to
+        allowed origins.
         """
         if self.allows_all:
             return b"%b: *\r\n%b" % (_ALLOW_ORIGIN, self._lines)
@@ -186,27 +217,27 @@ class Cors(Filter):
         return _VARY
 
     def without_replaced(self, lines: bytes, request: RequestHead) -> bytes:
-        """Return the field `lines` of a response without those that `added_to` replaces."""
+        """Return the header `lines` of a response without the fields that this policy replaces."""
         replaces = self._is_exclusive or self._allows(_origin_of(request))
         return without_fields(lines, self.names) if replaces else lines
 
     def added_to(self, lines: bytes, request: RequestHead) -> bytes:
-        """Return the field `lines` of a response, with those for the origin of `request`."""
-        own = self.lines_for(_origin_of(request))
+        """Return the header `lines` of a response with the CORS fields for `request`."""
+        cors_lines = self.lines_for(_origin_of(request))
         if self._wildcards and self.is_preflight(request) and self._allows(_origin_of(request)):
-            own = self._spelled_out(own, request)
-        return self.without_replaced(lines, request) + own
+            cors_lines = self._spelled_out(cors_lines, request)
+        return self.without_replaced(lines, request) + cors_lines
 
     def _spelled_out(self, lines: bytes, preflight: RequestHead) -> bytes:
         """Return `lines` with the names that `preflight` asks for in place of `*`.
 
         Browsers take `*` literally in requests with credentials, and for `Authorization`.
         """
-        for allowing, asking in self._wildcards.items():
-            if _is_names(asked := preflight.field(asking.lower()) or b""):
-                lines = without_fields(lines, (allowing.lower(),))
-                lines += b"%b: %b\r\n" % (allowing, asked)
-            lines += b"Vary: %b\r\n" % asking
+        for response_field, request_field in self._wildcards.items():
+            if _is_names(requested_names := preflight.field(request_field.lower()) or b""):
+                lines = without_fields(lines, (response_field.lower(),))
+                lines += b"%b: %b\r\n" % (response_field, requested_names)
+            lines += b"Vary: %b\r\n" % request_field
         return lines
 
 

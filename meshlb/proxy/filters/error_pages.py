@@ -15,7 +15,7 @@ from meshlb.upstream.pool import Pool
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ErrorPage(Filter):
-    """Chooses among the pages of the route, and then those of its listener; see `find_page`."""
+    """Chooses the page for an error. `levels` has the route's pages, and then the listener's."""
 
     levels: tuple[ErrorPages, ...]
 
@@ -25,9 +25,11 @@ class ErrorPage(Filter):
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if not (levels := source.error_pages_of(settings)):
             return None
+        # Routes without pages of their own share one instance.
         return cls(levels) if settings.error_pages else source.shared(cls, cls, levels)
 
     def for_responder(self, responder: Responder) -> Filter | None:
+        """Return this filter, which applies to responses from any source."""
         return self
 
     def error_page(
@@ -42,7 +44,7 @@ class ErrorPage(Filter):
         return None if page is None else (page.kind, page.render(status, variables().request_id))
 
     def plan(self, draft: PlanDraft) -> None:
-        """Add no step: the C code repeats the responses that Python has rendered."""
+        """Add no step: the C code reuses the error responses that Python has rendered."""
 
     def explain(self) -> str:
         return "has its own error pages"

@@ -1,7 +1,15 @@
 """Defines a filter: a route's middleware, such as a rate limit, a login or compression.
 
-A filter overrides only the phases that it needs, and a request visits only those. One instance
-serves all requests of its route, and often several routes, so it keeps no per-request state.
+The methods of `Filter` are the phases of a request. A filter overrides only the phases that it
+needs, and `FilterChain` calls it for those. One instance serves all requests of its route, and
+often several routes, so it keeps no per-request state.
+
+After the filters have admitted a request, the route's action handles it: the action forwards the
+request to a pool, for example, or redirects the client. A reload of the configuration can move a
+request that still waits to another route; see `readmit`.
+
+These methods run for requests that Python serves. For requests on the C fast path, each filter
+describes the same work as a list of steps; see `plan`.
 """
 
 from abc import ABC, abstractmethod
@@ -36,46 +44,62 @@ Variables = Callable[[], RequestVariables]
 
 
 class FilteredRequest(Protocol):
-    """The part of a `RequestState` that filters use; that class describes the members."""
+    """The part of a `RequestState` that filters use."""
 
     known_variables: RequestVariables
+    """The values for placeholders as far as they are computed, and the fields that a login adds."""
     peer: bytes
+    """The address from which the connection comes, which may be that of a proxy in front."""
     received_bytes: int
+    """How much of the request's body has arrived."""
     trace: TraceParent | None
+    """The `traceparent` for the backend; None if the request is not traced."""
 
     @property
-    def now(self) -> float: ...
+    def now(self) -> float:
+        """The time on the event loop's clock."""
 
     @property
-    def table_now(self) -> float: ...
+    def table_now(self) -> float:
+        """The time on the stick table's clock."""
 
     @property
-    def tracer(self) -> Tracer | None: ...
+    def tracer(self) -> Tracer | None:
+        """The listener's tracer; None if the listener does not trace."""
 
     @property
-    def failure_log(self) -> FailureLog: ...
+    def failure_log(self) -> FailureLog:
+        """The listener's rate-limited log of failures."""
 
     @property
-    def destination(self) -> Pool | Split[Pool] | None: ...
+    def destination(self) -> Pool | Split[Pool] | None:
+        """The route's pool, or its weighted split of pools; None if this node responds itself."""
 
-    def client_of(self, request: RequestHead) -> ClientFacts: ...
+    def client_of(self, request: RequestHead) -> ClientFacts:
+        """Return the client's address and scheme, as far as trusted proxies state them."""
 
-    def host_patterns_of(self, authority: bytes) -> set[bytes]: ...
+    def host_patterns_of(self, authority: bytes) -> set[bytes]:
+        """Return the host patterns of the listener's routes that match a `Host` field."""
 
-    def variables(self) -> RequestVariables: ...
+    def variables(self) -> RequestVariables:
+        """Return `known_variables`, after computing them if that has not been done yet."""
 
-    def note_failure(self, outcome: Reason) -> None: ...
+    def note_failure(self, outcome: Reason) -> None:
+        """Record that the request has failed with `outcome`, unless it has failed before."""
 
-    def note_error(self, error: DownstreamError | UpstreamError) -> None: ...
+    def note_error(self, error: DownstreamError | UpstreamError) -> None:
+        """Record `error` for the request's line in the access log."""
 
 
 class WaitingClient(NamedTuple):
-    """A client whose request waits for a filter's task.
+    """A client whose request waits while a filter decides on it in a task.
 
     Attributes:
-        fd, address_pair: describe its connection; see `ClientConnection`.
-        receiver: receives a response on the client's behalf, such as a login service's.
-        hand_over: gives `receiver` a backend connection and its pool, to forward the response.
+        reactor: the event loop that serves the client.
+        fd: the descriptor of the client's socket.
+        address_pair: the source and destination in the client's PROXY header, if any.
+        receiver: forwards a response, such as that of a login service, to the client.
+        hand_over: gives `receiver` the connection on which that response arrives, and its pool.
     """
 
     reactor: Reactor
@@ -86,18 +110,23 @@ class WaitingClient(NamedTuple):
 
 
 Deferred = Callable[[WaitingClient], Awaitable[OwnAnswer | bool]]
-"""Decides in a task. True: the request goes on; False: the client has a response, or has left."""
+"""A coroutine function that decides whether a request is admitted.
+
+It returns a response for this node to send, True if the request may continue, or False if the
+client already has a response or has disconnected.
+"""
 
 Objection = OwnAnswer | Deferred | None
-"""The result of `Filter.admit`: a response, a task that will decide, or None to go on."""
+"""The result of `Filter.admit`: a response to send, a decision to await, or None to admit."""
 
 
 class Responder(Enum):
-    """What responds to a request in place of the route's action."""
+    """The source of a response that does not come from the route's action, such as its pool."""
 
     FILES = auto()
     """The route's static files, which are tried before its pool."""
     LOGIN_SERVICE = auto()
+    """The route's login service, whose refusal is forwarded to the client."""
     ROUTE_TABLE = auto()
     """Route matching, which may refuse the client before any filter runs."""
 
@@ -106,8 +135,10 @@ class Filter(ABC):
     """One thing that a route does to its requests or responses.
 
     Attributes:
-        answer_fields: the lower-case names of the fields that `error_page` and `edit_answer` read.
-        follows_request: it still applies to a request that a reload moves to a route without it.
+        answer_fields: the lower-case names of the request's fields that `error_page` and
+            `edit_answer` read. The C code caches this node's own responses by their values.
+        follows_request: whether the filter still applies to a request that a reload moves to a
+            route without such a filter.
     """
 
     __slots__ = ()
@@ -118,32 +149,41 @@ class Filter(ABC):
     @classmethod
     @abstractmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
-        """Return the filter for a route, or None if the route does not need it."""
+        """Return the filter for a route, or None if the route does not need it.
+
+        `source` has what the listener's routes have in common, such as its settings and the pools.
+        """
 
     @abstractmethod
     def plan(self, draft: PlanDraft) -> None:
-        """Add the steps by which the C code does the same, or leaves the work to Python."""
+        """Add steps to `draft`, the route's program for the C fast path.
+
+        The steps either do the filter's work in C, or hand the affected requests over to Python.
+        """
 
     @abstractmethod
     def explain(self) -> str:
         """Return what the filter does, for `meshlb explain`."""
 
     def for_responder(self, responder: Responder) -> "Filter | None":
-        """Return the variant of this filter for a response from `responder`; None: skip it."""
+        """Return the variant of this filter for a response from `responder`, or None to skip it.
+
+        By default, a filter applies to all responses except the refusals of route matching.
+        """
         return None if responder is Responder.ROUTE_TABLE else self
 
     # 1. The request arrives
 
     def admit(self, state: FilteredRequest, request: RequestHead) -> Objection:
-        """Decide whether `request` goes on to the next filter, and in the end to the action."""
+        """Decide whether `request` continues to the next filter, and finally to the action."""
         return None
 
     def readmit(
-        self, state: FilteredRequest, request: RequestHead, earlier: "Filter | None"
+        self, state: FilteredRequest, request: RequestHead, previous: "Filter | None"
     ) -> Objection:
-        """Do as `admit` for an admitted request that a reload has moved to this filter's route.
+        """Decide again on an admitted request that a reload has moved to this filter's route.
 
-        `earlier` is the filter of the same kind on the route that the request leaves.
+        `previous` is the filter of the same class on the request's previous route, if it had one.
         """
         return None
 
@@ -153,7 +193,7 @@ class Filter(ABC):
 
     @property
     def may_admit_again(self) -> bool:
-        """Whether it is safe to run `admit` again, if an upgrade hands the request over."""
+        """Whether `admit` may run again after a hot upgrade hands the request to a new process."""
         return True
 
     def admit_body(self, size_bytes: int) -> OwnAnswer | None:
@@ -161,35 +201,36 @@ class Filter(ABC):
         return None
 
     def collect_body(self, state: FilteredRequest, request: RequestHead) -> int | None:
-        """Return a limit in bytes, to have the whole body collected before a backend is chosen.
+        """Return a size limit in bytes if the whole body is to be buffered before forwarding.
 
-        0 means the node's limit. None leaves it to the next filter; if all do, the body streams.
+        A backend is then chosen once the body is complete. 0 stands for the node's own limit. None
+        leaves the decision to the next filter; if all filters return None, the body is streamed.
         """
         return None
 
-    # 2. The request goes to a backend. Lines always end with their CRLF.
+    # 2. The request goes to a backend. `lines` are header lines, each of which ends with CRLF.
 
     def edit_target(self, target: bytes) -> bytes | None:
-        """Return the client's `target` as the backend gets it; None: the next filter decides."""
+        """Return the request target for the backend, or None to leave it to the next filter."""
         return None
 
     def edit_client_fields(self, request: RequestHead, lines: bytes) -> bytes:
-        """Edit the field `lines` that the client has sent."""
+        """Edit the header `lines` that the client has sent, before this node adds its own."""
         return lines
 
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
-        """Edit the field `lines` for the backend, including those that describe the client."""
+        """Edit the header `lines` for the backend, which now include `X-Forwarded-For` etc."""
         return lines
 
     def finish_request(self, state: FilteredRequest, request: RequestHead, head: bytes) -> bytes:
-        """Edit the complete `head` for the backend, which no setting changes any more."""
+        """Edit the complete `head` for the backend, after all header rules have been applied."""
         return head
 
     def withholds(self, name: bytes) -> bool:
         """Return whether a client's field with the lower-case `name` is kept from the backend."""
         return False
 
-    # 3. The backend at `origin` responds
+    # 3. The backend responds. `origin` is its address.
 
     def wants_retry(self, response: ResponseHead, retries: int) -> bool:
         """Return whether to discard `response` and retry; `retries` counts earlier retries.
@@ -199,13 +240,17 @@ class Filter(ABC):
         return False
 
     def retry_delay_s(self) -> float:
-        """Return how long to wait after `wants_retry`."""
+        """Return how long to wait before the retry that `wants_retry` has asked for."""
         return 0.0
 
     def change_body(
         self, request: RequestHead, origin: Address, then: ChangedBody | None
     ) -> ChangedBody | None:
-        """Return the change to the response's body, which passes its output on to `then`."""
+        """Return a transformer for the response's body, which passes its output on to `then`.
+
+        `then` is the transformer of the later filters, if they have one. A filter that leaves the
+        body alone returns `then` itself.
+        """
         return then
 
     def edit_response(
@@ -217,16 +262,17 @@ class Filter(ABC):
     def reads_ahead(
         self, state: FilteredRequest, request: RequestHead, response: ResponseHead | None
     ) -> bool:
-        """Return whether to take the body from the backend faster than the client reads it.
+        """Return whether to buffer the body, so that a slow client does not hold up the backend.
 
-        `response` is None if the C code has sent the head, after the steps of `plan`.
+        `response` is None if the C code has already sent the head, after running the steps of
+        `plan`.
         """
         return False
 
     def edit_switch(
         self, request: RequestHead, response: ResponseHead, origin: Address
     ) -> ResponseHead:
-        """Edit a `response` that switches protocols."""
+        """Edit a 101 (Switching Protocols) `response`, and return the result."""
         return response
 
     # 4. Or this node responds itself; `request` is None if its head could not be parsed.
@@ -234,13 +280,13 @@ class Filter(ABC):
     def error_page(
         self, status: int, request: RequestHead | None, variables: Variables, pool: Pool | None
     ) -> Page | None:
-        """Return the page for this node's own response; None: the next filter decides."""
+        """Return the body for this node's own response, or None to leave it to the next filter."""
         return None
 
     def edit_answer(
         self, status: int, request: RequestHead | None, variables: Variables, lines: bytes
     ) -> bytes:
-        """Edit the field `lines` of the response."""
+        """Edit the header `lines` of this node's own response."""
         return lines
 
 
@@ -252,7 +298,7 @@ class FilteredResponse:
         head: may be shared with other requests, so a filter replaces it instead of changing it.
         body: the first part of the body.
         origin: the address of the backend.
-        added: further field lines, for this client only.
+        added: header lines that are added to `head` for this client only.
     """
 
     head: ResponseHead

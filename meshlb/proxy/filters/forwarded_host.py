@@ -1,6 +1,8 @@
-"""Leaves one host in `X-Forwarded-Host`, for routes with `auth` and for a login service's pages.
+"""Reduces `X-Forwarded-Host` to one host on routes that involve a login service (forward auth).
 
-A backend must serve the host that the service has judged; see `core.protocols.http.public_host`.
+These are routes with `auth`, and routes to the service's own pages. Behind other proxies the field
+may list several hosts, some of them forged by the client. A backend must serve the same host that
+the service has checked; see `core.protocols.http.public_host`.
 """
 
 from collections.abc import Callable
@@ -30,11 +32,13 @@ class ForwardedHost(Filter):
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if not source.listener.trusted_proxies:
+            # Only trusted proxies can state a host.
             return None
         if settings.auth is not None:
-            return cls(judged_host)
+            return cls(judged_host)  # The host that is reported to the login service.
         if not source.login_pools.isdisjoint(settings.pools):
-            # Not `judged_host`: another proxy may be asking the service about a host of its own.
+            # The route leads to a login service. Keep the host that the outermost trusted proxy has
+            # stated: that proxy may be asking the service about a host of its own.
             return cls(stated_host)
         return None
 
@@ -45,7 +49,10 @@ class ForwardedHost(Filter):
         return with_forwarded_host(lines, host)
 
     def plan(self, draft: PlanDraft) -> None:
-        """Add no step: the login, or the header edits for a service, leave requests to Python."""
+        """Add no step, because other filters already make Python write the request's head.
+
+        `Login` does so on a route with `auth`, and `RequestHeaders` on a route to a login service.
+        """
 
     def explain(self) -> str:
         return "passes on only one forwarded host"

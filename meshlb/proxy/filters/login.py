@@ -36,7 +36,7 @@ from meshlb.records import dataclass
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Login(Filter):
-    """Carries out the decisions of `login`."""
+    """Admits or refuses requests according to `login`, a password check or a login service."""
 
     login: RouteLogin
 
@@ -44,16 +44,24 @@ class Login(Filter):
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if settings.users_file is None and settings.auth is None:
             return None
-        common = source.listener.headers
-        return cls(login_of(settings, common, source.pools, source.users, source.identity_fields))
+        listener_headers = source.listener.headers
+        return cls(
+            login_of(settings, listener_headers, source.pools, source.users, source.identity_fields)
+        )
 
     def admit(self, state: FilteredRequest, request: RequestHead) -> Objection:
+        # If the login has no cached decision, the request waits for one in a task.
         decision = self.login.recall(request)
         return partial(self._ask, state, request) if decision is None else _apply(decision, state)
 
     async def _ask(
         self, state: FilteredRequest, request: RequestHead, waiting: WaitingClient
     ) -> OwnAnswer | bool:
+        """Wait for the login's decision on `request`.
+
+        Return the refusal to send, True if the request is admitted, or False if the client already
+        has a response or has disconnected.
+        """
         client = state.client_of(request)
         host = judged_host(client, request.host, state.host_patterns_of)
         decision = await self.login.decide(
@@ -73,36 +81,42 @@ class Login(Filter):
                 traced=partial(with_trace, state, request),
             )
         )
-        waiting.reactor.update_time()
+        waiting.reactor.update_time()  # Time has passed during the wait.
+        # None means that the login service's own response is being forwarded to the client.
         if decision is None or waiting.receiver.closed:
             return False
         return _apply(decision, state) or True
 
     def readmit(
-        self, state: FilteredRequest, request: RequestHead, earlier: Filter | None
+        self, state: FilteredRequest, request: RequestHead, previous: Filter | None
     ) -> Objection:
-        is_decided = self.login.adopt(earlier.login if isinstance(earlier, Login) else None)
-        return None if is_decided else self.admit(state, request)
+        is_still_admitted = self.login.adopt(
+            previous.login if isinstance(previous, Login) else None
+        )
+        return None if is_still_admitted else self.admit(state, request)
 
     def revoke(self, state: FilteredRequest) -> None:
+        """Forget the login's user and header fields, by applying an empty decision."""
         _apply(LoginDecision(), state)
 
     @property
     def may_admit_again(self) -> bool:
-        """Whether this is a check of passwords; a login service must not be asked twice."""
+        """Whether the login only checks a password; a login service must not be asked twice."""
         return isinstance(self.login, PasswordLogin)
 
     def edit_target(self, target: bytes) -> bytes | None:
-        """Give the backend the path in the form in which the login has judged it."""
-        is_judged = self.login.judges_paths and target != WHOLE_SITE
-        return target_below(b"", target) if is_judged else None
+        """Give the backend the normalised path, which is the one that the login has checked."""
+        # `WHOLE_SITE` is the target of `OPTIONS *`, which has no path.
+        is_path_checked = self.login.judges_paths and target != WHOLE_SITE
+        return target_below(b"", target) if is_path_checked else None
 
     def edit_client_fields(self, request: RequestHead, lines: bytes) -> bytes:
         return filter_fields(lines, self.login.withholds)
 
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
         if self.login.judges_paths and request.forwarded:
-            # The backend must serve the host that the service has judged.
+            # The backend must serve the host that the service has checked, so `Forwarded` may not
+            # name another one than `X-Forwarded-Host`.
             lines = with_same_host(lines)
         return lines + state.known_variables.request_lines
 
@@ -110,23 +124,28 @@ class Login(Filter):
         return self.login.withholds(name)
 
     def plan(self, draft: PlanDraft) -> None:
-        which_user = question([Piece(Fact.FIELD, b"authorization")], self._which_user)
-        draft.admit.append(Step(Do.LOG_IN, which_user))
+        """Have the C code cache the user's name by the value of `Authorization`."""
+        ask_for_user = question([Piece(Fact.FIELD, b"authorization")], self._which_user)
+        draft.admit.append(Step(Do.LOG_IN, ask_for_user))
 
     def _which_user(self, asked: PlanRequest) -> Decided:
-        """Decide who has logged in; None: the password is wrong, or has yet to be checked."""
+        """Tell the C code who has logged in; return (cache expiry, user name).
+
+        The name is None if the password is wrong or the login has yet to decide. That result is not
+        cached (`ONCE`), and Python serves the request.
+        """
         decision = self.login.recall(asked.request)
         if decision is None or decision.status:
             return ONCE, None
         return ALWAYS, decision.user.encode()
 
     def explain(self) -> str:
-        is_own = isinstance(self.login, PasswordLogin)
-        return "requires a user name and password" if is_own else "asks a login service"
+        checks_password = isinstance(self.login, PasswordLogin)
+        return "requires a user name and password" if checks_password else "asks a login service"
 
 
 def _apply(decision: LoginDecision, state: FilteredRequest) -> OwnAnswer | None:
-    """Keep the fields that `decision` adds, log its error, and return its refusal, if any."""
+    """Store the fields that `decision` adds, log its error, and return its refusal, if any."""
     state.known_variables = replace(
         state.variables(),
         user=decision.user.encode(),

@@ -1,4 +1,7 @@
-"""Lists all filters in their order, which is the same in each phase and each section of a plan."""
+"""Lists all filters in their order, and builds the chain of filters for a route.
+
+The order is the same in each phase of a request, and among the steps for the C fast path.
+"""
 
 from typing import Final
 
@@ -27,8 +30,8 @@ from meshlb.proxy.route_parts.route_source import RouteSource
 FILTERS: Final[tuple[type[Filter], ...]] = (
     # First, so that a refused request has a span, too.
     Tracing,
-    # Before the header rules, which may replace `X-Forwarded-Host` and `-Prefix`, and whose own
-    # `Location` and cookies must not be mapped.
+    # These come before the header rules. The rules may replace `X-Forwarded-Host` and
+    # `X-Forwarded-Prefix`, and `Prefix` must not rewrite a `Location` or cookie that they set.
     ForwardedHost,
     Rewrite,
     Prefix,
@@ -36,7 +39,8 @@ FILTERS: Final[tuple[type[Filter], ...]] = (
     RequestHeaders,
     ResponseHeaders,
     ErrorPage,
-    # Before all others that admit: a client without a certificate uses up no limit.
+    # Before the other filters that refuse requests, so that a client without a certificate does not
+    # count towards a limit.
     ClientCertificate,
     # After the header rules, whose CORS fields it replaces. Before the limits and the login,
     # because browsers send a preflight without credentials.
@@ -45,15 +49,16 @@ FILTERS: Final[tuple[type[Filter], ...]] = (
     BodyLimit,
     # Before the login, so that it also limits the guessing of passwords.
     RateLimit,
-    # Before the login, so that C checks no password of a request that it leaves to Python anyway.
+    # Before the login, so that the C code checks no password for a request that it has to hand over
+    # to Python anyway.
     Buffers,
-    # The last to admit, because it is the most expensive. After the header rules, which must not
-    # change the fields that it grants.
+    # The last filter to admit a request, because it is the most expensive. After the header rules,
+    # which must not change the fields that the login adds.
     Login,
-    # Anywhere: it decides before any other filter sees the response.
+    # The position of `Retry` does not matter: it decides before other filters see the response.
     Retry,
     TimeLimit,
-    # Last, because the others need the plain body.
+    # Last, because the others need the uncompressed body.
     Compression,
 )
 
@@ -62,10 +67,16 @@ _MAKERS: Final = tuple(kind.of for kind in FILTERS)
 
 def filters_of(settings: RouteSettings, source: RouteSource) -> FilterChain:
     """Return the filters that a route needs. Routes with the same filters share the chain."""
-    made = tuple([each for make in _MAKERS if (each := make(settings, source)) is not None])
-    return source.shared(made, FilterChain, *made) if made else NO_FILTERS
+    filters = tuple(
+        [
+            route_filter
+            for factory in _MAKERS
+            if (route_filter := factory(settings, source)) is not None
+        ]
+    )
+    return source.shared(filters, FilterChain, *filters) if filters else NO_FILTERS
 
 
 def in_order(*filters: Filter | None) -> FilterChain:
-    """Return a chain of `filters`, for a route that this node adds itself."""
+    """Return a chain of `filters`, sorted by `FILTERS`. Any that are None are left out."""
     return FilterChain(*sorted(filter(None, filters), key=lambda each: FILTERS.index(type(each))))

@@ -39,16 +39,18 @@ _is_html = re.compile(rb"(?i)(?:text/html|application/xhtml\+xml)\b").match
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Prefix(Filter):
-    """Translates between the paths of the site and those of the backend.
+    """Translates between the paths that clients use and those that the backend uses.
 
     Attributes:
-        strip: the prefix that is removed from the path; empty: none.
-        maps_locations: URLs from the backend are mapped to the site.
-        maps_only_own: only URLs in which the backend names itself, not the site, are mapped.
-        maps_cookies: the backend's cookies are limited to `strip`; see `rewriting.cookie_paths`.
-        backend_host: the `Host` that backends get from the route; empty: the client's.
-        clears_site: no other backend of the listener sets cookies for the whole site.
-        completes: the route matches the bare prefix (`/app`, not `/app/`); see `_completed`.
+        strip: the prefix that is removed from the path; empty if none is.
+        maps_locations: whether URLs in responses are rewritten so that clients can use them.
+        maps_only_own: whether that is limited to URLs with the backend's own address or name.
+        maps_cookies: whether the backend's cookies are limited to the path `strip`.
+        backend_host: the `Host` that the route sends to backends; empty if it is the client's.
+        clears_site: whether a cookie that the backend deletes is also deleted for `Path=/`. That is
+            safe if no other backend of the listener sets cookies for the whole site.
+        completes: whether the route is for the bare prefix (`/app`, not `/app/`), from which
+            browsers are redirected; see `_completed`.
     """
 
     strip: bytes
@@ -61,15 +63,21 @@ class Prefix(Filter):
 
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
-        strips = settings.strip_prefix is not None
-        maps = strips if settings.map_locations is None else settings.map_locations
-        if not (strips or maps):
+        strips_prefix = settings.strip_prefix is not None
+        # This is True, False or `OWN_PLACES`, which maps only the backend's own address.
+        map_locations = strips_prefix if settings.map_locations is None else settings.map_locations
+        if not (strips_prefix or map_locations):
             return None
-        has_own_cookies = strips and maps is True
+
+        maps_cookies_by_default = strips_prefix and map_locations is True
         strip = plain_path((settings.strip_prefix or "").encode()).rstrip(b"/")
-        maps_cookies = has_own_cookies if settings.map_cookies is None else settings.map_cookies
-        host = backend_host_in(settings.headers, source.listener.headers)
-        fields = strip, maps is not False, maps == OWN_PLACES, maps_cookies, host
+        maps_cookies = (
+            maps_cookies_by_default if settings.map_cookies is None else settings.map_cookies
+        )
+        backend_host = backend_host_in(settings.headers, source.listener.headers)
+        maps_locations = map_locations is not False
+        maps_only_own = map_locations == OWN_PLACES
+        fields = strip, maps_locations, maps_only_own, maps_cookies, backend_host
         return source.shared((cls, fields), cls, *fields)
 
     def for_responder(self, responder: Responder) -> Filter | None:
@@ -81,6 +89,7 @@ class Prefix(Filter):
         return target_below(self.strip, target) if self.strip else None
 
     def edit_client_fields(self, request: RequestHead, lines: bytes) -> bytes:
+        """Keep only the first of several cookies with the same name: it is the one for `strip`."""
         return with_own_cookies(lines, request) if self.maps_cookies and self.strip else lines
 
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
@@ -88,23 +97,25 @@ class Prefix(Filter):
             return lines
         lines += _PREFIX_LINE % self.strip
         if request.method not in _USUAL:
+            # Strip the prefix from the URLs in WebDAV's `Destination` and `If` as well.
             lines = destined(lines, host=request.host, within=self.within)
             if request.method in METHODS and self._maps_bodies:
+                # The URLs in the response's body can be rewritten only if it is not compressed.
                 lines = without_fields(lines, {b"accept-encoding"})
         return lines
 
     def within(self, path: bytes) -> bytes | None:
         """Return `path` without the prefix `strip`, or None if it is outside that prefix."""
-        plain = compared_path(path)
-        if not (plain + b"/").startswith(self.strip + b"/"):
+        normalised = compared_path(path)
+        if not (normalised + b"/").startswith(self.strip + b"/"):
             return None
-        return plain[len(self.strip) :] or b"/"
+        return normalised[len(self.strip) :] or b"/"
 
     # The response
 
     @property
     def _maps_bodies(self) -> bool:
-        """Whether URLs are mapped in the responses to the `METHODS` of WebDAV."""
+        """Whether URLs are also rewritten in the bodies of responses to WebDAV requests."""
         return bool(self.strip) and self.maps_locations and not self.maps_only_own
 
     def change_body(
@@ -112,8 +123,8 @@ class Prefix(Filter):
     ) -> ChangedBody | None:
         if request.method not in METHODS or not self._maps_bodies:
             return then
-        site = SiteMap(self.strip, request.host, self._names_of(origin))
-        hrefs = WebdavUrls(request.target, site.map_reference)
+        site_map = SiteMap(self.strip, request.host, self._names_of(origin))
+        hrefs = WebdavUrls(request.target, site_map.map_reference)
         return PlacedAnswer(hrefs, accepts_chunked=request.minor == 1, then=then)
 
     def edit_response(
@@ -141,56 +152,71 @@ class Prefix(Filter):
         """
         if response.status != 200 or request.method not in (b"GET", b"HEAD"):
             return response
-        kind = response.field(b"content-type")
-        if not (body.startswith(b"<") if kind is None else _is_html(kind)):
+        content_type = response.field(b"content-type")
+        # Without a `Content-Type`, guess from the first byte whether the body is HTML.
+        if not (body.startswith(b"<") if content_type is None else _is_html(content_type)):
             return response
-        varying = response.carrying(b"Vary: Accept\r\n" + response.forward)
-        accepted = request.field(b"accept")
-        if accepted is not None and b"text/html" not in accepted.lower():
-            return varying
-        _, mark, query = request.target.partition(b"?")
+        # From here on the response depends on `Accept`, which caches have to know.
+        with_vary = response.carrying(b"Vary: Accept\r\n" + response.forward)
+        accept = request.field(b"accept")
+        if accept is not None and b"text/html" not in accept.lower():
+            return with_vary
+        _, question_mark, query = request.target.partition(b"?")
         # The URL is relative, because a proxy in front may have removed another prefix.
-        return varying.leading_to(b"./%b/%b%b" % (self.strip.rpartition(b"/")[2], mark, query))
+        return with_vary.leading_to(
+            b"./%b/%b%b" % (self.strip.rpartition(b"/")[2], question_mark, query)
+        )
 
     def _below_prefix(
-        self, response: ResponseHead, request: RequestHead, own: Address
+        self, response: ResponseHead, request: RequestHead, origin: Address
     ) -> ResponseHead:
-        """Return `response` of the backend at `own` with its URLs and cookies mapped for clients.
+        """Return `response` with its URLs and cookie paths rewritten for the client.
 
-        Any client may state which prefix a proxy in front has removed: it only affects its own
-        response.
+        `origin` is the backend's address. `X-Forwarded-Prefix` says which further prefix a proxy in
+        front has removed. That field is accepted from any client, since it affects only the
+        client's own response.
         """
         if not (self.maps_locations or self.maps_cookies):
             return response
         lines = response.forward
         prefix = self.strip
-        outer = stated_prefix(dict(request.forwarded).get(b"x-forwarded-prefix", b""))
+        outer_prefix = stated_prefix(dict(request.forwarded).get(b"x-forwarded-prefix", b""))
         if self.maps_locations:
-            there = prefix + b"/", outer + prefix + b"/"
-            own_names = self._names_of(own)
-            site = SiteMap(prefix, request.host, own_names, there, only_own=self.maps_only_own)
-            lines = site.map_lines(lines)
+            # A URL that already begins with one of these needs no further prefix.
+            known_prefixes = prefix + b"/", outer_prefix + prefix + b"/"
+            own_names = self._names_of(origin)
+            site_map = SiteMap(
+                prefix, request.host, own_names, known_prefixes, only_own=self.maps_only_own
+            )
+            lines = site_map.map_lines(lines)
         if self.maps_cookies:
             clears_site = self.clears_site
-            lines = cookies_below(prefix, lines, request, outer=outer, clears_site=clears_site)
+            lines = cookies_below(
+                prefix, lines, request, outer=outer_prefix, clears_site=clears_site
+            )
         return response if lines is response.forward else response.carrying(lines)
 
-    def _names_of(self, own: Address) -> tuple[bytes, ...]:
-        """Return the names that the backend at `own` may use for itself."""
-        address = str(own).encode()
+    def _names_of(self, origin: Address) -> tuple[bytes, ...]:
+        """Return the names that the backend at `origin` may use for itself."""
+        address = str(origin).encode()
         return (address, self.backend_host) if self.backend_host else (address,)
 
     def plan(self, draft: PlanDraft) -> None:
+        """Have the C code strip the prefix, and use Python for whatever else needs rewriting."""
         if self._maps_bodies:
-            lines = tuple(b"%b /" % each for each in METHODS)
-            draft.request.append(Step(Do.LEAVE_IF_LINE_HAS, lines, Count.RESPONSE))
+            # WebDAV requests are handed over to Python entirely.
+            request_line_starts = tuple(b"%b /" % method for method in METHODS)
+            draft.request.append(Step(Do.LEAVE_IF_LINE_HAS, request_line_starts, Count.RESPONSE))
+
+        # With the `ASK` steps, Python edits the head, and the C code then continues.
         if self.strip:
             if self.maps_cookies:
                 draft.request.append(Step(Do.ASK_IF_COOKIES_REPEAT))
-            below = Piece(Fact.PATH_BELOW, len(self.strip)), Piece(Fact.QUERY)
-            draft.request.append(Step(Do.SET_TARGET, below))
+            stripped_target = Piece(Fact.PATH_BELOW, len(self.strip)), Piece(Fact.QUERY)
+            draft.request.append(Step(Do.SET_TARGET, stripped_target))
             draft.request.append(Step(Do.ASK_IF_FIELD, (b"destination", b"if")))
             draft.request.append(Step(Do.ADD, template(_PREFIX_LINE % self.strip)))
+
         if self.completes:
             draft.inspect.append(Step(Do.ASK))
         if self.maps_locations or self.maps_cookies:
@@ -199,19 +225,20 @@ class Prefix(Filter):
             draft.switch.append(Step(Do.ASK_IF_FIELD, names))
 
     def explain(self) -> str:
-        does = {
+        actions = {
             f"strips the prefix {self.strip.decode(errors='replace')}": bool(self.strip),
             "maps the URLs in responses": self.maps_locations,
             "limits cookies to the prefix": self.maps_cookies,
         }
-        return ", ".join(text for text, applies in does.items() if applies) or "keeps the path"
+        return ", ".join(text for text, applies in actions.items() if applies) or "keeps the path"
 
 
 def target_below(prefix: bytes, target: bytes) -> bytes:
-    """Return `target` without `prefix`, and with its path in the form that routes compare."""
-    path, mark, query = target.partition(b"?")
-    plain = plain_path(path)
-    if not plain.startswith(prefix):
-        plain = compared_path(path)
-    rest = plain[len(prefix) :]
-    return (rest if rest.startswith(b"/") else b"/" + rest) + mark + query
+    """Return `target` without `prefix`, and with its path normalised as for route matching."""
+    path, question_mark, query = target.partition(b"?")
+    normalised = plain_path(path)
+    if not normalised.startswith(prefix):
+        # The route has matched the path with repeated slashes merged, as in `//app/cart`.
+        normalised = compared_path(path)
+    rest = normalised[len(prefix) :]
+    return (rest if rest.startswith(b"/") else b"/" + rest) + question_mark + query

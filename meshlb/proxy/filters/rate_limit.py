@@ -1,14 +1,14 @@
 """Limits the request rate of each client of a route: the option `limit`.
 
 A client is identified by its address, a header or its session, and gets 429 beyond the limit.
-`core.load.rate_limits` counts the requests, under a *key* for each client. A limit's parameters are
+`core.load.rate_limits` counts the requests under a key for each client. A limit's parameters are
 its rate and burst.
 
 Requests that Python serves pass `admit`. The C fast path counts its requests itself, and `plan`
-gives it two callbacks (*questions*): one for a request's key, and one for the 429 response. A
-callback returns a `Decided`, the pair (expiry, result). C caches the result under the properties of
-the request that it depends on (*facts*). The expiry is a time, `ALWAYS` (it never expires) or
-`ONCE` (it is not cached).
+gives it two callbacks: one for a request's key, and one for the 429 response. A callback returns a
+`Decided`, the pair (expiry, result). The C code caches the result by the properties of the request
+that it depends on, which are called facts. The expiry is a time, `ALWAYS` (the result never
+expires) or `ONCE` (it is not cached).
 
 For example, a limit by the header `X-Key` has two facts: that header and the client's address.
 Python hashes the header once, and C counts further requests with the same facts on its own.
@@ -59,6 +59,7 @@ class RateLimit(Filter):
         self._route = settings
         self._params = settings.limit
         self._header: KeyRule | None = None
+        """The rule by which the header's value is hashed; None unless the limit is by a header."""
         if self._params.by == "header":
             self._header = KeyRule(StickyBy.HEADER, self._params.name or "", 0.0)
 
@@ -69,40 +70,51 @@ class RateLimit(Filter):
         return cls(counter_of(settings, source.limits), settings)
 
     def admit(self, state: FilteredRequest, request: RequestHead) -> Objection:
-        if (target := state.destination) is None:
+        if (destination := state.destination) is None:
+            # A request that this node answers itself is not limited.
             return None
-        key = self._key_of(target, request, state.client_of(request).address, state.table_now)
+        key = self._key_of(destination, request, state.client_of(request).address, state.table_now)
         if self.limit.admit(key, state.now):
             return None
         return too_many(name_of(self._route), self.limit.wait_s(key, state.now))
 
     def _key_of(
-        self, target: Pool | Split[Pool], request: RequestHead, client: bytes, table_now: float
+        self, destination: Pool | Split[Pool], request: RequestHead, client: bytes, table_now: float
     ) -> bytes:
-        """Return the key that counts `request`; a session id or header value in it is hashed."""
+        """Return the key under which `request` is counted.
+
+        That is the hash of a header's value or of the session id, or else the client's address.
+        """
         key: bytes | None = None
         if self._header is not None:
             value = request.field(self._header.token)
-            key = _first_pool(target).chooser.hasher.hash(self._header, value) if value else None
+            key = (
+                _first_pool(destination).chooser.hasher.hash(self._header, value) if value else None
+            )
         elif self._params.by == "session":
-            key = _session_key(target, request, client, table_now)
+            key = _session_key(destination, request, client, table_now)
         return key_of_address(client) if key is None else key
 
     def plan(self, draft: PlanDraft) -> None:
-        if (target := draft.destination) is None:
+        """Have the C code count requests, with callbacks for the key and for the 429 response."""
+        if (destination := draft.destination) is None:
             return
-        key_facts = self._facts_of_key(target, draft.session_facts)
+        key_facts = self._facts_of_key(destination, draft.session_facts)
         refusal_facts = None
         if key_facts is not None:
             refusal_facts = [*key_facts, *draft.answer_facts]
-        ask_for_refusal = question(refusal_facts, partial(self._decide_refusal, target))
-        ask_for_key = question(key_facts, partial(self._decide_key, target))
+        ask_for_refusal = question(refusal_facts, partial(self._decide_refusal, destination))
+        ask_for_key = question(key_facts, partial(self._decide_key, destination))
         draft.count.append(Step(Do.LIMIT_RATE, ask_for_key, (self.limit, ask_for_refusal)))
 
     def _facts_of_key(
-        self, target: Pool | Split[Pool], session_facts: Sequence[Piece] | None
+        self, destination: Pool | Split[Pool], session_facts: Sequence[Piece] | None
     ) -> list[Piece] | None:
-        """Return the facts that `_key_of` reads; None if they are unknown, so nothing is cached."""
+        """Return the properties of a request that `_key_of` reads; None if they are unknown.
+
+        With None, nothing is cached. `session_facts` are the properties that determine a request's
+        session.
+        """
         address = Piece(Fact.ADDRESS)  # Every kind of key falls back to the address.
         if self._params.by == "client":
             return [address]
@@ -110,58 +122,70 @@ class RateLimit(Filter):
             return [Piece(Fact.FIELD, self._header.token), address]
         if self._params.by != "session" or session_facts is None:
             return None
-        if not session_facts:
+        if not session_facts:  # No part of a request can name a session.
             return [address]
-        id_rules = _first_pool(target).chooser.sessions.id_rules
+        # These are the sticky rules for session ids that backends issue.
+        id_rules = _first_pool(destination).chooser.sessions.id_rules
         id_facts = filter(None, map(fact_of_rule, id_rules))
         return [*session_facts, *id_facts, address]
 
-    def _decide_key(self, target: Pool | Split[Pool], asked: PlanRequest) -> Decided:
+    def _decide_key(self, destination: Pool | Split[Pool], asked: PlanRequest) -> Decided:
         """Return (expiry in the cache, the key under which a request is counted)."""
         client = asked.client.address
-        key = self._key_of(target, asked.request, client, asked.table_now)
+        key = self._key_of(destination, asked.request, client, asked.table_now)
         if self._params.by != "session":
             return ALWAYS, key
-        pool = _first_pool(target)
+
+        pool = _first_pool(destination)
         if pool.chooser.sessions.ids_in(asked.request):
-            return ONCE, key  # Whether a session id outranks a cookie depends on the id's pin.
+            # Whether a backend's session id takes precedence over a cookie depends on the id's
+            # entry in the stick table, which can change.
+            return ONCE, key
         if key != key_of_address(client):
-            # The key is that of a session, which may end.
+            # The key is that of a session. The session may end, so the result has to expire.
             return asked.now + min(rule.reseal_s for rule in pool.rules), key
         if asked.has_session_key:
-            return ONCE, key  # The session's key replaces the address once it has a pin.
+            # The request is counted by its address only until its session is in the stick table.
+            return ONCE, key
         return ALWAYS, key
 
-    def _decide_refusal(self, target: Pool | Split[Pool], asked: PlanRequest) -> Decided:
+    def _decide_refusal(self, destination: Pool | Split[Pool], asked: PlanRequest) -> Decided:
         """Return (expiry in the cache, the 429 response or None if Python has to send it)."""
         if self._route.users_file is not None:
-            return ALWAYS, None  # The C code knows the user by now, but a refusal names none.
-        key_until, key = self._decide_key(target, asked)
+            # The C code has checked the password by now, and would log the user's name. In Python
+            # the limit comes before the login, so a refused request is logged without a user.
+            return ALWAYS, None
+        key_expiry, key = self._decide_key(destination, asked)
         wait_s = self.limit.wait_s(key, asked.now)
-        response_until, response = asked.repeated(too_many(name_of(self._route), wait_s))
-        retry_after_until = asked.now + repeated_s(wait_s)
-        return min(response_until, key_until, retry_after_until), response
+        response_expiry, response = asked.repeated(too_many(name_of(self._route), wait_s))
+        retry_after_expiry = asked.now + repeated_s(wait_s)
+        return min(response_expiry, key_expiry, retry_after_expiry), response
 
     def explain(self) -> str:
         params = self._params
-        each = f"value of {params.name}" if params.by == "header" else params.by
-        return f"limits each {each} to {params.requests:,} requests in {params.per_s:g} s"
+        client_kind = f"value of {params.name}" if params.by == "header" else params.by
+        return f"limits each {client_kind} to {params.requests:,} requests in {params.per_s:g} s"
 
 
-def _first_pool(target: Pool | Split[Pool]) -> Pool:
-    return target.pools[0] if isinstance(target, Split) else target
+def _first_pool(destination: Pool | Split[Pool]) -> Pool:
+    """Return `destination` itself, or its first pool if it is a split between several."""
+    return destination.pools[0] if isinstance(destination, Split) else destination
 
 
 def _session_key(
-    target: Pool | Split[Pool], request: RequestHead, client: bytes, now: float
+    destination: Pool | Split[Pool], request: RequestHead, client: bytes, now: float
 ) -> bytes | None:
-    """Return the key of the session that `request` is routed by, or None if it has not begun."""
+    """Return the key of the session by which `request` is routed.
+
+    Return None if no session has begun, or if its key does not identify a single client.
+    """
     pools: Sequence[Pool]
-    if isinstance(target, Split):
-        followed = target.follow(request, client, now)
-        pools = target.pools if followed is None else (followed,)  # None: it may be about to move.
+    if isinstance(destination, Split):
+        followed = destination.follow(request, client, now)
+        # Without a pool to follow, the session may be about to move, so look in all pools.
+        pools = destination.pools if followed is None else (followed,)
     else:
-        pools = (target,)
+        pools = (destination,)
     for pool in pools:
         sessions = pool.chooser.sessions
         if (session := sessions.find(request, client, now)) and sessions.has_begun(session, now):
@@ -170,14 +194,14 @@ def _session_key(
 
 
 def too_many(route: str, wait_s: float) -> OwnAnswer:
-    """Return the refusal of a client that may try again after `wait_s`."""
+    """Return the 429 response for a client that may try again after `wait_s`."""
     retry_after_s = min(max(1, math.ceil(wait_s)), RETRY_AFTER_S_MAX)
     reason = f"a client exceeded the request `limit` of the route {route or 'for all'}"
     return OwnAnswer(429, retry_after_s=retry_after_s, limit="rate", reason=reason)
 
 
 def repeated_s(wait_s: float) -> float:
-    """Return how long the `Retry-After` for `wait_s`, in whole seconds, stays the same."""
+    """Return the time until the `Retry-After` for `wait_s`, which is rounded up, changes."""
     return wait_s - max(0, math.ceil(wait_s) - 1)
 
 
@@ -195,13 +219,16 @@ def counter_of(settings: RouteSettings, limits: Limits | LimitPlan) -> Limit:
 
 
 def contested(listeners: Iterable[ListenerSettings]) -> frozenset[bytes]:
-    """Return the ids of the limits whose rate or burst differs between listeners; see `Limits`."""
-    params: dict[bytes, set[tuple[float, int]]] = {}
+    """Return the ids of the limits whose rate or burst differs between listeners.
+
+    These limits cannot share a count, so `counter_of` adds their parameters to their ids.
+    """
+    params_by_id: dict[bytes, set[tuple[float, int]]] = {}
     for listener in listeners:
         for route in listener.routes:
             if route.limit is not None:
-                params.setdefault(_coverage_id(route), set()).add(_params_of(route.limit))
-    return frozenset(coverage for coverage, several in params.items() if len(several) > 1)
+                params_by_id.setdefault(_coverage_id(route), set()).add(_params_of(route.limit))
+    return frozenset(coverage for coverage, variants in params_by_id.items() if len(variants) > 1)
 
 
 def _params_of(limit: LimitSettings) -> tuple[float, int]:
@@ -215,9 +242,10 @@ def _coverage_id(settings: RouteSettings) -> bytes:
     assert limit is not None
     if limit.group is not None:
         return limit_id_of("group", limit.group, limit.by, limit.name)
-    # Unset conditions are left out, so that the id is the same in all releases.
+    # The id has to be the same in all releases. So the conditions that were added later, which are
+    # those in `optional_conditions` or with one of `newer_suffixes`, count only if they are set.
     newer_suffixes = "_regex", "also", "certificate"
-    further = (settings.header, settings.cookie, settings.query, settings.unless)
+    optional_conditions = (settings.header, settings.cookie, settings.query, settings.unless)
     return limit_id_of(
         settings.host,
         settings.path,
@@ -230,6 +258,6 @@ def _coverage_id(settings: RouteSettings) -> bytes:
         settings.pool,
         limit.by,
         limit.name,
-        *(each for each in further if each),
+        *(condition for condition in optional_conditions if condition),
         *((name, value) for name, value in settings if name.endswith(newer_suffixes) and value),
     )

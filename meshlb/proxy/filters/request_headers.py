@@ -21,7 +21,7 @@ _REQUEST_ID: Final = ("X-Request-ID", "{request_id}")
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RequestHeaders(Filter):
-    """Applies `edits`. `backend_host` is the `Host` that they set; see `backend_host_in`."""
+    """Applies `edits` to requests. `backend_host` is the fixed `Host` that they set, or empty."""
 
     edits: HeaderEdits
     backend_host: bytes
@@ -32,24 +32,36 @@ class RequestHeaders(Filter):
             return None
         is_service = bool(source.login_pools) and not source.login_pools.isdisjoint(settings.pools)
         if source.identity_fields:
+            # Remove the fields in which these pools expect the details of a client's certificate.
             settings = withholding(settings, source.identity_fields)
         if settings.files and not settings.pools and source.error_pages_of(settings):
-            # Error pages show the request id, so clients must not be able to choose it.
-            numbered = (_REQUEST_ID, *settings.headers.set_request)
-            headers = settings.headers.model_copy(update={"set_request": numbered})
+            # The error pages for static files show the request's `X-Request-ID`. Overwrite that
+            # field, so that clients cannot choose the text.
+            with_request_id = (_REQUEST_ID, *settings.headers.set_request)
+            headers = settings.headers.model_copy(update={"set_request": with_request_id})
             settings = settings.model_copy(update={"headers": headers})
-        common = source.listener.headers
+
+        listener_headers = source.listener.headers
         if settings.headers.model_fields_set or settings.auth or settings.users_file:
-            return cls._make(settings, common, is_service)
-        of_listener = source.shared((cls, is_service), cls._make, settings, common, is_service)
-        return of_listener
+            return cls._make(settings, listener_headers, is_service)
+        # Routes with no header rules or login of their own share one instance.
+        shared_filter = source.shared(
+            (cls, is_service), cls._make, settings, listener_headers, is_service
+        )
+        return shared_filter
 
     @classmethod
     def _make(
-        cls, settings: RouteSettings, common: HeaderSettings, is_service: bool
+        cls, settings: RouteSettings, listener_headers: HeaderSettings, is_service: bool
     ) -> Self | None:
-        edits = edits_with_login(settings, common, is_service=is_service)
-        return None if edits is None else cls(edits, backend_host_in(settings.headers, common))
+        """Return the filter, or None if there is nothing to edit.
+
+        `is_service` says whether the route's backends are a login service.
+        """
+        edits = edits_with_login(settings, listener_headers, is_service=is_service)
+        if edits is None:
+            return None
+        return cls(edits, backend_host_in(settings.headers, listener_headers))
 
     def edit_request(self, state: FilteredRequest, request: RequestHead, lines: bytes) -> bytes:
         return self.edits.edit(lines, state.variables())
@@ -65,7 +77,12 @@ class RequestHeaders(Filter):
 
 
 def backend_host_in(*levels: HeaderSettings) -> bytes:
-    """Return the `Host` for backends, if the configuration sets the same for all clients."""
-    named = (value for each in levels for name, value in each.set_request if name.lower() == "host")
-    host = next(named, "")
+    """Return the `Host` that the first of `levels` with such a rule sets for backends.
+
+    Return b"" if none has one, or if the value has a placeholder and so differs between requests.
+    """
+    hosts = (
+        value for level in levels for name, value in level.set_request if name.lower() == "host"
+    )
+    host = next(hosts, "")
     return b"" if "{" in host else host.encode()

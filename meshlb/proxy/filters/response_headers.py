@@ -32,11 +32,14 @@ from meshlb.records import dataclass
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ResponseHeaders(Filter):
-    """Applies the header rules to all responses; each kind of response exempts some fields.
+    """Applies the header rules to all responses.
+
+    Some fields are protected from the rules, depending on the source of the response. For example,
+    the rules cannot make this node's errors cacheable. So each source has its own edits.
 
     Attributes:
         edits: the changes to the responses of the route's pool.
-        file_edits: the changes to those of a folder in front of the pool.
+        file_edits: the changes to static files that are tried before the pool.
         answer_edits: the changes to this node's own responses.
     """
 
@@ -47,29 +50,43 @@ class ResponseHeaders(Filter):
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         levels = source.listener.headers, settings.headers
-        of_pool = from_files if settings.files and not settings.pools else from_backends
-        of_node = from_redirection if settings.redirect or settings.answer else from_node
+        protected_in_proxied = (
+            from_files if settings.files and not settings.pools else from_backends
+        )
+        protected_in_own = from_redirection if settings.redirect or settings.answer else from_node
         if settings.headers.model_fields_set:
-            return cls._make(levels, of_pool, of_node)
-        of_listener = source.shared((cls, of_pool, of_node), cls._make, levels, of_pool, of_node)
-        return of_listener
+            return cls._make(levels, protected_in_proxied, protected_in_own)
+        # Routes with no header rules of their own share one instance.
+        shared_filter = source.shared(
+            (cls, protected_in_proxied, protected_in_own),
+            cls._make,
+            levels,
+            protected_in_proxied,
+            protected_in_own,
+        )
+        return shared_filter
 
     @classmethod
     def _make(
         cls,
         levels: Sequence[HeaderSettings],
-        of_pool: Callable[[int], Matches],
-        of_node: Callable[[int], Matches],
+        protected_in_proxied: Callable[[int], Matches],
+        protected_in_own: Callable[[int], Matches],
     ) -> Self | None:
-        """`of_pool` and `of_node` match the exempt fields of proxied and of local responses."""
-        edits = edits_for_clients(*levels, protected=of_pool)
+        """Return the filter, or None if `levels` has no rules for responses.
+
+        `protected_in_proxied` and `protected_in_own` take a status, and return which fields are
+        protected from the rules: in the responses of the route's pool, and in this node's own.
+        """
+        edits = edits_for_clients(*levels, protected=protected_in_proxied)
         file_edits = edits and edits_for_clients(*levels, protected=from_files)
-        answer_edits = edits and edits_for_clients(*levels, protected=of_node)
+        answer_edits = edits and edits_for_clients(*levels, protected=protected_in_own)
         return (
             cls(edits, file_edits, answer_edits) if edits and file_edits and answer_edits else None
         )
 
     def for_responder(self, responder: Responder) -> Filter | None:
+        """Return a copy whose `edits` are those for the responses of `responder`."""
         edits = self.file_edits if responder is Responder.FILES else self.answer_edits
         return ResponseHeaders(edits, self.file_edits, self.answer_edits)
 
@@ -77,8 +94,8 @@ class ResponseHeaders(Filter):
         self, state: FilteredRequest, request: RequestHead, response: FilteredResponse
     ) -> None:
         edits = self.edits.at(response.head.status)
-        response.head, added = edits.edit_for_client(response.head, state.variables())
-        response.added += added
+        response.head, added_lines = edits.edit_for_client(response.head, state.variables())
+        response.added += added_lines
 
     def edit_answer(
         self, status: int, request: RequestHead | None, variables: Variables, lines: bytes

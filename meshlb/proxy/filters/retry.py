@@ -1,8 +1,11 @@
 """Sends a request again after chosen statuses: the options `retry_on` and `retries`.
 
-Nothing is repeated on a connection with a login by NTLM or Negotiate. A request without a stored
-pin goes to a backend that it has not tried, but not to a backup. A discarded response counts for a
-rollout, and for the backend's `failures` only if the request then goes elsewhere.
+No request is retried on a connection that is authenticated by NTLM or Negotiate. A request whose
+session is not pinned in the stick table goes to a backend that it has not tried yet, but not to a
+backup backend.
+
+A discarded response counts in the statistics by which a rollout (a canary release) is judged. It
+counts towards the backend's `failures` only if the retry goes to another backend.
 """
 
 from collections import defaultdict
@@ -32,7 +35,7 @@ class Retry(Filter):
         return cls(frozenset(settings.retry_on), settings.retries, settings.retry_backoff_s)
 
     def for_responder(self, responder: Responder) -> None:
-        """Return None: only the route's backends are asked again."""
+        """Return None: only requests to the route's backends are retried."""
 
     def wants_retry(self, response: ResponseHead, retries: int) -> bool:
         return response.status in self.statuses and retries < self.retries_max
@@ -41,9 +44,10 @@ class Retry(Filter):
         return self.backoff_s
 
     def plan(self, draft: PlanDraft) -> None:
-        leave: tuple[Step, ...] = (Step(Do.LEAVE, Count.RESPONSE),)
-        by_status = defaultdict(tuple, dict.fromkeys(self.statuses, leave))
-        draft.inspect.append(Step(Do.BY_STATUS, by_status))
+        """Have the C code hand a response with one of `statuses` over to Python."""
+        hand_to_python: tuple[Step, ...] = (Step(Do.LEAVE, Count.RESPONSE),)
+        steps_by_status = defaultdict(tuple, dict.fromkeys(self.statuses, hand_to_python))
+        draft.inspect.append(Step(Do.BY_STATUS, steps_by_status))
 
     def explain(self) -> str:
         statuses = ", ".join(map(str, sorted(self.statuses)))

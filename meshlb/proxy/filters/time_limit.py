@@ -29,16 +29,20 @@ class TimeLimit(Filter):
 
     @property
     def shortest_s(self) -> float:
-        """The time before which no request is ended."""
+        """The shorter of the two limits; no request times out earlier."""
         return min(self.total_s, self.try_s)
 
     def for_responder(self, responder: Responder) -> None:
-        """Return None: it applies only to the route's backends."""
+        """Return None: the limits apply only to requests to the route's backends."""
 
     def plan(self, draft: PlanDraft) -> None:
-        """Add no step: the C code reads `Plan.limit_s`."""
+        """Add no step: the C code hands a request over to Python after `Plan.limit_s`."""
 
     def explain(self) -> str:
         limits = {"a request": self.total_s, "each try": self.try_s}
-        given = [f"{what} {show_duration(s)}" for what, s in limits.items() if s < math.inf]
-        return f"gives {' and '.join(given) or 'a request unlimited time'}"
+        phrases = [
+            f"{subject} {show_duration(limit_s)}"
+            for subject, limit_s in limits.items()
+            if limit_s < math.inf
+        ]
+        return f"gives {' and '.join(phrases) or 'a request unlimited time'}"

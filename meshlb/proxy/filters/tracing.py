@@ -19,21 +19,25 @@ from meshlb.records import dataclass
 class Tracing(Filter):
     """Continues the trace of the caller, or begins one."""
 
-    follows_request = True  # Its span has begun, and the backend's spans belong below it.
+    # Once a request's span has begun, the backend's spans belong below it, whatever the route.
+    follows_request = True
 
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         tracing = source.listener.tracing
-        if tracing is None or not (
-            tracing.by_default if settings.trace is None else settings.trace
-        ):
+        if tracing is None:
             return None
+        is_traced = tracing.by_default if settings.trace is None else settings.trace
+        if not is_traced:
+            return None
+        # The filter has no settings, so all routes of the listener share one instance.
         return source.shared(cls, cls)
 
     def admit(self, state: FilteredRequest, request: RequestHead) -> Objection:
+        """Begin the request's span. No request is refused."""
         if (tracer := state.tracer) is not None:
-            is_relayed = state.client_of(request).is_relayed
-            state.trace = tracer.begin(caller_of(request), is_relayed=is_relayed)
+            is_from_trusted_proxy = state.client_of(request).is_relayed
+            state.trace = tracer.begin(caller_of(request), is_relayed=is_from_trusted_proxy)
         return None
 
     def finish_request(self, state: FilteredRequest, request: RequestHead, head: bytes) -> bytes:

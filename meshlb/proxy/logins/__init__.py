@@ -1,1 +1,1 @@
-"""Logins of routes and forward proxies: passwords, and services that decide on requests."""
+"""Authenticates clients of routes and forward proxies, by password or by a login service."""

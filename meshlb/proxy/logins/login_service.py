@@ -2,19 +2,21 @@
 
 The service gets the head of the request without a body, and with the fields that nginx's
 `auth_request`, Traefik's ForwardAuth and the services behind them agree on. A 2xx admits the
-request; any other response is forwarded to the client as it arrives, by the client's own exchange.
-If anything goes wrong, the request is refused.
+request; any other response is forwarded to the client as it arrives, by the exchange that handles
+the client's request. If anything goes wrong, the request is refused.
 
 The node itself sets the client's address, in each field in which services look for it, and sends
-the path as the backend gets it. If backends may read that path in several ways, such as `/a;b` and
-`/a`, the service is asked about each, and has to admit all of them.
+the path as the backend gets it. If backends may interpret that path in several ways, such as `/a;b`
+and `/a`, the service is asked about each, and has to admit all of them.
 
 The service is reached like any backend: `upstream` has its connections, health and TLS.
 
-`ServiceLogin.decide` builds a head for each *reading* (interpretation) of the path, and `_ask`
-sends it, with retries. An `AuthRequest` receives the response. It either keeps it for the decision,
-or streams it to `login.asker`, the client's exchange. A field is *withheld* if clients may not send
-it, because the backend could take it for the service's statement about the user.
+`ServiceLogin.decide` builds a subrequest for each interpretation of the path, and `_ask` sends it,
+with retries. An `AuthRequest` receives the response, and either keeps it for the decision or
+streams it to the client.
+
+The service reports who the user is in fields such as `Remote-User`. If a client sends such a field,
+it is withheld from the backend, which could take it for a statement of the service.
 """
 
 import re
@@ -63,7 +65,7 @@ _is_body_field = re.compile(
     rb"(?i)(?:connection|content-(?:encoding|length|type)|expect|if-[a-z-]+|range|te|trailer"
     rb"|transfer-encoding)"
 ).fullmatch
-"""Matches fields that describe the body, or a page that the client already has."""
+"""Matches fields that a subrequest omits: those about a body, a cached copy or the connection."""
 
 _is_identity = re.compile(rb"(?:remote|x-(?:auth-request|authentik|pomerium|vouch))-.+").fullmatch
 """Matches the fields by which Authelia, oauth2-proxy and others tell applications who a user is.
@@ -83,36 +85,42 @@ They neither name the client nor prove its identity.
 """
 
 WITHHELD_MAX: Final = 256
-"""How many field names from the service are remembered; beyond that, the set starts over."""
+"""The most field names from the service that are remembered; with more, the set starts over."""
 
 BEGINNING_BYTES: Final = 64
-"""How much of a response's body is examined: enough to recognise a page."""
+"""How much of a response's body is examined: enough to recognise an HTML page."""
 
 _is_page = re.compile(rb"(?:[0-9A-Fa-f]+[^\r\n]*\r\n)?(?:\xef\xbb\xbf)?\s*<").match
-"""Matches the beginning of HTML, perhaps in the first of several chunks."""
+"""Matches the start of HTML, perhaps after a chunk header and a byte order mark."""
 
 _is_cookie = re.compile(rb"(?i)set-cookie:").match
 
 
 class ServiceLogin:
-    """The login of one route, whose service is a `pool`."""
+    """The login of a route with `auth`. `pool` has the backends of the login service."""
 
     judges_paths = True
 
     def __init__(self, settings: AuthSettings, pool: Pool, edits: HeaderEdits | None) -> None:
         """`edits` are the listener's header rules, which also apply to requests to the service."""
         self.key: tuple[str | None, ...] = settings.pool, settings.path, settings.host
+        """The identity of the service; logins with equal keys admit the same requests."""
         if settings.method != "GET":
             self.key += (settings.method,)
         self._settings = settings
         self._pool = pool
         self._edits = edits
         self._withheld: set[bytes] = set()
+        """The names of the fields that the service has sent, in the form of `hyphenated`."""
 
     def withholds(self, name: bytes) -> bool:
-        """Return whether the service has ever set `name`, whether `fields` lists it or not."""
-        folded = hyphenated(name)
-        return folded in self._withheld or _is_identity(folded) is not None
+        """Return whether a client's field `name` is kept from the backend.
+
+        That applies to well-known identity fields, and to those that the service has sent, whether
+        the option `auth.fields` lists them or not.
+        """
+        normalised = hyphenated(name)
+        return normalised in self._withheld or _is_identity(normalised) is not None
 
     def proof_of(self, user: str) -> Proof:
         """Return the proof that this service has admitted the client; see `RouteLogin`."""
@@ -122,69 +130,93 @@ class ServiceLogin:
         """Return whether `proof` is from this service; another one would have to be asked."""
         return proof == ("service", *self.key)
 
-    def adopt(self, earlier: RouteLogin | None) -> bool:
-        """Take over from `earlier` in a reload; return whether the service and fields match."""
-        if not isinstance(earlier, ServiceLogin) or earlier.key != self.key:
+    def adopt(self, previous: RouteLogin | None) -> bool:
+        """Take over a request that `previous` has admitted before a reload.
+
+        Return whether that decision still holds, which requires the same service and the same
+        `auth.fields`.
+        """
+        if not isinstance(previous, ServiceLogin) or previous.key != self.key:
             return False
-        self._withheld |= earlier._withheld  # The client must not send these fields either.
-        return earlier._settings.fields == self._settings.fields
+        self._withheld |= previous._withheld  # The client must not send these fields either.
+        return previous._settings.fields == self._settings.fields
 
     def recall(self, request: RequestHead) -> None:
-        """Return None, because the service decides on each request."""
+        """Return None: decisions are not cached, because the service decides on each request."""
 
-    async def decide(self, login: LoginRequest) -> LoginDecision | None:
-        """Ask the service; see `RouteLogin`."""
-        path, mark, query = login.request.target.partition(b"?")
+    async def decide(self, login_request: LoginRequest) -> LoginDecision | None:
+        """Ask the service about each interpretation of the path, until one is refused.
+
+        Return None if the service's response is being forwarded to the client.
+        """
+        path, question_mark, query = login_request.request.target.partition(b"?")
         login_decision: LoginDecision | None = None
-        for reading in readings(path):
-            login_decision = await self._decide(login, reading + mark + query)
+        for path_variant in readings(path):
+            login_decision = await self._decide(login_request, path_variant + question_mark + query)
             if login_decision is None or login_decision.status:
                 break
         return login_decision
 
-    async def _decide(self, login: LoginRequest, target: bytes) -> LoginDecision | None:
-        """Do as `decide`, for one reading of the requested path."""
+    async def _decide(self, login_request: LoginRequest, target: bytes) -> LoginDecision | None:
+        """Ask the service about one `target`; the result is like that of `decide`."""
         pool = self._pool
         settings = self._settings
-        decision = pool.chooser.route(login.request, login.client, login.table_now())
-        head = login.traced(self.head(login, target))
-        subrequest = AuthRequest(login, pool, decision, passes_401=settings.sign_in is None)
+        backend_choice = pool.chooser.route(
+            login_request.request, login_request.client, login_request.table_now()
+        )
+        head = login_request.traced(self.head(login_request, target))
+        subrequest = AuthRequest(
+            login_request, pool, backend_choice, passes_401=settings.sign_in is None
+        )
+
         reason = "did not answer in time"
+        # Time in which this process itself is stalled does not count towards the timeout.
         with own_time.move_on_after(settings.timeout_s) as timeout:
             try:
-                await _ask(subrequest, login, decision, head)
+                await _ask(subrequest, login_request, backend_choice, head)
             except UpstreamError as error:
                 reason = str(error)
         if timeout.cancelled_caught and subrequest.backend is not None:
             subrequest.backend.record(HealthSignal.FAILED)
         if subrequest.is_forwarded:
             return None
+
         response = subrequest.response
         if response is not None and response.status < 300 and self._is_login_page(subrequest):
             reason = "answered with a web page, which does not count as approval; see `auth.path`"
             response = None
         if response is None:
-            closed = UpstreamError(503, f"the login service, pool `{pool.name}`: {reason}")
-            return LoginDecision(status=503, error=closed)
-        lines = [line + b"\r\n" for line in response.forward.split(b"\r\n") if _is_cookie(line)]
-        response_lines = subrequest.cookie_lines() + b"".join(lines)
-        # With `sign_in`, a 401 is not forwarded, but becomes a redirect to the login page.
+            unavailable = UpstreamError(503, f"the login service, pool `{pool.name}`: {reason}")
+            return LoginDecision(status=503, error=unavailable)
+
+        # The client gets the service's cookies, which may renew its login.
+        set_cookie_lines = [
+            line + b"\r\n" for line in response.forward.split(b"\r\n") if _is_cookie(line)
+        ]
+        response_lines = subrequest.cookie_lines() + b"".join(set_cookie_lines)
+        # With `auth.sign_in`, a 401 is not forwarded, but becomes a redirect to the login page.
+        # Other refusals get here only if the client has disconnected.
         if response.status >= 300:
             return LoginDecision(
-                status=302, location=self._sign_in(login), response_lines=response_lines
+                status=302, location=self._sign_in(login_request), response_lines=response_lines
             )
+
+        # The request is admitted. The backend gets the fields that `auth.fields` lists.
         self._remember_fields(response)
-        granted = [(name, response.field(key.lower().encode())) for name, key in settings.granted]
+        copied_fields = [
+            (name, response.field(source_name.lower().encode()))
+            for name, source_name in settings.granted
+        ]
         return LoginDecision(
             request_lines=b"".join(
-                b"%b: %b\r\n" % (n.encode(), value) for n, value in granted if value
+                b"%b: %b\r\n" % (name.encode(), value) for name, value in copied_fields if value
             ),
             response_lines=response_lines,
             adds_to_errors=settings.cookies_on_errors,
         )
 
     def _remember_fields(self, response: ResponseHead) -> None:
-        """Remember the fields of this response, which no client may set."""
+        """Remember the names of the fields in `response`, so that clients cannot send them."""
         lines = response.forward.split(b"\r\n")[:-1]
         names = {hyphenated(line.partition(b":")[0]) for line in lines}
         empty_if_over(self._withheld, WITHHELD_MAX)
@@ -197,6 +229,7 @@ class ServiceLogin:
         the page there may be one that only logged-in users see.
         """
         assert subrequest.response is not None
+        # A compressed body cannot be examined, so it is treated as a page.
         is_encoded = subrequest.response.field(b"content-encoding") is not None
         return not self._settings.path and (
             is_encoded or _is_page(subrequest.body_start) is not None
@@ -208,10 +241,10 @@ class ServiceLogin:
         settings = self._settings
 
         def is_dropped(name: bytes) -> bool:
-            folded = hyphenated(name)
-            is_reserved = folded in _RESERVED_FIELDS or _is_identity(folded)
+            normalised = hyphenated(name)
+            is_reserved = normalised in _RESERVED_FIELDS or _is_identity(normalised)
             return bool(
-                is_reserved or _is_body_field(name) or (settings.host and folded == b"host")
+                is_reserved or _is_body_field(name) or (settings.host and normalised == b"host")
             )
 
         fields = filter_fields(request.forward, is_dropped)
@@ -219,9 +252,10 @@ class ServiceLogin:
         fields = with_client_address(without_fields(fields, _RESERVED_FIELDS), login.client)
         if self._edits is not None:
             fields = self._edits.edit(fields, login.variables)
+
         site = _site(login)
         path = (settings.path or "/").encode()
-        if b"{" in path:
+        if b"{" in path:  # The path has placeholders, such as `{url}`.
             path = login_url(path, ReturnAddress(site, target, request.method))
         return b"".join(
             (
@@ -237,29 +271,36 @@ class ServiceLogin:
             )
         )
 
-    def _sign_in(self, login: LoginRequest) -> bytes:
+    def _sign_in(self, login_request: LoginRequest) -> bytes:
         """Return the URL to which a client without a login is redirected."""
-        back = ReturnAddress(_site(login), login.request.target, login.request.method)
-        return login_url((self._settings.sign_in or "").encode(), back)
+        return_address = ReturnAddress(
+            _site(login_request), login_request.request.target, login_request.request.method
+        )
+        return login_url((self._settings.sign_in or "").encode(), return_address)
 
 
-def _site(login: LoginRequest) -> bytes:
+def _site(login_request: LoginRequest) -> bytes:
     """Return the scheme and host that the client has requested, perhaps at a proxy in front."""
-    scheme = b"https" if login.secure else b"http"
-    return b"%b://%b" % (scheme, login.host)
+    scheme = b"https" if login_request.secure else b"http"
+    return b"%b://%b" % (scheme, login_request.host)
 
 
 async def _ask(
-    subrequest: "AuthRequest", login: LoginRequest, decision: Decision[Backend], head: bytes
+    subrequest: "AuthRequest",
+    login_request: LoginRequest,
+    backend_choice: Decision[Backend],
+    head: bytes,
 ) -> None:
-    """Ask the service, and return once `subrequest` has its response.
+    """Send `head` to the service, with retries, and return once `subrequest` has its response.
+
+    `backend_choice` is the load balancer's choice among the service's backends.
 
     Raises:
         UpstreamError: the service has not responded.
     """
     connector = subrequest.pool.connector
     for attempt in range(1, TRIES_MAX + 1):
-        backend = decision.backend
+        backend = backend_choice.backend
         upstream = None
         # Try an idle connection first, unless the connector has to choose a backend or an address,
         # queue the request, or send a PROXY header.
@@ -267,13 +308,17 @@ async def _ask(
             backend is None or backend.endpoints or backend.is_full or backend.proxy_protocol
         ):
             now = trio.current_time()
+            # If each host has its own TLS server name, take a connection with the pool's name.
             upstream = (
                 take_named(backend, "", now, is_repeatable=True)
                 if connector.names_hosts
                 else take_idle(backend, now, is_repeatable=True, has_waited=True)
             )
         if upstream is None:
-            upstream = await _connect(subrequest.pool, login, decision, fresh=attempt > 1)
+            upstream = await _connect(
+                subrequest.pool, login_request, backend_choice, fresh=attempt > 1
+            )
+
         try:
             subrequest.ask(upstream, head)
             await subrequest.done.wait()
@@ -286,34 +331,34 @@ async def _ask(
 
 
 async def _connect(
-    pool: Pool, login: LoginRequest, decision: Decision[Backend], *, fresh: bool
+    pool: Pool, login_request: LoginRequest, backend_choice: Decision[Backend], *, fresh: bool
 ) -> Upstream:
-    """Connect to the service, or raise `UpstreamError`."""
+    """Connect to the service, or raise `UpstreamError`; `fresh` rules out idle connections."""
     dispatch: Dispatch[Pool, Backend] = Dispatch(LOGIN_CHECK)
-    dispatch.follow(pool, decision)
-    address_pair = pool.connector.address_pair_of(login.fd, login.address_pair)
-    if (
-        upstream := await pool.connector.obtain(dispatch, fresh=fresh, address_pair=address_pair)
-    ) is None:
+    dispatch.follow(pool, backend_choice)
+    address_pair = pool.connector.address_pair_of(login_request.fd, login_request.address_pair)
+    upstream = await pool.connector.obtain(dispatch, fresh=fresh, address_pair=address_pair)
+    if upstream is None:
         raise dispatch.error
     return upstream
 
 
 class AuthRequest(ResponseReceiver):
-    """One request to the service, and its response.
+    """One subrequest to the login service, and its response.
 
-    If the response is meant for the client, the client's exchange forwards it; only the
-    service's connection still refers to this object.
+    If the response is meant for the client, the client's exchange forwards it. This object then
+    only relays the events of the service's connection to that exchange.
 
     Attributes:
         pool: the service's pool.
-        backend: the backend of the pool that was asked last; None: none was reached.
-        done: set when the service has given, or begun, its response, or never will.
+        passes_401: whether a 401 goes to the client; otherwise this node redirects the client.
+        backend: the backend of the pool that was asked last; None if none was reached.
+        done: set when the response is complete, has begun to be forwarded, or has failed.
         error: why there is no response.
-        may_ask_again: the service has not begun to process the request.
-        is_forwarded: the response goes to the client.
-        response: a response that is meant for this node; None: there is none.
-        body_start: the first bytes of its body.
+        may_ask_again: whether a retry is safe, as the service has not processed the request.
+        is_forwarded: whether the response goes to the client.
+        response: the response if it is meant for this node, and otherwise None.
+        body_start: the first bytes of that response's body.
     """
 
     __slots__ = (
@@ -333,13 +378,18 @@ class AuthRequest(ResponseReceiver):
     )
 
     def __init__(
-        self, login: LoginRequest, pool: Pool, decision: Decision[Backend], *, passes_401: bool
+        self,
+        login: LoginRequest,
+        pool: Pool,
+        backend_choice: Decision[Backend],
+        *,
+        passes_401: bool,
     ) -> None:
-        """Prepare a request. `passes_401`: forward a 401 to the client, rather than redirect it."""
+        """Prepare a subrequest; `backend_choice` is the load balancer's choice within `pool`."""
         self.closed = False
-        self.learns = pool.connector.learner.is_active
+        self.learns = pool.connector.learner.is_active  # Whether `learn` has to see the response.
         self.method = b"GET"
-        self.wants_plain_body = login.request.minor != 1
+        self.wants_plain_body = login.request.minor != 1  # Only HTTP/1.1 clients take chunks.
         self.pool = pool
         self.passes_401 = passes_401
         self.backend: Backend | None = None
@@ -349,7 +399,7 @@ class AuthRequest(ResponseReceiver):
         self.response: ResponseHead | None = None
         self.body_start = b""
         self._login = login
-        self._decision = decision
+        self._decision = backend_choice
         self._upstream: Upstream | None = None
         self._asked_at = 0.0
 
@@ -361,12 +411,13 @@ class AuthRequest(ResponseReceiver):
         self._upstream = upstream
         self.backend = upstream.backend
         self._asked_at = trio.current_time()
+        # `send_request` also returns False if bytes are merely queued, which is no failure.
         if not upstream.send_request(self, head) and not upstream.backlog:
             error = UpstreamError(502, "the backend has closed the connection")
             self.upstream_failed(upstream, error, unanswered=True)
 
     def give_up(self) -> None:
-        """Stop waiting for a response; one that goes to the client continues."""
+        """Stop waiting and close the connection, unless the response is being forwarded."""
         upstream = self._upstream
         self._upstream = None
         if upstream is not None and not self.is_forwarded:
@@ -374,36 +425,44 @@ class AuthRequest(ResponseReceiver):
             release(upstream, UNUSED, reusable=False)
 
     def cookie_lines(self) -> bytes:
-        """Return the service's load-balancer cookie, if the client needs a new one."""
-        login = self._login
+        """Return the `Set-Cookie` line that keeps the client at its login backend, if needed."""
+        login_request = self._login
         return self.pool.chooser.cookies.lines(
-            self._decision, login.request, secure=login.secure, beside_others=True
+            self._decision, login_request.request, secure=login_request.secure, beside_others=True
         )
 
     # The service's response
 
     def on_response_head(self, response: ResponseHead, body: bytes) -> bool:
-        """Keep a response that admits the request; forward any other one to the client."""
+        """Keep a response that this node evaluates, and forward any other one to the client.
+
+        Return False to pause reading from the service.
+        """
         upstream = self._upstream
         exchange = self._login.asker
         is_for_node = response.status < 300 or (response.status == 401 and not self.passes_401)
         if is_for_node or exchange.closed:
             self.response, self.body_start = response, body[:BEGINNING_BYTES]
             return True
+
         assert upstream is not None
         self.is_forwarded = True
         self.done.set()
         if cookie := self.cookie_lines():
             response = response.carrying(cookie + response.forward)
         self._login.hand_over(upstream, self.pool)
-        is_flowing = exchange.on_response_head(
+        client_accepts_more = exchange.on_response_head(
             response, b"" if exchange.method == b"HEAD" else body
         )
         self.closed = exchange.closed
-        return is_flowing
+        return client_accepts_more
 
     def on_response_body(self, chunk: bytes) -> bool:
-        """Forward a piece of the body, unless the client (unlike this request) used HEAD."""
+        """Forward a piece of the body, or keep its start if the response is for this node.
+
+        A client that has used HEAD gets no body, although the subrequest has received one. Return
+        False to pause reading from the service.
+        """
         exchange = self._login.asker
         if not self.is_forwarded:
             if len(self.body_start) < BEGINNING_BYTES:
@@ -411,14 +470,15 @@ class AuthRequest(ResponseReceiver):
             return True
         if exchange.method == b"HEAD":
             return True
-        is_flowing = exchange.on_response_body(chunk)
+        client_accepts_more = exchange.on_response_body(chunk)
         self.closed = exchange.closed
-        return is_flowing
+        return client_accepts_more
 
     def on_response_end(self, upstream: Upstream, *, reusable: bool) -> None:
-        """Finish the response, which is complete."""
+        """Release the connection, or let the client's exchange do so for a forwarded response."""
         if self.is_forwarded:
             exchange = self._login.asker
+            # A connection on which NTLM or Negotiate has begun must not serve other clients.
             exchange.on_response_end(upstream, reusable=reusable and not upstream.logs_in)
             return
         assert self.response is not None
@@ -432,22 +492,23 @@ class AuthRequest(ResponseReceiver):
     def upstream_failed(
         self, upstream: Upstream, error: UpstreamError, *, unanswered: bool = False
     ) -> None:
-        """Record that there is no response, or tell the client's exchange that it broke off."""
+        """Record that there is no response, or report a truncated one to the client's exchange."""
         if self.is_forwarded:
             self._login.asker.upstream_failed(upstream, error)
             return
         self._upstream = self.response = None
         self.error = error
+        # A reused connection may have been closed by the service just as the request was sent.
         self.may_ask_again = error.is_unprocessed or (unanswered and upstream.reused)
         release(upstream, UNUSED if self.may_ask_again else FAILED, reusable=False)
         self.done.set()
 
     def learn(self, response: ResponseHead, upstream: Upstream) -> bool:
-        """Return whether to hold the response until the session that it begins is pinned."""
+        """Return whether to hold the response until a session that it starts is in the table."""
         return self.pool.connector.learner.learn(response.forward, upstream.backend, upstream)
 
     def learn_from(self, response: ResponseHead, scanner: BodyScanner, upstream: Upstream) -> bool:
-        """Return False, because no response is held for its body."""
+        """Return False: the service's bodies are not searched for session ids."""
         return False
 
     def on_upgrade(self, upstream: Upstream, response: ResponseHead, rest: bytes) -> None:

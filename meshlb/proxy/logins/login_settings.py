@@ -27,15 +27,22 @@ from meshlb.upstream.pool import Pool
 def users_of(
     listeners: tuple[ListenerSettings, ...], before: Mapping[Path, Users], sites: Sites = NO_SITES
 ) -> dict[Path, Users]:
-    """Return the users in each file that a route names; see `users_in`.
+    """Return the users in each `users_file` that a route names.
+
+    Args:
+        before: the result for the previous configuration. The users of an unchanged file are
+            reused, with their cached password checks.
+        sites: the routes that come from Kubernetes, in addition to those of `listeners`.
 
     Raises:
         ConfigError: a file cannot be used.
     """
+    # A dictionary serves as an ordered set.
     files = {route.users_file: None for listener in listeners for route in listener.routes}
-    of_sites = {file for site in sites.special.values() for file in site.users_files}
-    users = {file: before[file] for file in of_sites if file in before}  # These never change.
-    files |= dict.fromkeys(of_sites - users.keys())
+    site_files = {file for site in sites.special.values() for file in site.users_files}
+    # The files of sites never change, so they are read only once.
+    users = {file: before[file] for file in site_files if file in before}
+    files |= dict.fromkeys(site_files - users.keys())
     for file in files:
         if file is not None:
             try:
@@ -47,7 +54,7 @@ def users_of(
 
 def login_of(
     settings: RouteSettings,
-    common: HeaderSettings,
+    listener_headers: HeaderSettings,
     pools: Mapping[PoolName, Pool],
     users: Mapping[Path, Users],
     identity_fields: IdentityFields,
@@ -57,18 +64,24 @@ def login_of(
         file = settings.users_file
         return PasswordLogin(users.get(file) or Users({}), file=file, realm=settings.realm)
     assert settings.auth is not None
-    levels = common, for_login_service(settings, identity_fields)
-    edits = edits_for_backends(*(_without(each, (), knows_user=False) for each in levels))
+    # Subrequests to the service follow the listener's header rules, and the route's rules for the
+    # fields that describe a client's certificate.
+    levels = listener_headers, for_login_service(settings, identity_fields)
+    edits = edits_for_backends(*(_without(level, (), knows_user=False) for level in levels))
     return ServiceLogin(settings.auth, pools[settings.auth.pool], edits)
 
 
 class EditsForService(HeaderEdits):
-    """Changes to requests for the pages of a login service, which relies on client addresses."""
+    """Edits the requests on a route that leads to the pages of a login service.
+
+    The service relies on the client's address, so the node sets it in each field in which services
+    look for it.
+    """
 
     __slots__ = ("_others",)
 
     def __init__(self, others: HeaderEdits | None) -> None:
-        """Apply `others` after setting the client's address."""
+        """Apply `other_edits` after setting the client's address."""
         super().__init__((), ())
         self._others = others
 
@@ -85,31 +98,37 @@ class EditsForService(HeaderEdits):
 
 
 def edits_with_login(
-    settings: RouteSettings, common: HeaderSettings, *, is_service: bool
+    settings: RouteSettings, listener_headers: HeaderSettings, *, is_service: bool
 ) -> HeaderEdits | None:
-    """Return the changes to requests for the backends of a route.
+    """Return the header edits for requests to the backends of a route, or None if there are none.
 
     The fields that the login sets come from the login alone, never from a client or another rule.
-    `is_service`: the backends are a login service themselves.
+    `is_service` says whether the backends are a login service themselves.
     """
     auth = settings.auth
-    names = [] if auth is None else [name for name, _ in auth.granted]
-    hidden = [*names, *(hyphenated(name.encode()).decode() for name in names)]
+    login_fields = [] if auth is None else [name for name, _ in auth.granted]
+    removed_fields = [*login_fields, *(hyphenated(name.encode()).decode() for name in login_fields)]
     knows_user = settings.users_file is not None
     if knows_user and not settings.pass_password:
-        hidden.append("Authorization")
-    levels = [_without(each, names, knows_user=knows_user) for each in (common, settings.headers)]
-    if hidden:
-        to_remove = (*levels[1].remove_request, *hidden)
+        removed_fields.append("Authorization")
+
+    # The first level has the listener's rules, and the second has the route's.
+    levels = [
+        _without(level, login_fields, knows_user=knows_user)
+        for level in (listener_headers, settings.headers)
+    ]
+    if removed_fields:
+        to_remove = (*levels[1].remove_request, *removed_fields)
         levels[1] = levels[1].model_copy(update={"remove_request": to_remove})
     edits = edits_for_backends(*levels)
     return EditsForService(edits) if is_service else edits
 
 
 def _without(level: HeaderSettings, names: Iterable[str], *, knows_user: bool) -> HeaderSettings:
-    """Return `level` without the fields `names`, and without `{user}` unless the user is known.
+    """Return the header rules of `level` without those that write one of the fields `names`.
 
-    These fields then cost nothing per request.
+    Unless `knows_user` is set, the placeholder `{user}` is removed from their values too. Doing
+    this once here saves the work for each request.
     """
     left_out = {hyphenated(name.encode()) for name in names}
     changed = {

@@ -1,8 +1,9 @@
-"""Checks whether a request comes from a user of a forward proxy or a route (RFC 7617).
+"""Checks the passwords of Basic authentication (RFC 7617), for routes and forward proxies.
 
-A password hash is slow to compute on purpose. So only a few are computed at a time: bcrypt in a
-thread, and the others, which need the interpreter, in steps of the scheduler. The result is cached
-under a keyed hash that is useless outside this process. Passwords are never stored.
+A password hash is slow to compute on purpose, so only a few are computed at a time. bcrypt runs in
+a thread. The other algorithms need the interpreter, so they run on the event loop in short steps.
+The result is cached under a keyed hash that is useless outside this process. Passwords are never
+stored.
 """
 
 import base64
@@ -31,12 +32,13 @@ WAITING_MAX: Final = 1_024
 """The most different credentials that wait for a check; further ones get a 503."""
 
 REMEMBERED_MAX: Final = 16_384
-"""The most credentials whose result is cached, for valid and for wrong ones each."""
+"""The most credentials in each of the two caches, for valid and for wrong credentials."""
 
 ANONYMOUS: Final = ""
+"""The user name that stands for missing or wrong credentials."""
 
 _UNKNOWN: Final = bcrypt.hashpw(b"", bcrypt.gensalt(5))
-"""The hash that is checked for unknown names, so that timing does not reveal which names exist."""
+"""The hash that passwords are checked against if a file has no users; see `Users._unknown`."""
 
 
 def users_in(file: Path, before: "Users | None") -> "Users":
@@ -50,14 +52,17 @@ def users_in(file: Path, before: "Users | None") -> "Users":
 
 
 class PasswordCheck(NamedTuple):
-    """A password that has to be checked before it is known whether its client may stay."""
+    """A password that has to be checked against `users` to decide whether its client may stay."""
 
     users: "Users"
     credentials: bytes
 
 
 class _Places:
-    """A semaphore for `CHECKS_MAX` checks, whose waiters are ordered by an `AdaptiveQueue`."""
+    """A semaphore that lets `CHECKS_MAX` password checks run at a time.
+
+    Its waiters are in an `AdaptiveQueue`, which favours the newest ones when clients are giving up.
+    """
 
     def __init__(self) -> None:
         self._free = CHECKS_MAX
@@ -66,43 +71,51 @@ class _Places:
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[None]:
         """Hold the semaphore in the block. A cancellation counts as a client that has given up."""
-        turn = trio.Event()
-        self._waiting.join(turn, trio.current_time())
+        waiter = trio.Event()
+        self._waiting.join(waiter, trio.current_time())
         self._give_turn()
         try:
-            await turn.wait()
+            await waiter.wait()
             yield
         except trio.Cancelled:
             self._waiting.note_loss()
             raise
         finally:
-            self._free += self._waiting.leave(turn) is None
+            if self._waiting.leave(waiter) is None:  # It had left the queue, so it holds a slot.
+                self._free += 1
             self._give_turn()
 
     def _give_turn(self) -> None:
+        """Wake the next waiter, if there is one and a slot is free."""
         if self._free and self._waiting:
             self._free -= 1
-            turn = self._waiting.choose(trio.current_time())
-            self._waiting.leave(turn)
-            turn.set()
+            waiter = self._waiting.choose(trio.current_time())
+            self._waiting.leave(waiter)
+            waiter.set()
 
 
 class Users:
-    """The users in one file."""
+    """The users in one `users_file`, and a cache of the credentials that have been checked."""
 
     def __init__(self, hashes: Mapping[str, bytes]) -> None:
         """Take the password `hashes` by user name; see `read_users`."""
         self.hashes = hashes
         self._unknown = next(iter(hashes.values()), _UNKNOWN)
+        """The hash checked for unknown names, so that timing does not reveal which names exist."""
         self._key = secrets.token_bytes(32)
         self._known: dict[bytes, str] = {}
+        """The user's name for valid credentials, by their `_digest`."""
         self._wrong: dict[bytes, str] = {}
+        """`ANONYMOUS` for wrong credentials, kept apart so that they cannot evict valid ones."""
         self._checks: dict[bytes, trio.Event] = {}
+        """The checks in progress, by digest. Each event is set when its check ends."""
         self._places = _Places()
         self._threads = trio.CapacityLimiter(CHECKS_MAX)
 
     def recall(self, credentials: bytes | None) -> str | None:
-        """Return the user with `credentials`, or `ANONYMOUS`; None: `check` must verify them.
+        """Return the cached user with `credentials`, or None if `check` has to verify them.
+
+        The user is `ANONYMOUS` if they are missing, or known to be wrong.
 
         Args:
             credentials: the value of Authorization or Proxy-Authorization.
@@ -113,16 +126,19 @@ class Users:
         return self._known.get(digest) or self._wrong.get(digest)
 
     async def check(self, credentials: bytes, scheduler: Scheduler) -> str:
-        """Return the user with `credentials`, or `ANONYMOUS`; equal ones are hashed only once.
+        """Verify `credentials`, and return their user, or `ANONYMOUS` if they are wrong.
+
+        Concurrent calls with the same credentials share one check.
 
         Raises:
             UpstreamError: 503, because too many others are waiting, or no thread can start.
         """
         digest = self._digest(credentials)
-        while (found := self._known.get(digest, self._wrong.get(digest))) is None:
-            checking = self._checks.get(digest)
-            if checking is not None:
-                await checking.wait()
+        while (user := self._known.get(digest, self._wrong.get(digest))) is None:
+            running_check = self._checks.get(digest)
+            if running_check is not None:
+                # Look again afterwards: that check may be cancelled, and leave no result.
+                await running_check.wait()
                 continue
             if len(self._checks) >= WAITING_MAX:
                 raise UpstreamError(503, "too many passwords are waiting to be checked")
@@ -133,26 +149,35 @@ class Users:
                 keep_newest(self._known if name else self._wrong, digest, name, REMEMBERED_MAX)
             finally:
                 self._checks.pop(digest).set()
-        return found
+        return user
 
     def proof_of(self, name: str) -> tuple[str, bytes] | tuple[()]:
-        """Return the proof that a user has logged in, which is valid until the password changes."""
+        """Return (name, password hash) as proof of a login, or () if there is no such user.
+
+        The proof is valid until the password changes; see `accept`.
+        """
         hashed = self.hashes.get(name)
         return () if hashed is None else (name, hashed)
 
     def accept(
         self, proof: Sequence[str | bytes | None], credentials: bytes | None
     ) -> bool | PasswordCheck:
-        """Return whether a client that was admitted earlier is one of these users.
+        """Return whether a client that was admitted earlier is still one of these users.
 
-        A `proof` with the current hash suffices. After a new hash, the password may still be right.
+        A `proof` with the user's current hash suffices. If the hash has changed, the password may
+        still be right, so `credentials` decide. If their result is not cached, return the
+        `PasswordCheck` that the caller has to run.
         """
-        if len(proof) == 2:
+        if len(proof) == 2:  # It is a user name and a hash, from `proof_of`.
             hashed = self.hashes.get(str(proof[0]))
-            if hashed is None or hashed == proof[1]:
-                return hashed is not None
+            if hashed is None:
+                return False  # The user has been removed.
+            if hashed == proof[1]:
+                return True
         user = self.recall(credentials)
-        return PasswordCheck(self, credentials or b"") if user is None else user != ANONYMOUS
+        if user is None:
+            return PasswordCheck(self, credentials or b"")
+        return user != ANONYMOUS
 
     def _digest(self, credentials: bytes) -> bytes:
         return hashlib.blake2b(credentials, key=self._key, digest_size=16).digest()
@@ -179,7 +204,9 @@ class Users:
                 )
             except RuntimeError as error:
                 raise UpstreamError(503, f"cannot check a password: {error}") from error
-        # In a thread, these would hold the interpreter lock after each system call of the reactor.
+        # The other algorithms hold the GIL. In a thread they would delay the event loop after each
+        # of its system calls, so they run here in steps, which yield None until the result is
+        # known.
         steps = match_in_steps(hashed, password)
         while (is_right := await scheduler.run(steps.__next__, Stage.ADMITTED)) is None:
             pass

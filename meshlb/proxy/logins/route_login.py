@@ -19,7 +19,10 @@ from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
 from meshlb.upstream.pool import Pool
 
 Proof = tuple[str | bytes | None, ...]
-"""Evidence of a login for later rechecks, also in another process: `("alice", password_hash)`."""
+"""Evidence that a client has logged in, such as `("alice", password_hash)`.
+
+It allows a later recheck of the client, also in another process.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,7 +36,7 @@ class LoginDecision:
         user: the user's name; empty if it is not known.
         request_lines: additional field lines for the backend, each with its CRLF.
         response_lines: additional field lines for the client's response, whatever its source.
-        adds_to_errors: whether errors get these lines too.
+        adds_to_errors: whether error responses get `response_lines` too.
     """
 
     status: int = 0
@@ -52,14 +55,16 @@ class LoginRequest:
     Attributes:
         client: the client's own address.
         host: the host that the client has requested, perhaps at a proxy in front.
-        lines: describe the client to a backend, each with its CRLF.
-        variables: the values that header fields may refer to.
-        fd, address_pair: describe the client's connection; see `ClientConnection`.
-        table_now: returns the table time, which passes while a service is asked.
-        scheduler: gives expensive work its turns.
-        asker: gets the response of a login service that does not admit the request.
+        lines: `X-Forwarded-For` and the other header lines that describe the client, with CRLFs.
+        secure: whether the client uses TLS.
+        variables: the values of the placeholders in header rules.
+        fd: the descriptor of the client's socket.
+        address_pair: the source and destination in the client's PROXY header, if any.
+        table_now: reads the stick table's clock; a function, since time passes during the login.
+        scheduler: runs expensive work, such as password hashing, in steps on the event loop.
+        asker: forwards to the client the response of a login service that refuses the request.
         hand_over: gives `asker` the login service's connection and pool, to forward its response.
-        traced: returns a head with the request's `traceparent`, if the route is traced.
+        traced: adds the request's `traceparent` to a head, if the route is traced.
     """
 
     request: RequestHead
@@ -78,43 +83,42 @@ class LoginRequest:
 
 
 class RouteLogin(Protocol):
-    """The login of one route.
-
-    Attributes:
-        key: equal for logins that admit the same requests.
-        judges_paths: the login may admit a client at one path and not at another.
-    """
+    """The login of one route: a `PasswordLogin` or a `ServiceLogin`."""
 
     @property
     def key(self) -> object:
-        """The identity of the login; see the class."""
+        """A value that is equal for logins which admit the same requests."""
 
     @property
     def judges_paths(self) -> bool:
-        """Whether the path matters; see the class."""
+        """Whether the login may admit a client at one path and refuse it at another."""
 
     def withholds(self, name: bytes) -> bool:
         """Return whether only the login, and never a client, may send a backend the field `name`.
 
-        Fields that the settings of routes edit are not the login's concern.
+        This does not cover the fields that the route's header rules remove or replace.
         """
 
-    def adopt(self, earlier: "RouteLogin | None") -> bool:
-        """Take over a request that `earlier` admitted before a reload; False: decide again."""
+    def adopt(self, previous: "RouteLogin | None") -> bool:
+        """Take over a request that the login `previous` has admitted before a reload.
+
+        Return True if that decision still holds, or False if this login has to decide again.
+        """
 
     def recall(self, request: RequestHead) -> LoginDecision | None:
-        """Return the decision if the client is known, or None if `decide` has to find out."""
+        """Return the decision if it needs no waiting, or None if `decide` has to find out."""
 
-    async def decide(self, question: LoginRequest) -> LoginDecision | None:
-        """Decide on a request, however long that takes; None: the client has been answered."""
+    async def decide(self, login_request: LoginRequest) -> LoginDecision | None:
+        """Decide on a request. Return None if the client has already been sent a response."""
 
     def proof_of(self, user: str) -> Proof:
         """Return the proof that a client was admitted as `user`, for `accept`."""
 
     def accept(self, proof: Proof, request: RequestHead) -> bool | PasswordCheck:
-        """Return whether a client with `proof` may go on, or the `PasswordCheck` that will tell.
+        """Return whether a client that was admitted with `proof` may stay, as after a reload.
 
-        The proof may come from the login that the route had before a reload, or be empty.
+        If that is not known yet, return the `PasswordCheck` that will decide it. The proof may come
+        from the login that the route had before the reload, or be empty.
         """
 
 
@@ -133,12 +137,12 @@ class PasswordLogin:
         """Return False: no field comes from this login; see `RouteLogin`."""
         return False
 
-    def adopt(self, earlier: RouteLogin | None) -> bool:
+    def adopt(self, previous: RouteLogin | None) -> bool:
         """Return False, because a password can be checked again, and may have changed."""
         return False
 
     def recall(self, request: RequestHead) -> LoginDecision | None:
-        """Return the decision for a user whose password has been checked; see `RouteLogin`."""
+        """Return the decision, or None if the password has yet to be checked."""
         credentials = request.field(b"authorization")
         user = self._users.recall(credentials)
         return None if user is None else self._rule(user, has_tried=bool(credentials))
@@ -151,16 +155,20 @@ class PasswordLogin:
         """Return whether the password of `request` is still valid; see `RouteLogin`."""
         return self._users.accept(proof, request.field(b"authorization"))
 
-    async def decide(self, question: LoginRequest) -> LoginDecision:
+    async def decide(self, login_request: LoginRequest) -> LoginDecision:
         """Check the password, and decide; see `RouteLogin`."""
-        credentials = question.request.field(b"authorization") or b""
+        credentials = login_request.request.field(b"authorization") or b""
         try:
-            user = await self._users.check(credentials, question.scheduler)
+            user = await self._users.check(credentials, login_request.scheduler)
         except UpstreamError as error:
             return LoginDecision(status=error.status, error=error)
         return self._rule(user, has_tried=True)
 
     def _rule(self, user: str, *, has_tried: bool) -> LoginDecision:
+        """Admit `user`, or respond with a 401 challenge if that is `ANONYMOUS`.
+
+        The refusal is logged as an error only if the client has sent credentials.
+        """
         if user != ANONYMOUS:
             return LoginDecision(user=user)
         error = DownstreamError(401, "wrong user name or password for a route")

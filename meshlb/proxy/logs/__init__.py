@@ -1,1 +1,1 @@
-"""What is recorded about requests: access logs, failures, and counts for the metrics."""
+"""Records requests: access logs, the log of failures, and counts for the metrics."""

@@ -3,8 +3,9 @@
 Clients choose most of the text. Both formats therefore escape everything that could end a field or
 a line: JSON does so anyway, and the combined format escapes as nginx does.
 
-Each format also has a template, from which the C code writes the same line for a request that has
-not failed.
+Each format also has a template, from which the C fast path writes the same line for a request that
+has not failed. A template joins literal text and `Piece`s, each of which stands for a property of
+the request (a `Fact`).
 """
 
 import enum
@@ -29,10 +30,11 @@ SECONDS_KEPT: Final = 8
 """How many formatted timestamps (whole seconds) are cached; most responses end quickly."""
 
 _unsafe = re.compile(rb"[^ !#-\[\]-~]")
+"""Matches the bytes that `escaped` replaces: quotes, backslashes and non-printable ones."""
 
 
 class PinResult(enum.StrEnum):
-    """What a request has done with the pin of its session."""
+    """What a request has done with its session's pin, that is, its entry in the stick table."""
 
     KEPT = enum.auto()
     NEW = enum.auto()
@@ -42,10 +44,14 @@ class PinResult(enum.StrEnum):
 
 
 _BY_COUNT: Final = (b"", b'"kept"', b'"new"', b'"new"')
-"""The JSON value of `pin` for a fast-path request, indexed by its session's `Count`."""
+"""The JSON value of `pin` for a request on the C fast path, indexed by its `Count`.
+
+The four cases are: no session, a known pin, a new pin, and a pin that the request has claimed.
+"""
 
 
-@dataclass(slots=True, kw_only=True)  # A frozen one takes three times the bytecodes to make.
+# The class is not frozen, because creating a frozen instance takes three times the bytecodes.
+@dataclass(slots=True, kw_only=True)
 class AccessLine:
     """A finished request and its response.
 
@@ -67,14 +73,16 @@ class AccessLine:
         user: the user that a forward proxy has authenticated; empty if there is none.
         failed_backend: the last backend that was unreachable or failed; empty if none did.
         reason: why the request failed or was refused; empty if it did not, or the status says it.
-        error: the same in one word; None if the exchange has ended well.
+        error: the kind of that failure, in one word; None if the exchange has ended well.
         tried: the backends that were tried, in order; empty unless one of them has failed.
-        pin_s, queue_s, connect_s: the parts of `first_byte_s` that were spent in each `Wait`.
-        pin: None if the request has no session.
+        pin_s: the part of `first_byte_s` spent waiting for the cluster to agree on a backend.
+        queue_s: the part spent in the queue of a backend that was at `max_connections`.
+        connect_s: the part spent connecting to backends.
+        pin: what became of the session's pin; None if the request has no session.
         moved_from: the backend that the session had before it was moved or bypassed.
-        trace_id: empty unless the request has a span.
-        peer: the address of the connection, which is a proxy's if that has named the `client`.
-        client_lines: see `ClientFacts.lines`.
+        trace_id: the id of the request's trace; empty unless the request has a span.
+        peer: the connection's source address. Behind a trusted proxy, it differs from `client`.
+        client_lines: the forwarding headers for the backend, such as `X-Forwarded-Host`.
     """
 
     at: float
@@ -168,13 +176,13 @@ def as_combined(line: AccessLine) -> bytes:
 
 
 def combined_word(text: bytes) -> bytes:
-    """Return `text` escaped for a column without quotes."""
+    """Return `text` escaped for an unquoted column of the combined format, spaces included."""
     return escaped(text).replace(b" ", rb"\x20")
 
 
 @lru_cache(SECONDS_KEPT)
 def combined_second(at_s: int) -> bytes:
-    """Return a time, in seconds since 1970, as the combined format has it."""
+    """Format a time, in seconds since 1970, for the combined log format."""
     at = datetime.fromtimestamp(at_s, UTC)
     return f"{at.day:02}/{MONTHS[at.month - 1]}/{at:%Y:%H:%M:%S} +0000".encode()
 
@@ -202,7 +210,7 @@ def _json_text(text: str | bytes | None) -> bytes:
 
 
 def _user_member(user: bytes) -> bytes:
-    """Return the JSON member "user"; empty for a CORS preflight, which precedes the login."""
+    """Return the JSON key "user" with its value; empty if there is none, as for a preflight."""
     return user and b', "user": ' + _json_text(user)
 
 
@@ -212,17 +220,18 @@ def _iso_second(at_s: int) -> bytes:
 
 
 def iso_time(at: float) -> str:
-    """Return a time, in seconds since 1970, as the JSON format has it."""
+    """Format a time, in seconds since 1970, for the JSON log: ISO 8601 with milliseconds."""
     seconds, microseconds = divmod(round(at * 1e6), 1_000_000)
     return f"{_iso_second(seconds).decode()}.{microseconds // 1_000:03}+00:00"
 
 
 def json_template(listener: str, route: str, pool: str | None, *, has_user: bool) -> Template:
-    """Return the template for the lines of `as_json`."""
+    """Return the template from which the C code writes the same lines as `as_json`."""
 
     def text(fact: Fact, default: bytes = b"") -> Piece:
         return Piece(fact, escape=Escape.JSON, default=default)
 
+    # The starred tuples only keep the parts of each field together on a line.
     return template(
         *(b'{"at": "', Piece(Fact.SECOND, _iso_second), b".", Piece(Fact.MILLISECOND), b'+00:00"'),
         *(b', "listener": ', _json_text(listener), b', "client": ', text(Fact.ADDRESS)),
@@ -243,7 +252,10 @@ def json_template(listener: str, route: str, pool: str | None, *, has_user: bool
 
 
 def combined_template(listener: str, route: str, pool: str | None, *, has_user: bool) -> Template:
-    """Return the template for the lines of `as_combined`."""
+    """Return the template from which the C code writes the same lines as `as_combined`.
+
+    The arguments are not needed; they match those of `json_template`.
+    """
 
     def field(name: bytes) -> Piece:
         return Piece(Fact.FIELD, name, Escape.COMBINED, default=b"-")
@@ -259,4 +271,4 @@ def combined_template(listener: str, route: str, pool: str | None, *, has_user: 
 
 
 TEMPLATES: Final = {"json": json_template, "combined": combined_template}
-"""For each of `FORMS`, the function that returns its template."""
+"""The function that builds the C code's template, for each value of `access_log_format`."""

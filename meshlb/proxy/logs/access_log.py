@@ -42,8 +42,10 @@ LINES_MAX: Final = 65_536
 """The most lines that wait for one destination; further lines are dropped and counted."""
 
 BATCH_S_MAX: Final = 1.0
-"""How long a batch waits for a slow reader. The rest goes with the next one, or is dropped when the
-process ends."""
+"""How long a batch waits for a slow reader.
+
+Lines that are left then go with the next batch, or are dropped when the process ends.
+"""
 
 SYSLOG_BYTES_MAX: Final = 65_000
 """The longest syslog message, which has to fit a datagram; a longer line is cut."""
@@ -56,10 +58,10 @@ The usual receive buffer holds fewer than 200 lines, and nothing tells a sender 
 """
 
 PAUSE_S_MIN: Final = 0.002
-"""Shorter gaps are added up, because each pause costs a switch of threads."""
+"""The shortest pause between datagrams. Shorter gaps add up, as a pause costs a thread switch."""
 
 CATCH_UP_S_MAX: Final = 0.02
-"""How much of a delay the sender makes up for with a burst."""
+"""The most time by which a syslog sender that has fallen behind catches up, with a burst."""
 
 STREAMS: Final = {STDOUT: 1, STDERR: 2}
 """The descriptors of the standard streams."""
@@ -68,16 +70,16 @@ MODE: Final = 0o640
 """The mode of a new log file: not world-readable, since it has clients' URLs and addresses."""
 
 NOTE: Final = "note"
-"""The method of an `AccessLog` that the C code calls."""
+"""The name of the `AccessLog` method by which the C code queues a line."""
 
 FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
-"""Errors of a disk that has no room for a new file at the moment."""
+"""The errors of a disk that has no space for a new file at the moment."""
 
 log = structlog.get_logger()
 
 
 class AccessLog:
-    """One destination and the lines that wait for it."""
+    """One destination of log lines, such as a file, and the lines that wait for it."""
 
     __slots__ = (
         "_counters",
@@ -94,10 +96,14 @@ class AccessLog:
         self._destination = destination
         self._counters = counters
         self._lines: list[bytes] = []
+        """The lines for the next batch."""
         self._unformatted = DeferredCalls()
+        """Calls that each format one line, and add it to `_lines`."""
         self._unwritten: deque[bytes] = deque()
+        """The lines of the batch that is being written, and any that an earlier batch has left."""
         self._is_failing = False
         self._is_torn = False
+        """Whether the last write to the file was partial, so that it may end within a line."""
 
     @property
     def waiting(self) -> int:
@@ -106,16 +112,16 @@ class AccessLog:
 
     def note(self, line: bytes) -> None:
         """Queue a line for the next batch."""
-        if self._unformatted:  # The lines keep their order.
+        if self._unformatted:  # Lines from `note_later` are older, so they go first.
             self._unformatted.run()
         if len(self._lines) + len(self._unwritten) >= LINES_MAX:
             self._counters.access_lines_lost += 1
             return
         self._lines.append(line)
 
-    def note_later(self, form: Callable[[AccessLine], bytes], line: AccessLine) -> None:
-        """Do as `note`, but format `line` later, together with others."""
-        self._unformatted.add(lambda: self.note(form(line)))
+    def note_later(self, formatter: Callable[[AccessLine], bytes], line: AccessLine) -> None:
+        """Queue `line`, but format it later, together with others."""
+        self._unformatted.add(lambda: self.note(formatter(line)))
 
     def take(self) -> list[bytes]:
         """Return the next batch, which the caller must `write`."""
@@ -166,6 +172,7 @@ class AccessLog:
             os.close(descriptor)
 
     def _append(self, descriptor: int) -> None:
+        """Append the unwritten lines to a regular file, with a single write if possible."""
         batch = (b"\n" if self._is_torn else b"") + b"".join(self._unwritten)
         while batch:
             batch = batch[os.write(descriptor, batch) :]
@@ -174,10 +181,13 @@ class AccessLog:
 
 
 class AccessLogs:
-    """All access logs of a data plane; listeners may share one."""
+    """All access logs of a process. Listeners with the same destination share one."""
 
     def __init__(self, counters: ProxyCounters, before_batch: Callable[[], None]) -> None:
-        """Count dropped lines in `counters`; `before_batch` queues lines buffered elsewhere."""
+        """Count dropped lines in `counters`.
+
+        `before_batch` is called before each batch, to queue the lines that are buffered elsewhere.
+        """
         self._counters = counters
         self._before_batch = before_batch
         self._logs: dict[LogDestination, AccessLog] = {}
@@ -189,24 +199,25 @@ class AccessLogs:
         return self._logs.setdefault(destination, AccessLog(destination, self._counters))
 
     async def run(self) -> None:
-        """Write until cancelled."""
+        """Write the queued lines about every `WRITE_EVERY_S`, until cancelled."""
         while True:
+            # Each round waits for its batches, so that no two threads write the same log.
             async with trio.open_nursery() as nursery:
-                for each in self._logs.values():
-                    if each.waiting:
-                        nursery.start_soon(run_once, "access logs", _write_batch, each)
+                for access_log in self._logs.values():
+                    if access_log.waiting:
+                        nursery.start_soon(run_once, "access logs", _write_batch, access_log)
                 await alarms.until(self._has_lines, WRITE_EVERY_S)
 
     def _has_lines(self) -> bool:
         self._before_batch()
-        return any(each.waiting for each in self._logs.values())
+        return any(access_log.waiting for access_log in self._logs.values())
 
     def close(self) -> None:
         """Write the lines that are still queued."""
         self._before_batch()
-        for each in self._logs.values():
-            if each.waiting:
-                each.write(each.take())
+        for access_log in self._logs.values():
+            if access_log.waiting:
+                access_log.write(access_log.take())
 
 
 async def _write_batch(access_log: AccessLog) -> None:
@@ -215,7 +226,9 @@ async def _write_batch(access_log: AccessLog) -> None:
     with trio.CancelScope(shield=True):
         try:
             await trio.to_thread.run_sync(access_log.write, lines, limiter=trio.CapacityLimiter(1))
-        except RuntimeError:  # No thread can be started, and a pause would delay clients.
+        except RuntimeError:
+            # No thread can be started. Write on the event loop, but without the pauses between
+            # datagrams, which would delay clients.
             access_log.write(lines, pause=lambda _: None)
 
 
@@ -233,7 +246,7 @@ def try_out(
     Raises:
         ConfigError: a file cannot be written, for a reason that will not go away without a change.
     """
-    logs = {f"listener {each.name}": each.access_log for each in listeners}
+    logs = {f"listener {listener.name}": listener.access_log for listener in listeners}
     if redis is not None:
         logs["Redis port"] = redis.access_log
     for owner, path in logs.items():
@@ -246,7 +259,7 @@ def try_out(
                 tempfile.TemporaryFile(dir=os.path.dirname(os.path.realpath(path))).close()
         except OSError as error:
             if error.errno in FULL or (error.errno == errno.ENXIO and path.is_fifo()):
-                continue  # Lines are dropped until there is room or a reader.
+                continue  # Lines are dropped until the disk has space, or the pipe has a reader.
             reason = f"{owner}: access_log {path}: {describe(error)}"
             if error.errno == errno.ENXIO and path.is_socket():
                 reason += f'; for a syslog socket, write "syslog:server=unix:{path}"'
@@ -255,7 +268,8 @@ def try_out(
 
 def _open(path: Path) -> int:
     """Open `path` for appending. Fail, rather than wait, if it is a pipe without a reader."""
-    # The path of a standard stream cannot be opened if that is a socket, or another user's pipe.
+    # Duplicate a standard stream instead of opening its path. Opening fails if the stream is a
+    # socket, or a pipe of another user.
     if (stream := _stream_at(path)) is not None:
         return os.dup(stream)
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK | os.O_CLOEXEC
@@ -263,7 +277,7 @@ def _open(path: Path) -> int:
 
 
 def _stream_at(path: Path) -> int | None:
-    """Return the standard stream that `path` leads to, perhaps through links, or None."""
+    """Return the descriptor of the standard stream at `path`, which may be a link, or None."""
     if path in STREAMS:
         return STREAMS[path]
     with suppress(OSError):
@@ -275,20 +289,21 @@ def _stream_at(path: Path) -> int | None:
 
 
 def _write_to_reader(descriptor: int, lines: deque[bytes]) -> None:
-    """Move `lines` to a pipe, socket or terminal, for at most `BATCH_S_MAX`.
+    """Write `lines` to a pipe, socket or terminal for at most `BATCH_S_MAX`; remove those written.
 
     Other processes share the flags of a standard stream, so it is not made non-blocking.
     """
-    until = time.monotonic() + BATCH_S_MAX
-    while lines and (left_s := until - time.monotonic()) > 0:
+    deadline = time.monotonic() + BATCH_S_MAX
+    while lines and (remaining_s := deadline - time.monotonic()) > 0:
+        # Collect whole lines up to `PIPE_BUF`, which the kernel writes to a pipe atomically.
         piece = bytearray()
         for line in lines:
             if piece and len(piece) + len(line) > PIPE_BUF:
                 break
             piece += line
-        if not is_writable(descriptor, timeout_s=left_s):
+        if not is_writable(descriptor, timeout_s=remaining_s):
             return
-        with suppress(BlockingIOError):  # Another process has taken the room.
+        with suppress(BlockingIOError):  # Another process has filled the pipe in the meantime.
             written = os.write(descriptor, piece[:PIPE_BUF])
             while lines and written >= len(lines[0]):
                 written -= len(lines.popleft())
@@ -297,7 +312,7 @@ def _write_to_reader(descriptor: int, lines: deque[bytes]) -> None:
 
 
 def _send_to_syslog(syslog: Syslog, lines: deque[bytes], pause: Callable[[float], None]) -> None:
-    """Move `lines` to a syslog server as one message each (RFC 3164).
+    """Send `lines` to a syslog server as one message each (RFC 3164), and remove those sent.
 
     That takes at most `BATCH_S_MAX`, not counting the pauses that spread the messages.
     """
@@ -309,26 +324,30 @@ def _send_to_syslog(syslog: Syslog, lines: deque[bytes], pause: Callable[[float]
         family = socket.AF_UNIX
         address = server.path
     else:
-        found = socket.getaddrinfo(server.host, server.port, type=socket.SOCK_DGRAM)
-        family, *_, address = found[0]
-        # A local server adds the name itself, and journald would take it for the tag.
+        addresses = socket.getaddrinfo(server.host, server.port, type=socket.SOCK_DGRAM)
+        family, *_, address = addresses[0]
+        # Only UDP gets the host name: a local server adds it, and journald would take it for the
+        # tag.
         header += f"{socket.gethostname()} " if syslog.has_hostname else ""
-    start = f"{header}{syslog.tag}: ".encode()
+    prefix = f"{header}{syslog.tag}: ".encode()
+
+    # UDP has no flow control, so its messages are paced.
     gap_s = 0.0 if family == socket.AF_UNIX else min(GAP_S_MAX, SPREAD_S / (len(lines) or 1))
-    due = time.monotonic()
-    until = due + BATCH_S_MAX
+    next_send_at = time.monotonic()
+    deadline = next_send_at + BATCH_S_MAX
     with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
         if family == socket.AF_UNIX:
-            sock.connect(address)  # Only then can the socket wait for room at the server.
-        while lines and (left_s := until - time.monotonic()) > 0:
+            # Only a connected socket can wait until the server's buffer has space.
+            sock.connect(address)
+        while lines and (remaining_s := deadline - time.monotonic()) > 0:
             try:
-                sock.sendto((start + lines[0][:-1])[:SYSLOG_BYTES_MAX], address)
+                sock.sendto((prefix + lines[0][:-1])[:SYSLOG_BYTES_MAX], address)
             except BlockingIOError:
-                is_writable(sock.fileno(), timeout_s=left_s)
+                is_writable(sock.fileno(), timeout_s=remaining_s)  # This call waits.
                 continue
             lines.popleft()
             sent_at = time.monotonic()
-            due = max(due + gap_s, sent_at - CATCH_UP_S_MAX)
-            if lines and due - sent_at >= PAUSE_S_MIN:
-                pause(due - sent_at)
-                until += time.monotonic() - sent_at
+            next_send_at = max(next_send_at + gap_s, sent_at - CATCH_UP_S_MAX)
+            if lines and next_send_at - sent_at >= PAUSE_S_MIN:
+                pause(next_send_at - sent_at)
+                deadline += time.monotonic() - sent_at

@@ -1,7 +1,8 @@
-"""Writes the access-log line at the end of a connection, flow or tunnel.
+"""Writes the access-log line at the end of a connection, a UDP flow or a tunnel.
 
-A tunnel that began with a request has had a line already, and tools must not count it twice. So its
-JSON has the keys of requests only inside `request`, and in the combined format it is a comment.
+A tunnel that began with an HTTP request, such as a WebSocket, already has a line for that request,
+and log analysers must not count it twice. So in JSON its last line has the keys of a request only
+inside `request`, and in the combined format that line is a comment.
 """
 
 import json
@@ -25,13 +26,13 @@ from meshlb.proxy.logs.access_log import AccessLog
 from meshlb.proxy.logs.reasons import cause_of
 
 REFUSED_SENDERS_MAX: Final = 100
-"""How many senders of refused datagrams get a line in one second, each at most one.
+"""The most senders of refused datagrams that are logged in one second, with one line each.
 
 Their addresses can be forged, so a flood would otherwise fill the disk. The metrics count them all.
 """
 
 TARGET_BYTES_MAX: Final = 1_024
-"""How much of its request's target a tunnel keeps in memory; the request's line has all of it."""
+"""How much of its request's target a tunnel keeps; the request's own log line has all of it."""
 
 _CAUSES: Final = {
     Reason.ADDRESS_DENIED: Cause.DENIED,
@@ -53,7 +54,7 @@ _STATUSES: Final = {
     Cause.CONNECT_TIMEOUT: 504,
     Cause.BACKEND_TIMEOUT: 504,
 }
-"""The status that a request would have got; for all other failures it is 503."""
+"""The `status` of a failed connection: the one that a request would have got, or else 503."""
 
 _IN_COLUMNS: Final = frozenset({"at", "client", "protocol", "status", "bytes", "user"})
 """The keys that have a column of their own in the combined format."""
@@ -71,6 +72,7 @@ class ConnectionLog:
     def __init__(self) -> None:
         """Write nothing until `apply`."""
         self._refused: set[str] = set()
+        """The UDP senders that have been logged in the second that began at `_refused_since`."""
         self._refused_since = -math.inf
         self.apply("", None)
 
@@ -78,24 +80,24 @@ class ConnectionLog:
         self,
         listener: str,
         log: AccessLog | None,
-        form: str = "json",
-        only: LogFilterSettings | None = None,
+        log_format: str = "json",
+        log_filter: LogFilterSettings | None = None,
     ) -> None:
-        """Use these values of `access_log`, `access_log_format` and `access_log_only`."""
+        """Use the listener's options `access_log`, `access_log_format` and `access_log_only`."""
         self._listener = listener
         self._log = log
-        self._only = only
-        self._format = as_json if form == "json" else as_combined
+        self._only = log_filter
+        self._format = as_json if log_format == "json" else as_combined
         self.is_on = log is not None
 
     def write(self, line: ConnectionLine, ago_s: float = 0.0) -> None:
-        """Log a connection that has ended, unless `access_log_only` leaves it out."""
-        only = self._only
+        """Log a connection that ended `ago_s` ago, unless `access_log_only` leaves it out."""
+        log_filter = self._only
         if self._log is not None and (
-            only is None
-            or only.status_from == 200
+            log_filter is None
+            or log_filter.status_from == 200  # A connection without a failure has the status 200.
             or _error_of(line) is not None
-            or line.wait_s > (only.slower_than_s or math.inf)
+            or line.wait_s > (log_filter.slower_than_s or math.inf)
         ):
             self._log.note(self._format(line, self._listener, time.time() - ago_s))
 
@@ -114,18 +116,20 @@ class ConnectionLog:
 
 
 def protocol_after(method: bytes, *, is_websocket: bool) -> str:
-    """Return the `protocol` of a tunnel that a request has begun."""
-    return "WebSocket" if is_websocket else "CONNECT" if method == b"CONNECT" else "Upgrade"
+    """Return the log's `protocol` for a tunnel that began with a request."""
+    if is_websocket:
+        return "WebSocket"
+    return "CONNECT" if method == b"CONNECT" else "Upgrade"
 
 
 def opening_request(request_id: bytes, method: bytes, target: bytes) -> OpeningRequest:
-    """Return what a tunnel keeps of its request."""
-    kept = target[:TARGET_BYTES_MAX].decode("latin-1")
-    return OpeningRequest(request_id.decode("latin-1"), method.decode("latin-1"), kept)
+    """Return the details of a request that its tunnel keeps for its own log line."""
+    shortened_target = target[:TARGET_BYTES_MAX].decode("latin-1")
+    return OpeningRequest(request_id.decode("latin-1"), method.decode("latin-1"), shortened_target)
 
 
 def line_after(request: AccessLine, *, is_websocket: bool, received_bytes: int) -> ConnectionLine:
-    """Return the line of a tunnel that `request` begins now."""
+    """Return the initial log line of a tunnel, from the line of the `request` that opens it."""
     return ConnectionLine(
         protocol_after(request.method, is_websocket=is_websocket),
         request.client,
@@ -150,12 +154,13 @@ def as_combined(line: ConnectionLine, listener: str, at: float) -> bytes:
     """Return `line` in the combined log format, followed by its other keys as `key=value`."""
     fields = _fields(line, listener, at)
     fields |= fields.pop("request", {})
+    is_tunnel = line.request is not None  # Its line is a comment, which has no columns.
     pairs = b" ".join(
         b"%b=%b" % (key.encode(), _word(value))
         for key, value in fields.items()
-        if value not in (None, "") and (line.request is not None or key not in _IN_COLUMNS)
+        if value not in (None, "") and (is_tunnel or key not in _IN_COLUMNS)
     )
-    if line.request is not None:
+    if is_tunnel:
         return b"# %b\n" % pairs
     return b'%b - %b [%b] "%b" %d %d "-" "-" %b\n' % (
         _word(line.client) or b"-",
@@ -169,6 +174,7 @@ def as_combined(line: ConnectionLine, listener: str, at: float) -> bytes:
 
 
 def _word(value: object) -> bytes:
+    """Return `value` as one escaped word of the combined format; commas join a tuple."""
     text = ",".join(value) if isinstance(value, tuple) else str(value)
     return combined_word(text.encode(errors="replace"))
 
@@ -187,14 +193,16 @@ def _fields(line: ConnectionLine, listener: str, at: float) -> dict[str, Any]:
         "received_bytes": line.received_bytes,
         "ended_by": line.ended_by,
     }
+
     key = None if line.key is None else line.key.hex()
-    place = {"host": line.host, "pool": line.pool, "backend": line.backend, "key": key}
+    routing = {"host": line.host, "pool": line.pool, "backend": line.backend, "key": key}
     if request is None:
-        fields |= {"status": _status_of(line), "wait_ms": round(1_000 * line.wait_s), **place}
+        fields |= {"status": _status_of(line), "wait_ms": round(1_000 * line.wait_s), **routing}
     else:
         fields["request_id"] = request.request_id
-        fields["request"] = {"method": request.method, "target": request.target, **place}
+        fields["request"] = {"method": request.method, "target": request.target, **routing}
     fields.update(line.counts)
+
     reason = None if error is None or line.failure is None else line.failure.label
     optional: dict[str, Any] = {
         "user": line.user,
@@ -207,6 +215,7 @@ def _fields(line: ConnectionLine, listener: str, at: float) -> dict[str, Any]:
 
 
 def _error_of(line: ConnectionLine) -> Cause | None:
+    """Return the line's `error`, or None. A failure that is nobody's fault is not an error."""
     failure = line.failure
     if failure is None or failure.blame is Blame.NOBODY:
         return line.error
@@ -215,6 +224,7 @@ def _error_of(line: ConnectionLine) -> Cause | None:
 
 def _status_of(line: ConnectionLine) -> int:
     error = _error_of(line)
+    # A connection that was served has the status 200, even if it has ended badly.
     if error is None or line.failure is None:
         return 200
     return 429 if line.failure is Reason.RATE_LIMIT else _STATUSES.get(error, 503)

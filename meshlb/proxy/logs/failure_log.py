@@ -1,4 +1,4 @@
-"""Logs why clients wait, requests are refused and responses break off, without flooding the log.
+"""Logs refused requests, failed responses and pauses of a listener, without flooding the log.
 
 Each reason is logged when it first occurs, and then at most once a minute with a count, so that
 neither an attacker nor a broken backend fills the disk. A request's target, fields and cookies are
@@ -22,12 +22,12 @@ HANDSHAKE_LOG_EVERY_S = 1.0
 for the same reason. Reasons are fixed texts, of which OpenSSL has a few dozen."""
 
 CERTIFICATE_TEXT_BYTES_MAX = 256
-"""The longest text of a refused certificate in the log; anybody can make one with huge names."""
+"""The longest text from a refused certificate in the log; anybody can forge huge names."""
 
 _NAMES = re.compile("`[^`]*`")
-"""Matches the names that a reason quotes.
+"""Matches the names, such as those of header fields, that a reason quotes in backticks.
 
-They are ignored when reasons are compared, because a backend may have many.
+They are ignored when reasons are compared, so that varying names do not defeat the throttling.
 """
 
 log = structlog.get_logger()
@@ -37,13 +37,14 @@ def _certificate_fields(certificate: bytes) -> dict[str, str]:
     """Return the log fields that identify `certificate`, bypassing the cache of identities."""
     if not certificate:
         return {}
-    texts = read_identity.__wrapped__(certificate)._asdict()
-    shown = ("subject", "issuer", "serial", "fingerprint")
-    return {name: texts[name][:CERTIFICATE_TEXT_BYTES_MAX].decode() for name in shown}
+    # `__wrapped__` is the function without its cache.
+    identity = read_identity.__wrapped__(certificate)._asdict()
+    field_names = ("subject", "issuer", "serial", "fingerprint")
+    return {name: identity[name][:CERTIFICATE_TEXT_BYTES_MAX].decode() for name in field_names}
 
 
 class FailureLog:
-    """The failures of one listener."""
+    """The throttled log of one listener's failures."""
 
     def __init__(self, listener: str) -> None:
         self._listener = listener
@@ -61,7 +62,7 @@ class FailureLog:
     def about_certificate(
         self, reason: str, client: str, certificate: bytes, *, now: float
     ) -> None:
-        """Log that the certificate of a connected client is no longer valid, at the same rate."""
+        """Log that a connected client's certificate is no longer valid; throttled by `reason`."""
         if times := self._handshakes.due(now, ("connected", reason)):
             fields = {"client": client, **_certificate_fields(certificate), "times": times}
             event = "client disconnected: its certificate is no longer valid"
@@ -75,7 +76,7 @@ class FailureLog:
     def about_request(
         self, error: DownstreamError | UpstreamError, client: bytes, backend: str, *, now: float
     ) -> None:
-        """Log a request that fails with `error`, under the party that is at fault."""
+        """Log a request that fails with `error`, as the fault of its backend or of its client."""
         if isinstance(error, UpstreamError):
             self.about_backend(backend, str(error), status=error.status, now=now)
         else:
@@ -84,7 +85,10 @@ class FailureLog:
     def about_client(
         self, client: str, reason: str, *, status: int, now: float, times: int = 1
     ) -> None:
-        """Log requests that were refused for their content, or for taking too long to arrive."""
+        """Log requests that were refused for their content, or for taking too long to arrive.
+
+        `times` is the number of these requests.
+        """
         times = self._due("", reason, now, times)
         if times:
             event = "request refused; logged at most once a minute"
@@ -130,5 +134,8 @@ class FailureLog:
             write(event, listener=self._listener, **fields, reason=reason, times=times)
 
     def _due(self, backend: str, reason: str, now: float, more: int = 1) -> int:
-        """Add `more` occurrences. Return those not logged yet, or 0 if it is too early to log."""
+        """Count `occurrences` of `reason` at `backend`, which is empty for other failures.
+
+        Return the number that has not been logged yet, or 0 if it is too early to log again.
+        """
         return self._reasons.due(now, (backend, _NAMES.sub("", reason)), more)

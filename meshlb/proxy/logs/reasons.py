@@ -10,10 +10,12 @@ from meshlb.errors import Cause, DownstreamError, UpstreamError
 from meshlb.outcomes import Reason
 
 ERRORS_FROM: Final = 400
+"""The lowest status that counts as an error."""
 
 _BY_STATUS: Final = {
     status: Reason[f"STATUS_{status}"] for status in (401, 403, 404, 429, 500, 501, 502, 503, 504)
 }
+"""The statuses of backends that have a reason of their own; others count as 4xx or 5xx."""
 
 _BY_OWN_STATUS: Final = {
     401: Reason.LOGIN_REFUSED,
@@ -23,6 +25,7 @@ _BY_OWN_STATUS: Final = {
     413: Reason.BODY_LIMIT,
     429: Reason.RATE_LIMIT,
 }
+"""The reasons for the statuses with which this node refuses a request itself."""
 
 _CAUSES: Final = {
     Reason.BAD_REQUEST: Cause.BAD_REQUEST,
@@ -45,7 +48,9 @@ _CAUSES: Final = {
 """The cause for each reason. Unlisted reasons are backend failures; see `cause_of`."""
 
 GRPC_ERRORS: Final = {
+    # UNKNOWN, INTERNAL, UNAVAILABLE and DATA_LOSS.
     **dict.fromkeys((b"2", b"13", b"14", b"15"), Reason.GRPC_FAILED),
+    # DEADLINE_EXCEEDED, PERMISSION_DENIED, RESOURCE_EXHAUSTED, UNIMPLEMENTED and UNAUTHENTICATED.
     **dict.fromkeys((b"4", b"7", b"8", b"12", b"16"), Reason.GRPC_REFUSED),
 }
 """The `grpc-status` values that count as errors. Others, like NOT_FOUND, are normal answers."""
@@ -54,7 +59,10 @@ _find_grpc_status = re.compile(rb"(?im)^grpc-status: *(\d+)").search
 
 
 def cause_of(reason: Reason, *, has_backend: bool) -> Cause:
-    """Return the log's word for an error's `reason`; `has_backend`: a backend had the request."""
+    """Return the `Cause` that the log shows for an error's `reason`.
+
+    `has_backend` says whether the request has reached a backend.
+    """
     return _CAUSES.get(reason, Cause.BACKEND_FAILED if has_backend else Cause.CONNECT_FAILED)
 
 
@@ -73,7 +81,7 @@ def of_status(status: int) -> Reason:
 
 
 def of_own_status(status: int) -> Reason:
-    """Return the reason for a response of this node in place of a route's pool or files."""
+    """Return the reason for a response that this node has made itself, such as a static file."""
     if status < ERRORS_FROM:
         return Reason.SERVED
     if status == 404:

@@ -1,8 +1,9 @@
 """Counts the requests of one listener by pool and backend: statuses, times, bytes, retries.
 
-Every request is counted here, and most are alike: a response with status 200 was sent in one
-piece. These are only added up. The others leave a tuple each, and are summed up in batches for each
-backend, and always before the counters are read.
+Every request is counted here, so counting has to be cheap. Most requests are simple: they have no
+body, and their response has the status 200 and is sent in one piece. These are only added up. Each
+other request is stored as a tuple. Both kinds wait in a `Latest` for their backend, and are flushed
+to the real counters in batches, and always before those are read.
 """
 
 from bisect import bisect_left
@@ -27,32 +28,39 @@ from meshlb.upstream.pool import FILES, Pool
 T = TypeVar("T")
 
 ENDED_MAX: Final = 128
-"""The most requests of one backend that wait to be summed up; then all of them are."""
+"""The most tuples of finished requests that wait for one backend; they are then flushed."""
 
 CANDIDATES_MAX: Final = 8
-"""The most served requests of one backend that wait to be sampled, and the most refused ones."""
+"""The most served requests of one backend that wait to be sampled; likewise for refused ones."""
 
 Ended = tuple[int, float, float, float, int, int]
-"""A finished request: the first six fields of its `BackendOutcome`."""
+"""A finished request, as the first six fields of its `BackendOutcome`.
+
+They are the status, the times of the request, of the response's head and of its end, and the sizes
+of the request's and the response's body.
+"""
 
 
 USUAL_STATUS: Final = 200
+"""The status of a simple request; see the module's docstring."""
 
 
 @c_struct
 @dataclass(slots=True)
 class Latest:
-    """Requests that are not in their counters yet.
+    """The requests of one backend that are not in its counters yet. The C code writes here too.
 
     Attributes:
-        name: the name of the counters; see `name_of`.
-        usual: the number of requests without a body whose response had `USUAL_STATUS` and was
-            sent in one piece, by the index of their time in `BUCKETS_S`.
-        usual_s, usual_bytes: their total time, and the total size of their responses.
+        name: the name of the counters, "pool/backend".
+        usual: a histogram of the simple requests, which have no body, and whose response had
+            `USUAL_STATUS` and was sent in one piece. A key is the index of a time in `BUCKETS_S`.
+        usual_s: the total time of those requests.
+        usual_bytes: the total size of their responses.
         ended: the other requests, up to `ENDED_MAX`.
         served: the number of all requests that were served, by the name of their route.
         errors: the number of error responses that the C code has forwarded, by route and status.
-        some_served, some_refused: the first few requests since the last sampling, as candidates.
+        some_served: the first few served requests since the last sampling, for the `Sampler`.
+        some_refused: the same for requests that were not served.
     """
 
     name: str
@@ -71,7 +79,8 @@ class RequestCounts:
     """The request counts of one listener.
 
     Attributes:
-        latest: by backend; by name for requests without a backend, and for a forward proxy's.
+        latest: the counts that are not flushed yet, by backend. Requests without a backend, and
+            those of a forward proxy, have their "pool/backend" name as the key.
     """
 
     latest: dict[Backend | str, Latest]
@@ -91,34 +100,39 @@ class RequestCounts:
         outcome: BackendOutcome,
         served_on: str | None = None,
     ) -> Latest:
-        """Count a request that `backend` has answered or failed to answer; return its `Latest`.
+        """Count a request that `backend` has answered or failed to answer.
 
-        `served_on` names its route if it was served; the caller counts any other outcome.
+        `served_on` is the name of its route if the request was served; the caller counts any other
+        outcome. Return the pending counts that now include the request.
         """
-        status, asked_at, answered_at, over_at, up_bytes, down_bytes, _ = outcome
-        latest = None if backend is None else self.latest.get(backend.configured_backend)
-        if latest is None:
-            latest = self.begin(pool, backend)
+        status, started_at, response_at, ended_at, up_bytes, down_bytes, _ = outcome
+        # A backend with several addresses is counted once, as it is configured.
+        pending = None if backend is None else self.latest.get(backend.configured_backend)
+        if pending is None:
+            pending = self.begin(pool, backend)
         if served_on is not None:
-            latest.served[served_on] += 1
-        took_s = over_at - asked_at
-        if status == USUAL_STATUS and answered_at == over_at and not up_bytes:
-            latest.usual[bisect_left(BUCKETS_S, took_s)] += 1
-            latest.usual_s += took_s
-            latest.usual_bytes += down_bytes
+            pending.served[served_on] += 1
+        took_s = ended_at - started_at
+        # The response was sent in one piece if it ended at the moment when it began.
+        if status == USUAL_STATUS and response_at == ended_at and not up_bytes:
+            pending.usual[bisect_left(BUCKETS_S, took_s)] += 1
+            pending.usual_s += took_s
+            pending.usual_bytes += down_bytes
         else:
-            latest.ended.append(outcome[:6])
-            if len(latest.ended) == ENDED_MAX:
-                self.take(latest)
-        return latest
+            pending.ended.append(outcome[:6])
+            if len(pending.ended) == ENDED_MAX:
+                self.take(pending)
+        return pending
 
     def sample_refusal(self, reason: Reason, client: str) -> None:
-        """Offer a sample of a client that has failed before its first request."""
-        if len(some := self.begin(None, None).some_refused) < CANDIDATES_MAX:
-            some.append(("", reason, 0, 0.0, 0, b"", client.encode()))
+        """Offer the sampler a client that has failed before its first request."""
+        candidates = self.begin(None, None).some_refused
+        if len(candidates) < CANDIDATES_MAX:
+            # Without a request, there is no route, status, time, body or head.
+            candidates.append(("", reason, 0, 0.0, 0, b"", client.encode()))
 
     def begin(self, pool: Pool | None, backend: Backend | None) -> Latest:
-        """Return the item of `latest` for `backend`, and add it if there is none."""
+        """Return the pending counts for `backend`, and create them if there are none."""
         name = name_of(pool, backend)
         # All destinations of a forward proxy share one name, and so one item.
         key = name if backend is None or name == _NAMELESS else backend.configured_backend
@@ -135,25 +149,25 @@ class RequestCounts:
         counters.discarded[reasons.of_status(status).label] += 1
 
     def add_answers(self, pool: Pool | None, status: int, body_bytes: int, times: int) -> None:
-        """Count requests that this node has answered immediately, each with the same response."""
+        """Count `times` requests that this node has answered at once with the same response."""
         counters = self._counters(name_of(pool, None))
         counters.down_bytes += times * body_bytes
         counters.answered[status // 100] += times
         self._listener_counters.answered[status // 100] += times
         for histogram in (counters.first_byte, counters.duration):
-            histogram.add_counted({0: times}, 0.0)
+            histogram.add_counted({0: times}, 0.0)  # All go into the bucket of the shortest times.
 
     def sum_up(self) -> None:
-        """Bring the counters up to date."""
-        for latest in self.latest.values():
-            self.take(latest)
-        waiting = (
-            (latest.name, some)
-            for latest in self.latest.values()
-            for some in (latest.some_served, latest.some_refused)
-            if some
+        """Flush all pending counts to the counters, and sample the waiting candidates."""
+        for pending in self.latest.values():
+            self.take(pending)
+        candidate_lists = (
+            (pending.name, candidates)
+            for pending in self.latest.values()
+            for candidates in (pending.some_served, pending.some_refused)
+            if candidates
         )
-        self._sampler.take(waiting, self._listener_counters.samples)
+        self._sampler.take(candidate_lists, self._listener_counters.samples)
 
     def forget_others(self, pools: Mapping[PoolName, Pool]) -> None:
         """Drop the counts of backends that are in none of `pools` any more. Call `sum_up` first.
@@ -161,9 +175,10 @@ class RequestCounts:
         This only looks at backends that have been counted, because most listeners share a few large
         pools.
         """
-        for key, latest in list(self.latest.items()):
-            there = find_counted(latest.name, pools)
-            if there is None or not (isinstance(key, str) or there is key):
+        for key, pending in list(self.latest.items()):
+            current = find_counted(pending.name, pools)
+            # Also drop the item if a new backend object has replaced the one of the same name.
+            if current is None or not (isinstance(key, str) or current is key):
                 del self.latest[key]
         for name in list(self._listener_counters.requests):
             if find_counted(name, pools) is None:
@@ -174,38 +189,44 @@ class RequestCounts:
         requests = self._listener_counters.requests
         return requests.get(name) or requests.setdefault(name, RequestCounters())
 
-    def take(self, latest: Latest) -> None:
-        """Move the requests of `latest` into their counters."""
-        if not (latest.usual or latest.ended):
+    def take(self, pending: Latest) -> None:
+        """Flush the requests of `pending` to their counters."""
+        if not (pending.usual or pending.ended):
             return
-        counters = self._counters(latest.name)
-        for route, times in latest.served.items():
-            self._listener_counters.count(Reason.SERVED, f"{latest.name}/{route}", times)
-        for (route, status), times in latest.errors.items():
+        counters = self._counters(pending.name)
+        for route, times in pending.served.items():
+            self._listener_counters.count(Reason.SERVED, f"{pending.name}/{route}", times)
+        for (route, status), times in pending.errors.items():
             reason = reasons.of_status(status)
-            self._listener_counters.count(reason, f"{latest.name}/{route}", times)
-        latest.served.clear()
-        latest.errors.clear()
-        if usual := sum(latest.usual.values()):
-            counters.answered[2] += usual
-            self._listener_counters.answered[2] += usual
+            self._listener_counters.count(reason, f"{pending.name}/{route}", times)
+        pending.served.clear()
+        pending.errors.clear()
+
+        if simple_count := sum(pending.usual.values()):
+            # `answered` is indexed by the class of the status; 2 stands for 2xx.
+            counters.answered[2] += simple_count
+            self._listener_counters.answered[2] += simple_count
             for histogram in (counters.first_byte, counters.duration):
-                histogram.add_counted(latest.usual, latest.usual_s)
-            counters.down_bytes += latest.usual_bytes
-            latest.usual.clear()
-            latest.usual_s = 0.0
-            latest.usual_bytes = 0
-        if latest.ended:
-            statuses, asked_at, answered_at, over_at, up, down = zip(*latest.ended, strict=True)
-            latest.ended.clear()
+                histogram.add_counted(pending.usual, pending.usual_s)
+            counters.down_bytes += pending.usual_bytes
+            pending.usual.clear()
+            pending.usual_s = 0.0
+            pending.usual_bytes = 0
+
+        if pending.ended:
+            statuses, started_at, response_at, ended_at, up_bytes, down_bytes = zip(
+                *pending.ended, strict=True
+            )
+            pending.ended.clear()
             for status, count in Counter(statuses).items():
                 counters.answered[status // 100] += count
-                counters.redirects += count * (status in REDIRECTS)
+                if status in REDIRECTS:
+                    counters.redirects += count
                 self._listener_counters.answered[status // 100] += count
-            counters.first_byte.add(map(sub, answered_at, asked_at))
-            counters.duration.add(map(sub, over_at, asked_at))
-            counters.up_bytes += sum(up)
-            counters.down_bytes += sum(down)
+            counters.first_byte.add(map(sub, response_at, started_at))
+            counters.duration.add(map(sub, ended_at, started_at))
+            counters.up_bytes += sum(up_bytes)
+            counters.down_bytes += sum(down_bytes)
 
 
 def forget_outcomes(counters: ListenerCounters, pools: Mapping[PoolName, Pool]) -> None:
@@ -222,9 +243,11 @@ def forget_outcomes(counters: ListenerCounters, pools: Mapping[PoolName, Pool]) 
                 del counts[key]
 
 
-def still_there(named: Mapping[str, T], pools: Mapping[PoolName, Pool]) -> dict[str, T]:
-    """Return the counters by `pool/backend` whose backends are in `pools`."""
-    return {at: each for at, each in named.items() if find_counted(at, pools) is not None}
+def still_there(by_name: Mapping[str, T], pools: Mapping[PoolName, Pool]) -> dict[str, T]:
+    """Return those items of `by_name`, keyed by "pool/backend", that still exist in `pools`."""
+    return {
+        name: counts for name, counts in by_name.items() if find_counted(name, pools) is not None
+    }
 
 
 def labels_of(pool: Pool | None, backend: Backend | None, route: str = "") -> str:
@@ -233,19 +256,22 @@ def labels_of(pool: Pool | None, backend: Backend | None, route: str = "") -> st
 
 
 def find_counted(name: str, pools: Mapping[PoolName, Pool]) -> object:
-    """Return the backend, pool or node for a name from `name_of`, or None if it is gone."""
-    in_pool, _, backend = name.partition("/")
-    pool = pools.get(PoolName(in_pool))
+    """Return the backend or pool that a "pool/backend" `name` stands for, or None if it is gone.
+
+    The name "/" stands for this node itself. Its result is "", so that its counts are kept.
+    """
+    pool_name, _, backend_name = name.partition("/")
+    pool = pools.get(PoolName(pool_name))
     if pool is None:
-        return None if in_pool else ""
-    return pool.backends.get(BackendName(backend)) if backend else pool
+        return None if pool_name else ""
+    return pool.backends.get(BackendName(backend_name)) if backend_name else pool
 
 
 def name_of(pool: Pool | None, backend: Backend | None) -> str:
-    """Return the name for `ListenerCounters.requests`; names of pools and backends have no slash.
+    """Return the name "pool/backend" for `ListenerCounters.requests`; either part may be empty.
 
-    The destinations of a forward proxy have no name of their own, because their number is
-    unlimited. Nor have files, which are this node's own responses.
+    Names of pools and backends have no slash. The destinations of a forward proxy get the name "/",
+    because their number is unlimited. So do static files, which are this node's own responses.
     """
     if pool is not None and pool.name in (FORWARD, FILES):
         pool = backend = None

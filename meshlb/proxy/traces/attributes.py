@@ -3,7 +3,8 @@
 Reads the same `AccessLine` as the access log. Spans leave the machine, and URLs may have session
 ids, so the values of all parameters are redacted.
 
-A running node of release 0.3.1 may import this module late; its lines lack the newer attributes.
+A running node of release 0.3.1 may import this module after a newer release has been installed. Its
+`AccessLine` lacks the newer attributes, which are therefore read with `getattr`.
 """
 
 import re
@@ -17,9 +18,10 @@ TEXT_BYTES_MAX: Final = 1_024
 """The longest client-supplied text in a span; longer ones are cut, to keep the queue small."""
 
 METHODS: Final = frozenset(b"CONNECT DELETE GET HEAD OPTIONS PATCH POST PUT QUERY TRACE".split())
-"""The methods that may be in the name of a span; others would make the names unlimited."""
+"""The methods that may appear in a span's name, which keeps the number of names bounded."""
 
 _OF_CLIENTS: Final = (Cause.BAD_REQUEST, Cause.DENIED, Cause.CLIENT_CLOSED, Cause.CLIENT_TIMEOUT)
+"""The errors that are the client's fault, and so do not mark a span as failed."""
 
 NAME_BYTES_MAX: Final = 40
 """The longest name of a parameter that a span shows; a longer one is more likely a token."""
@@ -29,6 +31,7 @@ _in_path = re.compile(rb"(?<=;)[^;/]+")
 _named = re.compile(rb"[\w.$%%\[\]-]{1,%d}=(?=[^=])" % NAME_BYTES_MAX).match
 """Matches the name of a parameter with a value, but not a token that ends with base64's padding."""
 _split_authority = re.compile(rb"(?:\[([^]]+)\]|([^:]+))(?::([0-9]{0,5}))?").fullmatch
+"""Splits `host:port` into an IPv6 address without its brackets, any other host, and the port."""
 
 Attributes = dict[str, str | int | float | tuple[str, ...]]
 
@@ -49,13 +52,13 @@ def error_type(line: AccessLine) -> str:
 def attributes_of(line: AccessLine) -> Attributes:
     """Return the attributes of the span, without those that are empty."""
     path, _, query = line.target[:TEXT_BYTES_MAX].partition(b"?")
-    is_known = line.method in METHODS
-    is_answered = line.status != CLIENT_CLOSED_REQUEST
-    found: Attributes = {
-        "http.request.method": line.method.decode() if is_known else "_OTHER",
-        "http.request.method_original": "" if is_known else _text(line.method),
+    is_known_method = line.method in METHODS
+    has_response = line.status != CLIENT_CLOSED_REQUEST
+    attributes: Attributes = {
+        "http.request.method": line.method.decode() if is_known_method else "_OTHER",
+        "http.request.method_original": "" if is_known_method else _text(line.method),
         "http.route": _route_path(line),
-        "http.response.status_code": line.status if is_answered else "",
+        "http.response.status_code": line.status if has_response else "",
         "http.response.body.size": line.sent_bytes,
         "url.scheme": "https" if line.is_secure else "http",
         "url.path": _text(_in_path.sub(_redacted, path) if b";" in path else path),
@@ -80,32 +83,36 @@ def attributes_of(line: AccessLine) -> Attributes:
         "meshlb.connect_ms": round(1_000 * line.connect_s, 3),
         "meshlb.first_byte_ms": round(1_000 * line.first_byte_s, 3),
     }
-    return {name: value for name, value in found.items() if value != ""}
+    return {name: value for name, value in attributes.items() if value != ""}
 
 
 def _redacted(parameter: re.Match[bytes]) -> bytes:
+    """Return a parameter with its value replaced; without a plausible name, replace all of it."""
     name = _named(parameter[0])
     return (name[0] if name else b"") + b"REDACTED"
 
 
 def _server(line: AccessLine) -> Attributes:
     """Return the host and port that the client has asked for, perhaps at a trusted proxy."""
-    lines = getattr(line, "client_lines", b"")
-    authority, stated_port = (
-        (field_value(b"\n" + lines, name) or b"").partition(b",")[0].strip()
+    forwarding_lines = getattr(line, "client_lines", b"")
+    # After several proxies, each field is a list. Its first item is from the outermost one.
+    authority, forwarded_port = (
+        (field_value(b"\n" + forwarding_lines, name) or b"").partition(b",")[0].strip()
         for name in (b"x-forwarded-host", b"x-forwarded-port")
     )
     parts = _split_authority(authority) or _split_authority(line.host)
     if parts is None:
         return {}
-    port = parts[3] or stated_port[:5]
+    port = parts[3] or forwarded_port[:5]
+    default_port = 443 if line.is_secure else 80
     return {
         "server.address": _text((parts[1] or parts[2]).lower()),
-        "server.port": int(port) if port.isdigit() else 443 if line.is_secure else 80,
+        "server.port": int(port) if port.isdigit() else default_port,
     }
 
 
 def _route_path(line: AccessLine) -> str:
+    """Return the path in the route's name, such as `/api` for `shop.example/api`."""
     _, slash, rest = line.route.partition("/")
     return slash + rest
 

@@ -48,7 +48,11 @@ log = structlog.get_logger()
 
 
 class _LastMessage(logging.Handler, threading.local):
-    """Keeps what the SDK has logged last in each thread, in place of printing every attempt."""
+    """Stores the SDK's latest log message in each thread.
+
+    The SDK logs every failed attempt. Instead, `SpanExport.export` logs one warning, with this text
+    as its reason.
+    """
 
     text = ""
 
@@ -76,7 +80,9 @@ class SpanExport(SpanExporter):
         self._resource = _resource(service)
         self._exporter = OTLPSpanExporter(endpoint, session=_session())
         self._spans_max = int(variable("OTEL_BSP_MAX_QUEUE_SIZE") or SPANS_MAX)
-        self._queued = self._taken = 0  # Each of the two threads writes one of them.
+        # The difference is the length of the queue. The event loop writes only `_queued`, and the
+        # SDK's thread only `_taken`.
+        self._queued = self._taken = 0
         self._is_failing = False
         batch_spans = int(variable("OTEL_BSP_MAX_EXPORT_BATCH_SIZE") or BATCH_SPANS)
         self._batches = BatchSpanProcessor(
@@ -90,19 +96,27 @@ class SpanExport(SpanExporter):
     def add(
         self, line: AccessLine, own: TraceParent, caller: TraceParent | None, state: bytes | None
     ) -> None:
-        """Queue the span of a request that has ended; `state` is the caller's `tracestate`."""
+        """Queue the span of a request that has ended.
+
+        Args:
+            own: has the ids of this span.
+            caller: the client's `traceparent`, if it has sent a valid one.
+            state: the client's `tracestate`, if any.
+        """
         if self._queued - self._taken >= self._spans_max:
             self._counters.spans_lost += 1
             return
         self._queued += 1
-        vendors = None
+
+        trace_state = None
         if caller is not None and state and len(state) <= TEXT_BYTES_MAX:
-            vendors = TraceState.from_header([state.decode("latin-1")])
+            trace_state = TraceState.from_header([state.decode("latin-1")])
+        # `line.at` is the time at which the response began.
         began_ns = int(1e9 * (line.at - line.first_byte_s))
         span = ReadableSpan(
             span_name(line),
-            context=_context(own, vendors, is_remote=False),
-            parent=None if caller is None else _context(caller, vendors, is_remote=True),
+            context=_context(own, trace_state, is_remote=False),
+            parent=None if caller is None else _context(caller, trace_state, is_remote=True),
             resource=self._resource,
             attributes=attributes_of(line),
             kind=SpanKind.SERVER,
@@ -114,7 +128,7 @@ class SpanExport(SpanExporter):
         self._batches.on_end(span)
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
-        """Send a batch, and log when that begins or ceases to fail."""
+        """Send a batch. Log the first failure, and the first success after failures."""
         self._taken += len(spans)
         result = self._exporter.export(spans)
         has_failed = result is not SpanExportResult.SUCCESS
@@ -133,18 +147,22 @@ class SpanExport(SpanExporter):
 
     def close_soon(self) -> None:
         """Begin to send the last spans, without waiting for the collector."""
-        with suppress(RuntimeError):  # No thread can start; the exporter keeps its own pace.
+        # If no thread can start, the SDK's own thread still sends the spans on its usual schedule.
+        with suppress(RuntimeError):
             self._closing.start()
 
     def wait_closed(self, timeout_s: float) -> bool:
-        """Return whether the last spans have been sent or dropped, after `close_soon`."""
+        """Wait for `close_soon` to finish; return whether all spans are sent or dropped by then."""
         if self._closing.is_alive():
             self._closing.join(timeout_s)
         return not self._closing.is_alive()
 
 
 def _session() -> requests.Session | None:
-    """Return a session under the machine's TLS policy; None if a plug-in of the SDK brings one."""
+    """Return an HTTP session that follows the machine's TLS policy.
+
+    Return None if a credential provider, a plug-in of the SDK, is configured to supply the session.
+    """
     provider = "OTEL_PYTHON_EXPORTER_OTLP_HTTP_{}CREDENTIAL_PROVIDER"
     if any(os.environ.get(provider.format(signal)) for signal in ("", "TRACES_")):
         return None
@@ -154,17 +172,19 @@ def _session() -> requests.Session | None:
 
 
 def _resource(service: str | None) -> Resource:
-    """Describe this process: by `service`, else by the environment, else by our defaults."""
-    own = {
+    """Describe this process; `service` overrides the environment, which overrides our defaults."""
+    defaults = {
         "service.name": "meshlb",
         "service.version": __version__,
         "host.name": socket.gethostname(),
     }
-    given = Resource({"service.name": service} if service else {})
-    return Resource.create(own).merge(OTELResourceDetector().detect()).merge(given)
+    configured = Resource({"service.name": service} if service else {})
+    return Resource.create(defaults).merge(OTELResourceDetector().detect()).merge(configured)
 
 
-def _context(parent: TraceParent, vendors: TraceState | None, *, is_remote: bool) -> SpanContext:
-    trace_id = int(parent.trace_id, 16)
-    span_id = int(parent.span_id, 16)
-    return SpanContext(trace_id, span_id, is_remote, TraceFlags(parent.flags), vendors)
+def _context(
+    traceparent: TraceParent, trace_state: TraceState | None, *, is_remote: bool
+) -> SpanContext:
+    trace_id = int(traceparent.trace_id, 16)
+    span_id = int(traceparent.span_id, 16)
+    return SpanContext(trace_id, span_id, is_remote, TraceFlags(traceparent.flags), trace_state)

@@ -24,16 +24,24 @@ if TYPE_CHECKING:
     from meshlb.proxy.traces.export import SpanExport
 
 FLUSH_S_MAX: Final = 1.0
-"""How long a process that ends waits for its collectors; spans that are left then are lost."""
+"""How long an exiting process waits for its collectors; spans that are left then are lost."""
 
 _SDK: Final = ("opentelemetry.sdk.trace", "opentelemetry.exporter.otlp.proto.http")
 _SHARES: Final = {"always_on": "1", "always_off": "0", "traceidratio": None}
+"""The sampling rate of each `OTEL_TRACES_SAMPLER`; None if `OTEL_TRACES_SAMPLER_ARG` gives it."""
 
 log = structlog.get_logger()
 
 
 class Sampling(NamedTuple):
-    """Which requests get a span. The C code reads the fields in this order."""
+    """Decides which requests get a span. The C code reads the fields in this order.
+
+    Attributes:
+        share: the fraction of requests that is sampled, from 0 to 1.
+        follows_proxies: whether the sampled flag in a trusted proxy's `traceparent` decides
+            instead of `share`.
+        follows_others: whether the same holds for any other caller.
+    """
 
     share: float
     follows_proxies: bool
@@ -51,25 +59,33 @@ class Tracer:
         """Return the `traceparent` for the backend; `begin_trace` does the same in C.
 
         Sampling does not depend on the trace id, because a client can choose that.
+
+        Args:
+            caller: the `traceparent` that the request has arrived with, if any.
+            is_relayed: whether the request comes from a trusted proxy.
         """
         share, follows_proxies, follows_others = self.sampling
         span_id = token_hex(8).encode()
-        flags = SAMPLED * (random() < share)
+        flags = SAMPLED if random() < share else 0
         if caller is None:
             return TraceParent(token_hex(16).encode(), span_id, flags)
-        if follows_proxies if is_relayed else follows_others:
+        follows_caller = follows_proxies if is_relayed else follows_others
+        if follows_caller:
             flags = caller.flags & SAMPLED
-        return TraceParent(caller.trace_id, span_id, flags | caller.flags & RANDOM_ID)
+        # The flag `RANDOM_ID` describes the trace id, so it is passed on with that id.
+        return TraceParent(caller.trace_id, span_id, flags | (caller.flags & RANDOM_ID))
 
 
 class Tracers:
-    """The tracers of a data plane. Listeners with the same collector share an exporter."""
+    """The tracers of a process. Listeners with the same collector and service share an exporter."""
 
     def __init__(self, counters: ProxyCounters) -> None:
         """Count lost spans in `counters`."""
         self._counters = counters
         self._exports: dict[tuple[str | None, str | None], SpanExport] = {}
+        """The exporters, by the collector's endpoint and the service name."""
         self._ending: list[SpanExport] = []
+        """The exporters that are no longer used, and may still be sending their last spans."""
         self.failure = ""
         """Why an exporter could not be started; empty if all could."""
 
@@ -84,12 +100,12 @@ class Tracers:
                 continue
             if fault := sdk_fault():
                 raise ConfigError([f"listener {listener.name}: tracing: {fault}"])
-            place = tracing.endpoint, tracing.service
-            if place not in self._exports and variable("OTEL_TRACES_EXPORTER") != "none":
+            exporter_key = tracing.endpoint, tracing.service
+            if exporter_key not in self._exports and variable("OTEL_TRACES_EXPORTER") != "none":
                 try:
                     from meshlb.proxy.traces.export import SpanExport
 
-                    self._exports[place] = SpanExport(*place, self._counters)
+                    self._exports[exporter_key] = SpanExport(*exporter_key, self._counters)
                 except Exception as error:  # The variables can name plugins, which raise anything.
                     self.failure = str(error) or type(error).__name__
                     reason = f"OpenTelemetry cannot use its OTEL_ variables: {error}"
@@ -102,21 +118,21 @@ class Tracers:
         return Tracer(_sampling(tracing), self._exports.get((tracing.endpoint, tracing.service)))
 
     def keep_only(self, listeners: Iterable[ListenerSettings]) -> None:
-        """Let the exporters that none of `listeners` uses send their last spans, and end."""
+        """Shut down the exporters that none of `listeners` uses, after their last spans."""
         used = {(each.tracing.endpoint, each.tracing.service) for each in listeners if each.tracing}
-        if used <= self._exports.keys():
+        if used <= self._exports.keys():  # Every exporter that is needed has started.
             self.failure = ""
         self._ending = [each for each in self._ending if not each.wait_closed(0.0)]
-        for place in self._exports.keys() - used:
-            self._ending.append(self._exports.pop(place))
+        for exporter_key in self._exports.keys() - used:
+            self._ending.append(self._exports.pop(exporter_key))
             self._ending[-1].close_soon()
 
     def close(self) -> None:
         """Send the spans that still wait, for at most `FLUSH_S_MAX`."""
         self.keep_only(())
-        until = time.monotonic() + FLUSH_S_MAX
-        for each in self._ending:
-            each.wait_closed(max(0.0, until - time.monotonic()))
+        deadline = time.monotonic() + FLUSH_S_MAX
+        for exporter in self._ending:
+            exporter.wait_closed(max(0.0, deadline - time.monotonic()))
 
 
 def sdk_fault() -> str:
@@ -131,13 +147,14 @@ def sdk_fault() -> str:
 
 
 def _sampling(tracing: TracingSettings) -> Sampling:
-    """Return how to sample by `tracing`, and by the environment for what it leaves open."""
+    """Return the sampling for `tracing`; without its option `sample`, the environment decides."""
     share = tracing.sample
     follow = tracing.follow
     if share is None:
         sampler = variable("OTEL_TRACES_SAMPLER") or "parentbased_always_on"
-        fixed = _SHARES[sampler.removeprefix("parentbased_")]
-        share = float(fixed or variable("OTEL_TRACES_SAMPLER_ARG") or "1")
+        fixed_share = _SHARES[sampler.removeprefix("parentbased_")]
+        share = float(fixed_share or variable("OTEL_TRACES_SAMPLER_ARG") or "1")
+        # Only a `parentbased_` sampler follows the caller, unless `follow` is set explicitly.
         if not sampler.startswith("parentbased_") and "follow" not in tracing.model_fields_set:
             follow = "none"
     return Sampling(share, follow != "none", follow == "all")

@@ -17,6 +17,7 @@ _OF_EXPORTER: Final = {
     "COMPRESSION": ("gzip|deflate|none", '"gzip", "deflate" or "none"'),
     "TIMEOUT": (r"[0-9]+(?:\.[0-9]*)?", "a number"),
 }
+"""The exporter's settings. Each has a general variable, and one for traces that overrides it."""
 _SUPPORTED: Final = {
     "OTEL_SDK_DISABLED": ("true|false", '"true" or "false"'),
     "OTEL_TRACES_EXPORTER": ("otlp|none", '"otlp" or "none"'),
@@ -38,7 +39,10 @@ _SUPPORTED: Final = {
         for signal in ("", "TRACES_")
     },
 }
-"""For each variable, a pattern of its supported values, and their description. No secrets."""
+"""For each variable, a pattern of its supported values, and their description.
+
+Unsupported values are shown in messages, so no variable with a secret belongs here.
+"""
 
 
 def _given(name: str) -> str:
@@ -61,17 +65,21 @@ def ignored_variables(listeners: Iterable[ListenerSettings]) -> Iterator[str]:
 
 
 def faults_of_variables(listeners: Iterable[ListenerSettings]) -> Iterator[tuple[str, str]]:
-    """Yield the name and the fault of each of the `ignored_variables`."""
-    traced = [each.tracing for each in listeners if each.tracing is not None]
-    if not traced or is_disabled():
+    """Yield (name, what is wrong) for each variable that would apply, but is not supported."""
+    tracing_settings = [each.tracing for each in listeners if each.tracing is not None]
+    if not tracing_settings or is_disabled():
         return
+
+    # Do not report variables that would have no effect anyway: a general one if that for traces is
+    # set, and those for sampling if the configuration or the choice of sampler overrides them.
     unused = {
         name.replace("TRACES_", "") for name in _SUPPORTED if "TRACES_" in name and _given(name)
     }
-    if all(each.sample is not None for each in traced):
+    if all(each.sample is not None for each in tracing_settings):
         unused |= {"OTEL_TRACES_SAMPLER", "OTEL_TRACES_SAMPLER_ARG"}
     if not variable("OTEL_TRACES_SAMPLER").endswith("traceidratio"):
         unused.add("OTEL_TRACES_SAMPLER_ARG")
+
     for name, (_, expected) in _SUPPORTED.items():
         if name not in unused and _given(name) and not variable(name):
             yield name, f'expected {expected}, but found "{_given(name)}"'
