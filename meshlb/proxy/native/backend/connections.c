@@ -5,17 +5,19 @@
 #include "../sockets.h"
 
 int
-count_use(PyObject *backend, int by)
+count_use(PyObject *backend, int delta)
 {
     PyObject *configured_backend = GET(backend, configured_backend, backend);
+    /* The processes of a node see each other's counts through shared memory. */
     PyObject *shared_count = GET(backend, shared_count, configured_backend);
     if (shared_count != Py_None)
-        *(int *)PyMemoryView_GET_BUFFER(shared_count)->buf += by;
-    return ADD_INTEGER(backend, connections, configured_backend, by);
+        *(int *)PyMemoryView_GET_BUFFER(shared_count)->buf += delta;
+    return ADD_INTEGER(backend, connections, configured_backend, delta);
 }
 
-/* Returns whether Python has yet to be told of a free place at `configured_backend`, for requests
- * that wait. */
+/* Returns whether queued requests wait for a free connection slot at `configured_backend`, and no
+ * wake-up of the queue is scheduled yet.
+ */
 static int
 is_awaited(PyObject *configured_backend)
 {
@@ -30,9 +32,12 @@ has_room(FastPath *self, PyObject *configured_backend)
 {
     PyObject *capacity = GET(backend, capacity, configured_backend);
     if (capacity == Py_None)
-        return 1;
+        return 1; /* The backend has no limit. */
     if (PyDict_GET_SIZE(AS(Capacity, capacity)->waiting))
-        return 0;
+        return 0; /* Do not overtake the queued requests. */
+
+    /* For a short time, this process may use its share of the limit without checking what the other
+     * processes use. Beyond that share, Python decides. */
     if (self->now_s < AS(Capacity, capacity)->part_until &&
         INTEGER(backend, connections, configured_backend) < AS(Capacity, capacity)->part)
         return 1;
@@ -44,10 +49,14 @@ has_room(FastPath *self, PyObject *configured_backend)
 int
 leave_backend(FastPath *self, PyObject *backend, int status)
 {
+    /* After a good response from a backend without recent failures, its health does not change. So
+     * Python is needed only if queued requests have to be woken. */
     if (status < FAILURE_STATUS_MIN && !INTEGER(backend, failures, backend))
         return is_awaited(GET(backend, configured_backend, backend))
                    ? call(self, backend, "leave", NULL)
                    : count_use(backend, -1);
+
+    /* Pass the status to Python's passive health check. */
     PyObject *arguments =
         Py_BuildValue("(N)", PyObject_CallFunction(BackendOutcome_OBJECT, "i", status));
     int result = arguments == NULL ? -1 : call(self, backend, "leave", arguments);
@@ -58,14 +67,16 @@ leave_backend(FastPath *self, PyObject *backend, int status)
 int
 leave_backend_after_error(FastPath *self, PyObject *backend)
 {
-    PyObject *kind, *error, *traceback;
-    PyErr_Fetch(&kind, &error, &traceback);
+    PyObject *error_type, *error, *traceback;
+    PyErr_Fetch(&error_type, &error, &traceback);
     leave_backend(self, backend, 0);
-    PyErr_Restore(kind, error, traceback);
+    PyErr_Restore(error_type, error, traceback);
     return -1;
 }
 
-/* Returns the idle connections whose PROXY header has named the client of `connection`. */
+/* Returns the list of idle backend connections that belong to the client of `connection`, because
+ * their PROXY header has named that client.
+ */
 static inline PyObject *
 proxy_header_upstreams_of(PyObject *connection)
 {
@@ -74,9 +85,12 @@ proxy_header_upstreams_of(PyObject *connection)
                : GET(connection, proxy_header_upstreams, connection);
 }
 
-/* Returns whether `upstream`, which is idle, can take a request without a closer look.
+/* Returns whether the idle connection `upstream` can carry a request without further checks in
+ * Python; see rules 7 to 11 in `reuse.py`.
  *
- * A request that cannot be sent again goes only where the backend is sure to take it. */
+ * A backend may close an idle connection just as a request is sent on it. So the test is stricter
+ * for a request that cannot be sent again.
+ */
 static int
 is_ready(FastPath *self, PyObject *upstream, int is_repeatable, int has_waited)
 {
@@ -85,9 +99,15 @@ is_ready(FastPath *self, PyObject *upstream, int is_repeatable, int has_waited)
     if (idle_s >= idle_s_max || GET(stream, closed, upstream) != Py_False ||
         GET(stream, backlog, upstream) != Py_None)
         return 0;
+
+    /* Unless the request has waited, epoll has only just reported the closed connections, so the
+     * system call that checks the socket can be saved. */
     if (is_repeatable)
         return !has_waited || is_silent(upstream);
-    return (idle_s < UNSTATED_IDLE_S || idle_s_max != Py_HUGE_VAL) && is_silent(upstream);
+
+    /* If the backend has stated no time-out in Keep-Alive, assume a short one. */
+    int has_stated_timeout = idle_s_max != Py_HUGE_VAL;
+    return (idle_s < UNSTATED_IDLE_S || has_stated_timeout) && is_silent(upstream);
 }
 
 PyObject *
@@ -96,33 +116,40 @@ take_connection(FastPath *self, const Client *client, PyObject *session, const R
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     PyObject *idle = GET(backend, idle, backend);
+    /* A PROXY header names one client, so only that client's own connections can be reused. */
     if (GET(backend, proxy_protocol, GET(backend, configured_backend, backend)) != Py_None) {
         PyObject *connection = as_python(self, client->connection);
         if (connection == NULL)
             return NULL;
         idle = proxy_header_upstreams_of(connection);
     }
+
+    /* Try the most recently used idle connection. A WebSocket always gets a new one. */
     if (PyList_GET_SIZE(idle) && !request->opens_websocket) {
-        PyObject *last = PyList_GET_ITEM(idle, PyList_GET_SIZE(idle) - 1);
-        if ((PyObject *)Py_TYPE(last) != upstream_class ||
-            (GET(stream, closed, last) == Py_False && !is_usable(last)))
+        PyObject *newest = PyList_GET_ITEM(idle, PyList_GET_SIZE(idle) - 1);
+        /* Leave the request to Python if that connection speaks HTTP/2, or C cannot do its I/O. */
+        if ((PyObject *)Py_TYPE(newest) != upstream_class ||
+            (GET(stream, closed, newest) == Py_False && !is_usable(newest)))
             return NULL;
-        if (GET(upstream, backend, last) == backend &&
-            is_ready(self, last, request->is_repeatable, has_waited)) {
-            Py_INCREF(last);
+        if (GET(upstream, backend, newest) == backend &&
+            is_ready(self, newest, request->is_repeatable, has_waited)) {
+            Py_INCREF(newest);
             if (drop_last(idle) < 0 || count_use(backend, 1) < 0)
-                Py_CLEAR(last);
-            return last;
+                Py_CLEAR(newest);
+            return newest;
         }
     }
+
+    /* Let Python find another idle connection, or open a new one. */
     if (sync_reactor(self) < 0)
         return NULL;
     PyObject *connector = PyTuple_GET_ITEM(session, CONNECTOR);
+    int has_more_body = !request->rest.is_over;
     PyObject *upstream =
         request->opens_websocket
             ? call_method(connector, "open_for_upgrade", "OO", backend, client->connection)
             : call_method(connector, "take_http1", "OOOOO", backend, client->connection,
-                          boolean(request->is_repeatable), boolean(!request->rest.is_over),
+                          boolean(request->is_repeatable), boolean(has_more_body),
                           boolean(has_waited));
     if (upstream == Py_None)
         Py_CLEAR(upstream);
@@ -135,14 +162,17 @@ release(FastPath *self, PyObject *connection, PyObject *upstream, const Response
     PyObject *idle = GET(backend, idle, GET(upstream, backend, upstream));
     if (response->closes || PyList_GET_SIZE(idle) >= IDLE_CONNECTIONS_MAX)
         return call(self, upstream, "close", NULL);
+
+    /* Remember the idle time-out that the backend has stated in Keep-Alive. */
     if (NUMBER(upstream, idle_s_max, upstream) != idle_s_max(response) &&
         SET_NUMBER(upstream, idle_s_max, upstream, idle_s_max(response)) < 0)
         return -1;
+    /* When a connection is kept for the first time, turn on TCP_NODELAY and TCP keepalive. */
     if (GET(upstream, reused, upstream) != Py_True && call(self, upstream, "prepare", NULL) < 0)
         return -1;
     SET(upstream, reused, upstream, Py_True);
-    return PyList_Append(GET(upstream, is_private, upstream) == Py_True
-                             ? proxy_header_upstreams_of(connection)
-                             : idle,
-                         upstream);
+
+    /* A private connection may serve only this client, whom its PROXY header has named. */
+    int is_private = GET(upstream, is_private, upstream) == Py_True;
+    return PyList_Append(is_private ? proxy_header_upstreams_of(connection) : idle, upstream);
 }

@@ -1,6 +1,9 @@
-/* Takes a place at a backend and a connection to it, and gives them back; see `upstream/`.
+/* Counts the requests that use a backend, and takes and returns its HTTP/1.1 connections.
  *
- * For the results of functions, see `../exchange.h`.
+ * These are the simplest cases of `upstream/connections/reuse.py` and `upstream/queueing.py`. A
+ * configured backend is one as the configuration names it. If its host name has several addresses,
+ * each is a `Backend` of its own, but they share the count and the limit (`max_connections`) of the
+ * configured one.
  */
 
 #pragma once
@@ -9,25 +12,37 @@
 #include "../in_flight.h"
 #include "../http1_syntax.h"
 
-/* Changes how many exchanges use a backend; -1 with an exception. */
-int count_use(PyObject *backend, int by);
+/* Adds `delta` to the number of requests and tunnels that use `backend`. Returns 0, or -1 with an
+ * exception set.
+ */
+int count_use(PyObject *backend, int delta);
 
-/* Returns whether `configured_backend` has room for a request now; 0 also with an exception. */
+/* Returns whether the limit of `configured_backend` allows another request now, and no request is
+ * queued for it. The result is also 0 if an exception is set.
+ */
 int has_room(FastPath *self, PyObject *configured_backend);
 
-/* Leaves a backend whose response had `status`; -1 with an exception. Python judges the backend's
- * health and wakes the requests that wait, so it is called if there is such work. */
+/* Ends a request's use of `backend`, whose response had the HTTP `status`. Returns 0, or -1 with an
+ * exception set.
+ */
 int leave_backend(FastPath *self, PyObject *backend, int status);
 
-/* Leaves `backend` although an exception is set, and keeps that exception; returns -1. */
+/* Works like `leave_backend` without a status, while an exception is set. It keeps that exception,
+ * and returns -1.
+ */
 int leave_backend_after_error(FastPath *self, PyObject *backend);
 
-/* Returns a new reference to a connection of HTTP/1.1 to the backend of `session`, which counts as
- * in use and may still be connecting; NULL: for Python, or an exception. For `has_waited`, see
- * `reuse.take_idle`. */
+/* Returns a new reference to an HTTP/1.1 connection to the backend of `session`. The connection
+ * counts as in use, and may still be connecting. Returns NULL to leave the request to Python, or
+ * with an exception set.
+ *
+ * `has_waited` says that the request was held, so the backend may have closed an idle connection
+ * since the latest poll.
+ */
 PyObject *take_connection(FastPath *self, const Client *client, PyObject *session,
                           const Request *request, int has_waited);
 
-/* Keeps `upstream` for another request after a complete `response` to the client of `connection`,
- * or closes it; -1 with an exception. */
+/* Keeps `upstream` for another request, or closes it, after its `response` is complete.
+ * `connection` is the client's. Returns 0, or -1 with an exception set.
+ */
 int release(FastPath *self, PyObject *connection, PyObject *upstream, const Response *response);

@@ -8,15 +8,16 @@
 #include "../plan/steps.h"
 #include "../sockets.h"
 
-/* Room for the header block of a request: one frame. A larger one is for Python. */
+/* The largest header block of a request, which is one frame. Python sends larger ones. */
 #define REQUEST_BLOCK_ROOM 16384
 
-/* Places ------------------------------------------------------------------------------------- */
+/* Stream slots ------------------------------------------------------------------------------- */
 
+/* Returns the record of a backend connection's stream slots, and of the client that reserves it. */
 static inline Occupancy *
-occupancy_of(PyObject *shared)
+occupancy_of(PyObject *shared_connection)
 {
-    return AS(Occupancy, GET(shared, occupancy, shared));
+    return AS(Occupancy, GET(shared, occupancy, shared_connection));
 }
 
 PyObject *
@@ -24,20 +25,24 @@ find_idle_place(PyObject *backend)
 {
     PyObject *idle = GET(backend, idle, backend);
     Py_ssize_t count = PyList_GET_SIZE(idle);
-    PyObject *last = count ? PyList_GET_ITEM(idle, count - 1) : NULL;
-    return last != NULL && (PyObject *)Py_TYPE(last) == place_class ? last : NULL;
+    PyObject *newest = count ? PyList_GET_ITEM(idle, count - 1) : NULL;
+    return newest != NULL && (PyObject *)Py_TYPE(newest) == place_class ? newest : NULL;
 }
 
-/* Does as `SharedConnection.takes_bodies`. */
+/* Returns whether a request, even one with a body, may start on a backend connection: it is open,
+ * no write has failed, there was no GOAWAY, and its send window is not nearly used up. */
 static int
-takes_bodies(PyObject *shared)
+takes_bodies(PyObject *shared_connection)
 {
-    Http2Session *session = session_of(shared);
-    return GET(stream, closed, shared) == Py_False && GET(shared, is_deaf, shared) == Py_False &&
-           !session->has_received_goaway && session->_send_window >= ROOM_BYTES_MIN;
+    Http2Session *session = session_of(shared_connection);
+    return GET(stream, closed, shared_connection) == Py_False &&
+           GET(shared, is_deaf, shared_connection) == Py_False && !session->has_received_goaway &&
+           session->_send_window >= ROOM_BYTES_MIN;
 }
 
-/* Returns a new reference to the `ClientKey` of a request; NULL with an exception. */
+/* Returns a new reference to the `ClientKey` under which connections are reserved for the sender of
+ * a request, or NULL with an exception set. The key is None for an HTTP/1.1 client, which makes one
+ * request at a time, and so needs no reservation. */
 static PyObject *
 client_key_of(const Client *client, const Outgoing *outgoing)
 {
@@ -46,91 +51,112 @@ client_key_of(const Client *client, const Outgoing *outgoing)
     return Py_BuildValue("iO", client->fd, address_of(outgoing->facts));
 }
 
-/* Returns a connection to `backend` that is reserved for the client with `key`, and has room for
- * another place; NULL if there is none, or with an exception. */
+/* Returns a connection to `backend` that is reserved for `client_key`, and can carry another
+ * stream. Returns NULL if there is none, or with an exception set. */
 static PyObject *
-find_reserved(PyObject *backend, PyObject *key)
+find_reserved(PyObject *backend, PyObject *client_key)
 {
-    PyObject *own = PyDict_GetItemWithError(GET(backend, reserved, backend), key);
-    for (Py_ssize_t i = 0; own != NULL && i < PyList_GET_SIZE(own); i++) {
-        PyObject *shared = PyList_GET_ITEM(own, i);
-        Http2Session *session = session_of(shared);
-        if (takes_bodies(shared) && PySet_GET_SIZE(occupancy_of(shared)->places) <
-                                        Py_MIN(session->streams_max, session->_streams_max))
-            return shared;
+    PyObject *connections = PyDict_GetItemWithError(GET(backend, reserved, backend), client_key);
+    for (Py_ssize_t i = 0; connections != NULL && i < PyList_GET_SIZE(connections); i++) {
+        PyObject *shared_connection = PyList_GET_ITEM(connections, i);
+        Http2Session *session = session_of(shared_connection);
+        /* Both the backend's limit on concurrent streams and our own apply. */
+        if (takes_bodies(shared_connection) &&
+            PySet_GET_SIZE(occupancy_of(shared_connection)->places) <
+                Py_MIN(session->streams_max, session->_streams_max))
+            return shared_connection;
     }
     return NULL;
 }
 
-/* Returns a new reference to a further place on `shared`; NULL with an exception. */
+/* Takes a further stream slot on a connection that is in use. Returns a new reference to it, or
+ * NULL with an exception set. */
 static PyObject *
-join_connection(FastPath *self, PyObject *shared)
+join_connection(FastPath *self, PyObject *shared_connection)
 {
-    PyObject *spare = occupancy_of(shared)->spare;
-    if (!PyList_GET_SIZE(spare))
-        return sync_reactor(self) < 0 ? NULL : call_method(shared, "join", NULL);
-    PyObject *place = Py_NewRef(PyList_GET_ITEM(spare, PyList_GET_SIZE(spare) - 1));
-    SET(upstream, reused, place, Py_True);
-    if (drop_last(spare) < 0 || PySet_Add(occupancy_of(shared)->places, place) < 0)
-        Py_CLEAR(place);
-    return place;
+    PyObject *spare_slots = occupancy_of(shared_connection)->spare;
+    if (!PyList_GET_SIZE(spare_slots)) /* Python has to create a slot. */
+        return sync_reactor(self) < 0 ? NULL : call_method(shared_connection, "join", NULL);
+
+    PyObject *slot = Py_NewRef(PyList_GET_ITEM(spare_slots, PyList_GET_SIZE(spare_slots) - 1));
+    SET(upstream, reused, slot, Py_True);
+    if (drop_last(spare_slots) < 0 || PySet_Add(occupancy_of(shared_connection)->places, slot) < 0)
+        Py_CLEAR(slot);
+    return slot;
 }
 
-/* Does as `SharedConnection.reserve` for a connection that has been idle; -1 with an exception. */
+/* Reserves a connection that has been idle for `client_key`, as `SharedConnection.reserve` does.
+ * Returns 0, or -1 with an exception set. */
 static int
-reserve_connection(PyObject *backend, PyObject *shared, PyObject *key)
+reserve_connection(PyObject *backend, PyObject *shared_connection, PyObject *client_key)
 {
-    PyObject *none = PyList_New(0);
-    PyObject *own =
-        none == NULL ? NULL : PyDict_SetDefault(GET(backend, reserved, backend), key, none);
-    Py_SETREF(occupancy_of(shared)->owner, Py_NewRef(key));
-    int result = own == NULL ? -1 : PyList_Append(own, shared);
-    Py_XDECREF(none);
+    PyObject *empty_list = PyList_New(0);
+    PyObject *connections = empty_list == NULL ? NULL
+                                               : PyDict_SetDefault(GET(backend, reserved, backend),
+                                                                   client_key, empty_list);
+    Py_SETREF(occupancy_of(shared_connection)->owner, Py_NewRef(client_key));
+    int result = connections == NULL ? -1 : PyList_Append(connections, shared_connection);
+    Py_XDECREF(empty_list);
     return result;
 }
 
-/* Does as `SharedConnection.reserve` with None; -1 with an exception. */
+/* Ends the reservation of a connection, if it has one. Returns 0, or -1 with an exception set. */
 static int
-end_reservation(PyObject *backend, PyObject *shared)
+end_reservation(PyObject *backend, PyObject *shared_connection)
 {
-    PyObject *reserved = GET(backend, reserved, backend), *key = occupancy_of(shared)->owner;
-    PyObject *own = key == Py_None ? NULL : PyDict_GetItemWithError(reserved, key);
-    if (own == NULL)
+    PyObject *connections_by_client = GET(backend, reserved, backend);
+    PyObject *client_key = occupancy_of(shared_connection)->owner;
+    PyObject *connections =
+        client_key == Py_None ? NULL : PyDict_GetItemWithError(connections_by_client, client_key);
+    if (connections == NULL)
         return PyErr_Occurred() ? -1 : 0;
-    if (PyList_GET_SIZE(own) > 1)
-        return succeeded(call_method(shared, "reserve", "O", Py_None));
-    int result = PyDict_DelItem(reserved, key);
-    Py_SETREF(occupancy_of(shared)->owner, Py_NewRef(Py_None));
+
+    /* If the client has other connections too, let Python remove this one from its list. */
+    if (PyList_GET_SIZE(connections) > 1)
+        return succeeded(call_method(shared_connection, "reserve", "O", Py_None));
+    int result = PyDict_DelItem(connections_by_client, client_key);
+    Py_SETREF(occupancy_of(shared_connection)->owner, Py_NewRef(Py_None));
     return result;
 }
 
-/* Returns a new reference to the result of `find_idle_place`, whose connection is now reserved for
- * the client with `key`; NULL with an exception. */
+/* Takes the slot that `find_idle_place` has found off the idle list, and reserves its connection
+ * for `client_key` unless that is None. Returns a new reference to the slot, or NULL with an
+ * exception set. */
 static PyObject *
-take_idle_place(PyObject *backend, PyObject *key)
+take_idle_place(PyObject *backend, PyObject *client_key)
 {
-    PyObject *place = Py_NewRef(find_idle_place(backend));
+    PyObject *slot = Py_NewRef(find_idle_place(backend));
     if (drop_last(GET(backend, idle, backend)) < 0 ||
-        (key != Py_None && reserve_connection(backend, GET(place, shared, place), key) < 0))
-        Py_CLEAR(place);
-    return place;
+        (client_key != Py_None &&
+         reserve_connection(backend, GET(place, shared, slot), client_key) < 0))
+        Py_CLEAR(slot);
+    return slot;
 }
 
 int
-release_place(FastPath *self, PyObject *backend, PyObject *place, const Stream *stream)
+release_place(FastPath *self, PyObject *backend, PyObject *slot, const Stream *stream)
 {
-    PyObject *shared = GET(place, shared, place);
-    Http2Session *session = session_of(shared);
-    PyObject *places = occupancy_of(shared)->places;
+    PyObject *shared_connection = GET(place, shared, slot);
+    Http2Session *session = session_of(shared_connection);
+    PyObject *slots_in_use = occupancy_of(shared_connection)->places;
     session->lent_streams--;
+    /* If the stream's receive window has grown, return the growth to the connection's reserve. */
     session->_spare_window_bytes += stream->window_bytes - session->_window_bytes;
-    if (PySet_GET_SIZE(places) > 1)
-        return PySet_Discard(places, place) < 0 ? -1
-                                                : PyList_Append(occupancy_of(shared)->spare, place);
-    if (occupancy_of(shared)->has_had_reset || session->has_received_goaway)
-        return call(self, place, "close", NULL);
-    return end_reservation(backend, shared) < 0 ? -1
-                                                : PyList_Append(GET(backend, idle, backend), place);
+
+    if (PySet_GET_SIZE(slots_in_use) > 1) {
+        /* Other exchanges still use the connection. Keep the slot for a later one. */
+        if (PySet_Discard(slots_in_use, slot) < 0)
+            return -1;
+        return PyList_Append(occupancy_of(shared_connection)->spare, slot);
+    }
+
+    /* This is the last slot, so the connection closes or becomes idle with it. After a reset, no
+     * other client should get the connection: the backend may hold that reset against it. */
+    if (occupancy_of(shared_connection)->has_had_reset || session->has_received_goaway)
+        return call(self, slot, "close", NULL);
+    if (end_reservation(backend, shared_connection) < 0)
+        return -1;
+    return PyList_Append(GET(backend, idle, backend), slot);
 }
 
 /* The request -------------------------------------------------------------------------------- */
@@ -138,29 +164,34 @@ release_place(FastPath *self, PyObject *backend, PyObject *place, const Stream *
 long
 upload_room(const Exchange *exchange)
 {
-    PyObject *shared = shared_of(exchange);
-    if (GET(stream, backlog, shared) != Py_None)
-        return 0;
-    long window = session_of(shared)->_send_window;
-    return Py_MAX(0, Py_MIN(window, exchange->backend.stream.send_window));
+    PyObject *shared_connection = shared_of(exchange);
+    if (GET(stream, backlog, shared_connection) != Py_None)
+        return 0; /* The socket has yet to accept earlier frames. */
+    long connection_window = session_of(shared_connection)->_send_window;
+    return Py_MAX(0, Py_MIN(connection_window, exchange->backend.stream.send_window));
 }
 
-/* Keeps the latest `piece` of a body as `Retries.keep` does, because the backend may still refuse
- * the request; -1 with an exception. */
+/* Appends `piece` to the copy of the request body that a retry would need, because the backend may
+ * still refuse the stream. Python does this in `Retries.keep`. Returns 0, or -1 with an exception
+ * set. */
 static int
 keep_for_retry(Exchange *exchange, Span piece)
 {
-    PyObject **kept = &exchange->backend.kept_body;
+    PyObject **body_copy = &exchange->backend.kept_body;
+    /* There is no retry once the response has started, or if the body is too large. */
     if (exchange->is_answering || exchange->body_bytes > (size_t)REPEATED_BYTES_MAX) {
-        Py_CLEAR(*kept);
+        Py_CLEAR(*body_copy);
         return 0;
     }
-    if (*kept == NULL)
-        return (*kept = PyByteArray_FromStringAndSize(piece.at, piece.size)) == NULL ? -1 : 0;
-    Py_ssize_t before = PyByteArray_GET_SIZE(*kept);
-    if (PyByteArray_Resize(*kept, before + piece.size) < 0)
+    if (*body_copy == NULL) {
+        *body_copy = PyByteArray_FromStringAndSize(piece.at, piece.size);
+        return *body_copy == NULL ? -1 : 0;
+    }
+
+    Py_ssize_t old_size = PyByteArray_GET_SIZE(*body_copy);
+    if (PyByteArray_Resize(*body_copy, old_size + piece.size) < 0)
         return -1;
-    memcpy(PyByteArray_AS_STRING(*kept) + before, piece.at, piece.size);
+    memcpy(PyByteArray_AS_STRING(*body_copy) + old_size, piece.at, piece.size);
     return 0;
 }
 
@@ -172,100 +203,119 @@ send_body_by_http2(FastPath *self, Exchange *exchange, Span piece)
     Span content = content_of(piece, backend->unsent, self->content);
     if (keep_for_retry(exchange, piece) < 0)
         return -1;
+    /* The content has not fitted into its buffer. Once the response has started, Python cannot take
+     * over with an unsent piece of the request. */
     if (content.at == NULL)
         return exchange->is_answering ? raise_overflow("a piece of a request's body") : 0;
     if ((long)content.size > upload_room(exchange))
         return 0;
-    PyObject *shared = shared_of(exchange);
-    backend->unsent = exchange->rest;
+
+    PyObject *shared_connection = shared_of(exchange);
+    backend->unsent = exchange->rest; /* The backend now gets all that the client has sent. */
     backend->stream.send_window -= content.size;
-    session_of(shared)->_send_window -= (long)content.size;
-    return add_message_frames(self, shared, backend->stream.id, TEXT(""), content,
-                              exchange->rest.is_over) < 0
-               ? -1
-               : 1;
+    session_of(shared_connection)->_send_window -= (long)content.size;
+    int failed = add_message_frames(self, shared_connection, backend->stream.id, TEXT(""), content,
+                                    exchange->rest.is_over) < 0;
+    return failed ? -1 : 1;
 }
 
-/* Lists the fields of `outgoing`; 0 unless they can be sent on `shared` now, in one frame. */
+/* Fills `header_list` with the HTTP/2 fields of `outgoing`. Returns 1 if C can send them on this
+ * connection now, in one frame; else 0. */
 static int
-list_fields_for(PyObject *shared, const Outgoing *outgoing, RequestFields *list)
+list_fields_for(PyObject *shared_connection, const Outgoing *outgoing, RequestFields *header_list)
 {
-    Http2Session *session = session_of(shared);
+    Http2Session *session = session_of(shared_connection);
     Span head = {outgoing->unsent.at, outgoing->unsent.size - outgoing->request.body.size};
-    if (!is_usable(shared) || GET(stream, backlog, shared) != Py_None ||
+    /* WINDOW_MAX is also the highest stream id. Python handles a connection that runs out of ids.
+     */
+    if (!is_usable(shared_connection) || GET(stream, backlog, shared_connection) != Py_None ||
         session->_next + 2 > WINDOW_MAX ||
-        !list_request_fields(head, is_plain(shared) ? TEXT("http") : TEXT("https"), list))
+        !list_request_fields(head, is_plain(shared_connection) ? TEXT("http") : TEXT("https"),
+                             header_list))
         return 0;
-    size_t size = list_bytes(list->fields, list->count);
+    size_t size = list_bytes(header_list->fields, header_list->count);
     return size <= REQUEST_BLOCK_ROOM && size <= session->fields_bytes_max;
 }
 
-/* Opens the stream of the exchange of `outgoing`, and adds the frames for `fields`, the header
- * block of `list`, and for the start of the body; -1 with an exception. */
+/* Opens a stream for `outgoing`, and queues the frames of its head and of the start of its body.
+ * `encoded_fields` has `header_list` in HPACK. Body bytes that cannot be sent now are left in
+ * `outgoing->unsent`. Returns 0, or -1 with an exception set. */
 static int
-begin_backend_stream(FastPath *self, const RequestFields *list, const Writer *fields,
+begin_backend_stream(FastPath *self, const RequestFields *header_list, const Writer *encoded_fields,
                      Outgoing *outgoing)
 {
     Exchange *exchange = outgoing->exchange;
-    PyObject *shared = shared_of(exchange);
-    Http2Session *session = session_of(shared);
+    PyObject *shared_connection = shared_of(exchange);
+    Http2Session *session = session_of(shared_connection);
     Span body = outgoing->request.body;
-    Rest whole = {.is_chunked = exchange->rest.is_chunked,
-                  .is_over = exchange->rest.is_over && !body.size,
-                  .left_bytes =
-                      exchange->rest.is_chunked ? 0 : body.size + exchange->rest.left_bytes};
-    uint32_t id = (uint32_t)session->_next;
-    exchange->backend = (BackendStream){.stream = open_stream(session, id),
-                                        .unsent = whole,
-                                        .wants_trailers = list->wants_trailers};
-    Span block = end_block(session, fields);
-    session->_next += 2;
+    /* The backend has yet to get all of the body, including the part that has already arrived. */
+    Rest entire_body = {.is_chunked = exchange->rest.is_chunked,
+                        .is_over = exchange->rest.is_over && !body.size,
+                        .left_bytes =
+                            exchange->rest.is_chunked ? 0 : body.size + exchange->rest.left_bytes};
+    uint32_t stream_id = (uint32_t)session->_next;
+    exchange->backend = (BackendStream){.stream = open_stream(session, stream_id),
+                                        .unsent = entire_body,
+                                        .wants_trailers = header_list->wants_trailers};
+
+    Span block = end_block(session, encoded_fields);
+    session->_next += 2; /* The streams of a client have odd ids. */
     session->lent_streams++;
-    if (add_message_frames(self, shared, id, block, TEXT(""), whole.is_over) < 0)
+    if (add_message_frames(self, shared_connection, stream_id, block, TEXT(""),
+                           entire_body.is_over) < 0)
         return -1;
-    int is_sent = body.size ? send_body_by_http2(self, exchange, body) : 1;
-    outgoing->unsent = is_sent ? TEXT("") : body;
-    return is_sent < 0 ? -1 : 0;
+
+    int body_result = body.size ? send_body_by_http2(self, exchange, body) : 1;
+    outgoing->unsent = body_result == 0 ? body : TEXT("");
+    return body_result < 0 ? -1 : 0;
 }
 
-/* Sends a request of the client with `key` on one of its own connections, or on an idle one. */
+/* Sends a request on a connection that is reserved for `client_key`, or else on an idle one.
+ * Here `session` is the request's routing decision, a `KnownSession`, and not an `Http2Session`.
+ * Returns 1, 0 to leave the request to Python, or -1 with an exception set. */
 static int
-send_in_place(FastPath *self, const Client *client, PyObject *key, PyObject *session,
+send_in_place(FastPath *self, const Client *client, PyObject *client_key, PyObject *session,
               Outgoing *outgoing)
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
-    PyObject *own = key == Py_None ? NULL : find_reserved(backend, key);
-    PyObject *idle = find_idle_place(backend);
-    if (own == NULL && (PyErr_Occurred() || idle == NULL))
+    PyObject *own_connection = client_key == Py_None ? NULL : find_reserved(backend, client_key);
+    PyObject *idle_slot = find_idle_place(backend);
+    if (own_connection == NULL && (PyErr_Occurred() || idle_slot == NULL))
         return PyErr_Occurred() ? -1 : 0;
-    PyObject *shared = own != NULL ? own : GET(place, shared, idle);
-    int fd = (int)INTEGER(stream, fd, shared);
-    RequestFields list;
-    if (!takes_bodies(shared) || !list_fields_for(shared, outgoing, &list))
+    PyObject *shared_connection =
+        own_connection != NULL ? own_connection : GET(place, shared, idle_slot);
+    int fd = (int)INTEGER(stream, fd, shared_connection);
+
+    /* Encode the head before a slot is taken, while the request can still be left to Python. */
+    RequestFields header_list;
+    if (!takes_bodies(shared_connection) ||
+        !list_fields_for(shared_connection, outgoing, &header_list))
         return 0;
-    char room[REQUEST_BLOCK_ROOM];
-    Writer fields = ARRAY_WRITER(room);
-    begin_block(session_of(shared), &fields);
-    encode_fields(&fields, list.fields, list.count);
-    if (fields.has_overflowed)
+    char block_buffer[REQUEST_BLOCK_ROOM];
+    Writer encoded_fields = ARRAY_WRITER(block_buffer);
+    begin_block(session_of(shared_connection), &encoded_fields);
+    encode_fields(&encoded_fields, header_list.fields, header_list.count);
+    if (encoded_fields.has_overflowed)
         return 0;
+
     Exchange *reserved = reserve_exchange(self, client->fd, fd, outgoing->head);
     if (reserved == NULL)
         return 0;
-    PyObject *place = own != NULL ? join_connection(self, own) : take_idle_place(backend, key);
-    if (place == NULL) {
+    PyObject *slot = own_connection != NULL ? join_connection(self, own_connection)
+                                            : take_idle_place(backend, client_key);
+    if (slot == NULL) {
         recycle_exchange(self, reserved);
         return -1;
     }
-    begin_exchange(self, reserved, client, session, place, fd, outgoing);
-    return begin_backend_stream(self, &list, &fields, outgoing) < 0 ? -1 : 1;
+    begin_exchange(self, reserved, client, session, slot, fd, outgoing);
+    return begin_backend_stream(self, &header_list, &encoded_fields, outgoing) < 0 ? -1 : 1;
 }
 
 int
 send_by_http2(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
 {
-    PyObject *key = client_key_of(client, outgoing);
-    int done = key == NULL ? -1 : send_in_place(self, client, key, session, outgoing);
-    Py_XDECREF(key);
+    PyObject *client_key = client_key_of(client, outgoing);
+    int done = client_key == NULL ? -1 : send_in_place(self, client, client_key, session, outgoing);
+    Py_XDECREF(client_key);
     return done;
 }

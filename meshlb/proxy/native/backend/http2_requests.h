@@ -1,8 +1,11 @@
 /* Sends requests to backends that speak HTTP/2; see `upstream/connections/http2.py`.
  *
- * An exchange has a place on a `SharedConnection`, as one in Python has, by the rules 12 to 14
- * of `reuse.py`. The session of that connection only counts its stream. Python opens the
- * connections. For the results of functions, see `../exchange.h`.
+ * Python opens the connections, each a `SharedConnection`. An exchange takes a stream slot (an
+ * `Http2Upstream`) on one of them, as it would in Python. While a connection has requests, it is
+ * reserved for their client. After they have ended, its last slot represents it in the backend's
+ * idle list. Rules 12 to 14 in `reuse.py` have the details.
+ *
+ * C keeps the state of its streams itself; Python's `Http2Session` only counts them.
  */
 
 #pragma once
@@ -12,32 +15,41 @@
 #include "../python_objects.h"
 #include "../span.h"
 
+/* Returns the `SharedConnection` on which `exchange` has its stream slot. */
 static inline PyObject *
 shared_of(const Exchange *exchange)
 {
     return GET(place, shared, exchange->upstream);
 }
 
-/* Returns the idle place of `backend` that was used last; NULL if it has none. */
+/* Returns a borrowed reference to the stream slot of the most recently used idle connection to
+ * `backend`. Returns NULL if there is none, or if that connection speaks HTTP/1.1.
+ */
 PyObject *find_idle_place(PyObject *backend);
 
-/* Returns whether `backend` has connections of HTTP/2 that a request might use. */
+/* Returns whether `backend` has HTTP/2 connections, reserved or idle, that a request might use. */
 static inline int
 has_http2_connections(PyObject *backend)
 {
     return PyDict_GET_SIZE(GET(backend, reserved, backend)) || find_idle_place(backend) != NULL;
 }
 
-/* Does as `reuse._release_place` for the `place` of an exchange whose `stream` has ended; -1 with
- * an exception. */
-int release_place(FastPath *self, PyObject *backend, PyObject *place, const Stream *stream);
+/* Gives back the stream slot of an exchange whose `stream` has ended, as `reuse._release_place`
+ * does. Returns 0, or -1 with an exception set.
+ */
+int release_place(FastPath *self, PyObject *backend, PyObject *slot, const Stream *stream);
 
-/* Returns how much content the backend of `exchange` would accept now. */
+/* Returns how many bytes of body content may be sent to the backend of `exchange` now. */
 long upload_room(const Exchange *exchange);
 
-/* Adds the frames for the latest `piece` of a request's body, which is text of HTTP/1.1. If the
- * windows have no room for all of it, Python has to send it. */
+/* Queues DATA frames for the latest `piece` of a request body, which has HTTP/1.1 framing. Returns
+ * 1, or -1 with an exception set. It returns 0 if Python has to send the piece, as when it exceeds
+ * the flow-control windows.
+ */
 int send_body_by_http2(FastPath *self, Exchange *exchange, Span piece);
 
-/* Sends a request to the backend of `session` after this batch, if a connection has room for it. */
+/* Queues a request for the backend of `session`; it is sent after this batch of events. Returns 1,
+ * or -1 with an exception set. It returns 0 to leave the request to Python, as when no connection
+ * has a free stream slot.
+ */
 int send_by_http2(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing);

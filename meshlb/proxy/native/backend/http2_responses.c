@@ -14,6 +14,7 @@
 #include "http2_requests.h"
 #include "responses.h"
 
+/* Returns the exchange that has `stream_id` on the backend connection `fd`, or NULL. */
 static Exchange *
 find_backend_stream(FastPath *self, int fd, uint32_t stream_id)
 {
@@ -25,282 +26,348 @@ find_backend_stream(FastPath *self, int fd, uint32_t stream_id)
 
 /* Responses ---------------------------------------------------------------------------------- */
 
-/* Consecutive frames of one response. */
+/* The decoded content of consecutive frames of one response. */
 typedef struct {
-    Block block;       /* The fields of its head, if that is among them, and then its trailers. */
-    size_t head_count; /* How many of the fields belong to the head. */
-    BodyPiece body;    /* `is_last`: the frames end the stream. */
+    Block block;       /* The fields of the head, if it is among the frames; then any trailers. */
+    size_t head_count; /* How many of those fields belong to the head. */
+    BodyPiece body;    /* The body content, and whether one of the frames ends the stream. */
 } ResponseFrames;
 
-/* Takes the HEADERS frame that `*frames` begins with, and adds its fields to `taken`; 0: for
- * Python. */
+/* Consumes the HEADERS frame at the start of `*frames`, and adds its fields to `gathered`. Returns
+ * 1, or 0 to leave the frame to Python, as when the fields add up to more than one frame.
+ */
 static int
-gather_fields(Decoder *decoder, Span *frames, ResponseFrames *taken)
+gather_fields(Decoder *decoder, Span *frames, ResponseFrames *gathered)
 {
     Frame frame;
-    Span text;
-    if (!next_frame(frames, &frame) || frame.kind != HEADERS || !find_block(&frame, &text) ||
-        !decode_block(decoder, text, &taken->block))
+    Span encoded_block;
+    if (!next_frame(frames, &frame) || frame.kind != HEADERS ||
+        !find_block(&frame, &encoded_block) ||
+        !decode_block(decoder, encoded_block, &gathered->block))
         return 0;
-    taken->body.is_last = frame.flags & END_STREAM;
-    return list_bytes(taken->block.fields, taken->block.count) <= (size_t)FRAME_BYTES_MAX;
+    gathered->body.is_last = frame.flags & END_STREAM;
+    return list_bytes(gathered->block.fields, gathered->block.count) <= (size_t)FRAME_BYTES_MAX;
 }
 
-/* Takes the frames of the response of `exchange` that `*frames` begins with; 0: for Python. */
+/* Consumes the frames at the start of `*frames` that belong to the response of `exchange` (its
+ * head, body and trailers), and decodes them into `gathered`. Returns 1, or 0 to leave them to
+ * Python.
+ */
 static int
-gather_response(FastPath *self, const Exchange *exchange, Span *frames, ResponseFrames *taken)
+gather_response(FastPath *self, const Exchange *exchange, Span *frames, ResponseFrames *gathered)
 {
     Http2Session *session = session_of(shared_of(exchange));
     Decoder *decoder = decoder_of(session);
     const Stream *stream = &exchange->backend.stream;
-    Block *block = &taken->block;
+    Block *block = &gathered->block;
     begin_decoding(decoder, self->backend_strings, block);
     block->is_of_backend = 1;
-    taken->body = (BodyPiece){TEXT(""), 0, 0};
+    gathered->body = (BodyPiece){.text = TEXT("")};
+
+    /* An earlier head has either been forwarded, or is held back with the last piece. */
     int has_head = exchange->is_answering || exchange->backend.last_piece != NULL;
-    if (!has_head && !gather_fields(decoder, frames, taken))
+    if (!has_head && !gather_fields(decoder, frames, gathered))
         return 0;
-    taken->head_count = block->count;
-    if (taken->body.is_last)
+    gathered->head_count = block->count;
+    if (gathered->body.is_last)
         return 1;
+
+    /* Take only as much of the body as fits into `self->in` as HTTP/1.1, after the head. */
     long head_bytes = list_bytes(block->fields, block->count) + STATUS_ROOM;
     Writer content = writer_of(self->content);
-    long fitting_bytes = READ_BYTES - head_bytes - CHUNK_ROOM; /* The text has to fit into `in`. */
-    BodyRoom room = {&content, Py_MIN(fitting_bytes, receive_room(session, stream)), 0};
-    taken->body = gather_body(frames, stream->id, room);
+    long fitting_bytes = READ_BYTES - head_bytes - CHUNK_ROOM;
+    BodyRoom target = {.to = &content,
+                       .content_bytes_max = Py_MIN(fitting_bytes, receive_room(session, stream))};
+    gathered->body = gather_body(frames, stream->id, target);
+
+    /* If another HEADERS frame of this stream follows, it has the trailers. */
     Frame frame;
-    Span behind = *frames;
-    if (taken->body.is_last || !next_frame(&behind, &frame) || frame.kind != HEADERS ||
+    Span lookahead = *frames;
+    if (gathered->body.is_last || !next_frame(&lookahead, &frame) || frame.kind != HEADERS ||
         frame.stream_id != stream->id)
         return 1;
-    /* A client of HTTP/1.1 gets trailers from Python. */
-    return exchange->stream.id && gather_fields(decoder, frames, taken) && taken->body.is_last &&
-           are_plain_trailers(block->fields + taken->head_count, block->count - taken->head_count);
+    if (!exchange->stream.id)
+        return 0; /* An HTTP/1.1 client gets trailers from Python. */
+    return gather_fields(decoder, frames, gathered) && gathered->body.is_last &&
+           are_plain_trailers(block->fields + gathered->head_count,
+                              block->count - gathered->head_count);
 }
 
-/* Writes the head in `taken` with the field about its framing, and sets `*rest` to all of its body.
- * 0: for Python, or an exception. */
+/* Writes the head in `gathered` as HTTP/1.1, and adds Content-Length or Transfer-Encoding if it
+ * needs one. Sets `*body_state` to the framing of the entire body. Returns 1, or 0 to leave the
+ * response to Python; then an exception may be set.
+ */
 static int
-write_response_head(const Exchange *exchange, const ResponseFrames *taken, Writer *to, Rest *rest)
+write_response_head(const Exchange *exchange, const ResponseFrames *gathered, Writer *to,
+                    Rest *body_state)
 {
-    StatedBody stated;
-    if (!write_response_lines(taken->block.fields, taken->head_count, to, &stated))
+    StatedBody declared;
+    if (!write_response_lines(gathered->block.fields, gathered->head_count, to, &declared))
         return 0;
-    *rest = (Rest){0};
-    if (exchange->is_head || stated.is_bodiless) {
+    *body_state = (Rest){0};
+    if (exchange->is_head || declared.is_bodiless) {
         APPEND(to, "\r\n");
         return !to->has_overflowed;
     }
-    if (stated.length >= 0) {
-        /* Python hides the length from a client of HTTP/1.1 that expects trailers. */
-        if (!exchange->stream.id && (exchange->backend.wants_trailers || stated.announces_trailers))
+
+    if (declared.length >= 0) {
+        /* In HTTP/1.1, only a chunked body can have trailers. So if such a client expects them,
+         * Python has to remove the Content-Length. */
+        if (!exchange->stream.id &&
+            (exchange->backend.wants_trailers || declared.announces_trailers))
             return 0;
-        rest->left_bytes = stated.length;
+        body_state->left_bytes = declared.length;
     }
-    else if (taken->body.is_last && taken->block.count == taken->head_count) {
-        rest->left_bytes = taken->body.text.size;
-        write_content_length(to, rest->left_bytes);
+    else if (gathered->body.is_last && gathered->block.count == gathered->head_count) {
+        /* The entire body is here, and there are no trailers, so its length is known. */
+        body_state->left_bytes = gathered->body.text.size;
+        write_content_length(to, body_state->left_bytes);
     }
     else {
-        rest->is_chunked = 1;
+        body_state->is_chunked = 1;
         APPEND(to, CHUNKED_LINE);
     }
     APPEND(to, "\r\n");
     return !to->has_overflowed;
 }
 
-/* Writes `taken` to `in` as HTTP/1.1, without trailers. Returns its size; 0: for Python, or an
- * exception. `*is_complete` says whether that text completes the response. */
+/* Writes `gathered` to `self->in` as HTTP/1.1, without trailers, and returns the size of that text.
+ * `*is_complete` is set to whether the text completes the response. Returns 0 to leave the frames
+ * to Python; then an exception may be set.
+ */
 static size_t
-write_response_text(FastPath *self, const Exchange *exchange, const ResponseFrames *taken,
+write_response_text(FastPath *self, const Exchange *exchange, const ResponseFrames *gathered,
                     int *is_complete)
 {
-    Span content = taken->body.text;
-    Writer in = input_writer(self);
-    *is_complete = taken->body.is_last;
+    Span content = gathered->body.text;
+    Writer input = input_writer(self);
+    *is_complete = gathered->body.is_last;
     if (exchange->backend.last_piece != NULL) {
-        append(&in, span_of(exchange->backend.last_piece));
-        return content.size || !*is_complete ? 0 : written(&in).size;
+        /* The body was complete already, so nothing but the end of the stream may follow. */
+        append(&input, span_of(exchange->backend.last_piece));
+        return content.size || !*is_complete ? 0 : written(&input).size;
     }
-    Rest rest = exchange->response.rest;
-    if (!exchange->is_answering && !write_response_head(exchange, taken, &in, &rest))
+    Rest body_state = exchange->response.rest;
+    if (!exchange->is_answering && !write_response_head(exchange, gathered, &input, &body_state))
         return 0;
-    if (rest.is_chunked) {
-        write_chunk(&in, content, taken->body.is_last);
-        return written(&in).size;
+    if (body_state.is_chunked) {
+        write_chunk(&input, content, gathered->body.is_last);
+        return written(&input).size;
     }
-    *is_complete = content.size == rest.left_bytes;
-    if (content.size > rest.left_bytes || (taken->body.is_last && !*is_complete))
+    *is_complete = content.size == body_state.left_bytes;
+    /* Python reports a body that is longer or shorter than its Content-Length. */
+    if (content.size > body_state.left_bytes || (gathered->body.is_last && !*is_complete))
         return 0;
-    append(&in, content);
-    return written(&in).size;
+    append(&input, content);
+    return written(&input).size;
 }
 
-/* Holds the `size` bytes in `in` until the stream ends, as `StreamChannel.recv` does: trailers may
- * still follow. Node.js and Hypercorn end a stream with a frame of its own. */
+/* Holds back the `size` bytes in `self->in`, which complete the response, until the stream ends.
+ * Returns 1, or -1 with an exception set.
+ *
+ * Trailers may still follow, and Node.js and Hypercorn end a stream with a separate frame.
+ * `StreamChannel.recv` waits in the same way.
+ */
 static int
-hold_last_piece(FastPath *self, Exchange *exchange, const ResponseFrames *taken, size_t size)
+hold_last_piece(FastPath *self, Exchange *exchange, const ResponseFrames *gathered, size_t size)
 {
-    exchange->backend.last_content_bytes = taken->body.text.size;
+    exchange->backend.last_content_bytes = gathered->body.text.size;
     exchange->backend.last_piece = PyBytes_FromStringAndSize(self->in, size);
     return exchange->backend.last_piece == NULL ? -1 : 1;
 }
 
-/* Sends the client of `exchange` the frames in `taken`, of which `in` has `size` bytes of text. */
+/* Sends the response in `gathered` to the client; `self->in` has it as `size` bytes of HTTP/1.1.
+ * Returns 1, 0 to leave it to Python, or -1 with an exception set.
+ */
 static int
-deliver_frames(FastPath *self, Exchange *exchange, const ResponseFrames *taken, size_t size)
+deliver_frames(FastPath *self, Exchange *exchange, const ResponseFrames *gathered, size_t size)
 {
     Writer trailers = writer_of(self->content);
-    encode_fields(&trailers, taken->block.fields + taken->head_count,
-                  taken->block.count - taken->head_count);
+    encode_fields(&trailers, gathered->block.fields + gathered->head_count,
+                  gathered->block.count - gathered->head_count);
     Piece piece;
     if (trailers.has_overflowed || !read_piece(self, exchange, size, &piece))
         return PyErr_Occurred() ? -1 : 0;
     piece.trailers = written(&trailers);
-    return (exchange->stream.id ? deliver_by_http2 : deliver_by_http1)(self, exchange, &piece);
+    return exchange->stream.id ? deliver_by_http2(self, exchange, &piece)
+                               : deliver_by_http1(self, exchange, &piece);
 }
 
-/* Passes on the frames in `taken`. */
+/* Translates `gathered` to HTTP/1.1, and delivers it or holds it back. Returns 1, 0 to leave it to
+ * Python, or -1 with an exception set.
+ */
 static int
-forward_frames(FastPath *self, Exchange *exchange, const ResponseFrames *taken)
+forward_frames(FastPath *self, Exchange *exchange, const ResponseFrames *gathered)
 {
-    /* With HTTP/2 on both sides, a response may flow while its request does. */
-    if (!exchange->rest.is_over && (taken->body.is_last || !exchange->stream.id))
+    /* While the request body is still arriving, C forwards a response only to an HTTP/2 client, and
+     * does not end it.
+     */
+    if (!exchange->rest.is_over && (gathered->body.is_last || !exchange->stream.id))
         return 0;
     int is_complete;
-    size_t size = write_response_text(self, exchange, taken, &is_complete);
+    size_t size = write_response_text(self, exchange, gathered, &is_complete);
     if (!size)
         return PyErr_Occurred() ? -1 : 0;
-    /* The exchange may end in the delivery, or go to Python with these numbers. */
-    Stream *stream = &exchange->backend.stream, before = *stream;
-    stream->receive_window -= taken->body.content_bytes;
-    stream->unacknowledged_bytes += taken->body.content_bytes;
-    int done = is_complete && !taken->body.is_last ? hold_last_piece(self, exchange, taken, size)
-                                                   : deliver_frames(self, exchange, taken, size);
+
+    /* Charge the stream's window first: during the delivery, the exchange may end, or be handed off
+     * to Python with these numbers. If nothing is delivered, undo that. */
+    Stream *stream = &exchange->backend.stream;
+    Stream saved_stream = *stream;
+    stream->receive_window -= gathered->body.content_bytes;
+    stream->unacknowledged_bytes += gathered->body.content_bytes;
+    int awaits_end_of_stream = is_complete && !gathered->body.is_last;
+    int done = awaits_end_of_stream ? hold_last_piece(self, exchange, gathered, size)
+                                    : deliver_frames(self, exchange, gathered, size);
     if (!done)
-        *stream = before;
+        *stream = saved_stream;
     return done;
 }
 
-/* Forwards the frames of the response of `exchange` that `*frames` begins with, and takes them
- * off. */
+/* Forwards the frames at the start of `*frames` that belong to the response of `exchange`, and
+ * removes them from `*frames`. Returns 1, 0 to leave them to Python, or -1 with an exception set.
+ */
 static int
 take_response(FastPath *self, Exchange *exchange, Span *frames)
 {
-    PyObject *shared = shared_of(exchange);
-    Http2Session *session = session_of(shared);
-    uint32_t id = exchange->backend.stream.id;
+    PyObject *shared_connection = shared_of(exchange);
+    Http2Session *session = session_of(shared_connection);
+    uint32_t stream_id = exchange->backend.stream.id;
     int fd = exchange->upstream_fd;
-    ResponseFrames taken;
-    Span rest = *frames;
-    if (!gather_response(self, exchange, &rest, &taken))
+    ResponseFrames gathered;
+    Span remaining = *frames;
+    if (!gather_response(self, exchange, &remaining, &gathered))
         return PyErr_Occurred() ? -1 : 0;
-    int done = forward_frames(self, exchange, &taken);
+    int done = forward_frames(self, exchange, &gathered);
     if (done <= 0)
         return done;
-    *frames = rest;
-    long content_bytes = taken.body.content_bytes;
-    exchange = taken.body.is_last ? NULL : find_backend_stream(self, fd, id);
+
+    /* Only now consume the frames, and update the HPACK table and the connection's window. */
+    *frames = remaining;
+    long content_bytes = gathered.body.content_bytes;
+    /* The exchange may have ended or gone to Python, so look it up again. */
+    exchange = gathered.body.is_last ? NULL : find_backend_stream(self, fd, stream_id);
     session->_receive_window -= content_bytes;
-    int failed =
-        commit_block(decoder_of(session), &taken.block) < 0 ||
-        (exchange != NULL && reopen_stream_window(self, shared, &exchange->backend.stream) < 0) ||
-        give_back(self, shared, content_bytes) < 0;
+    int failed = commit_block(decoder_of(session), &gathered.block) < 0 ||
+                 (exchange != NULL &&
+                  reopen_stream_window(self, shared_connection, &exchange->backend.stream) < 0) ||
+                 give_back(self, shared_connection, content_bytes) < 0;
     return failed ? -1 : 1;
 }
 
 /* The connection ----------------------------------------------------------------------------- */
 
-/* Applies a WINDOW_UPDATE of `exchange`, or else of the connection or of a stream that has ended.
+/* Applies a WINDOW_UPDATE for the stream of `exchange`. If `exchange` is NULL, the frame is for the
+ * connection, or for a stream that C does not carry. Returns 1, or 0 to leave it to Python.
  */
 static int
 take_backend_window_update(Http2Session *session, Exchange *exchange, const Frame *frame)
 {
-    long long by = increment_of(frame);
-    if (!by)
-        return 0;
+    long long increment = increment_of(frame);
+    if (!increment)
+        return 0; /* Python reports the protocol error. */
     if (exchange != NULL) {
-        if (exchange->backend.stream.send_window + by > WINDOW_MAX)
+        if (exchange->backend.stream.send_window + increment > WINDOW_MAX)
             return 0;
-        exchange->backend.stream.send_window += by;
+        exchange->backend.stream.send_window += increment;
         return 1;
     }
-    if (PyDict_GET_SIZE(session->streams)) /* One of Python's may wait for it. */
+
+    if (PyDict_GET_SIZE(session->streams)) /* A stream in Python may be waiting for this frame. */
         return 0;
+    /* Ignore a late update for a stream that we have opened (its id is odd), and that has ended. */
     if (frame->stream_id)
         return frame->stream_id & 1 && frame->stream_id < session->_next;
-    if (session->_send_window + by > WINDOW_MAX)
+    if (session->_send_window + increment > WINDOW_MAX)
         return 0;
-    session->_send_window += by;
+    session->_send_window += increment;
     return 1;
 }
 
-/* Takes `frame`, which `*frames` begins with, off `*frames`; perhaps with some frames behind it. */
+/* Handles `frame`, the first of `*frames`, and removes it from them, perhaps with further frames of
+ * its response. Returns 1, 0 to leave it to Python, or -1 with an exception set.
+ */
 static int
-take_backend_frame(FastPath *self, PyObject *shared, const Frame *frame, Exchange *exchange,
-                   Span *frames)
+take_backend_frame(FastPath *self, PyObject *shared_connection, const Frame *frame,
+                   Exchange *exchange, Span *frames)
 {
-    Http2Session *session = session_of(shared);
+    Http2Session *session = session_of(shared_connection);
     if (session->_block_of)
-        return 0;
+        return 0; /* Python is in the middle of a header block, and expects a CONTINUATION. */
     if (!is_ping(frame) && frame->kind != WINDOW_UPDATE)
         return exchange == NULL ? 0 : take_response(self, exchange, frames);
-    int done = is_ping(frame) ? acknowledge_frame(self, shared, frame)
+    int done = is_ping(frame) ? acknowledge_frame(self, shared_connection, frame)
                               : take_backend_window_update(session, exchange, frame);
     if (done > 0)
         *frames = without_first(*frames, frame->whole.size);
     return done;
 }
 
-/* Handles `frames` of a backend, the last of which may be incomplete; -1 with an exception. */
+/* Handles the `frames` from a backend, of which the last may be incomplete. Returns 0, or -1 with
+ * an exception set.
+ *
+ * Consecutive frames that C does not handle are collected, and passed to Python in one call. That
+ * happens before C handles a later frame, so the order is kept.
+ */
 static int
-take_backend_frames(FastPath *self, int fd, PyObject *shared, Span frames)
+take_backend_frames(FastPath *self, int fd, PyObject *shared_connection, Span frames)
 {
-    const char *for_python = frames.at; /* Python has yet to get the frames from here on. */
+    const char *pending_from = frames.at; /* The start of the frames that Python has yet to get. */
     Frame frame;
-    for (Span behind = frames; next_frame(&behind, &frame); behind = frames) {
-        int is_ours = is_ping(&frame) || frame.kind == WINDOW_UPDATE ||
-                      find_backend_stream(self, fd, frame.stream_id) != NULL;
-        if (is_ours && pass_frames(self, shared, &for_python, frames.at) < 0)
+    for (Span after_frame = frames; next_frame(&after_frame, &frame); after_frame = frames) {
+        int may_handle_in_c = is_ping(&frame) || frame.kind == WINDOW_UPDATE ||
+                              find_backend_stream(self, fd, frame.stream_id) != NULL;
+        if (may_handle_in_c && pass_frames(self, shared_connection, &pending_from, frames.at) < 0)
             return -1;
-        if (GET(stream, closed, shared) != Py_False)
+
+        /* Python may have closed the connection meanwhile, or taken over the exchange. */
+        if (GET(stream, closed, shared_connection) != Py_False)
             return 0;
         Exchange *exchange = find_backend_stream(self, fd, frame.stream_id);
-        int done = is_ours ? take_backend_frame(self, shared, &frame, exchange, &frames) : 0;
+        int done = may_handle_in_c
+                       ? take_backend_frame(self, shared_connection, &frame, exchange, &frames)
+                       : 0;
         if (done < 0)
             return -1;
         if (done) {
-            for_python = frames.at;
+            pending_from = frames.at;
             continue;
         }
-        int concerns_all = frame.kind == GOAWAY || (frame.kind == SETTINGS && !(frame.flags & ACK));
+
+        /* The frame is left to Python, which first needs the exchanges that it affects. */
+        int affects_all_streams =
+            frame.kind == GOAWAY || (frame.kind == SETTINGS && !(frame.flags & ACK));
         if ((exchange != NULL && resume_python(self, exchange) < 0) ||
-            (concerns_all && resume_python_with_all(self, fd) < 0))
+            (affects_all_streams && resume_python_with_all(self, fd) < 0))
             return -1;
-        frames = behind;
+        frames = after_frame;
     }
+
+    /* What remains is not a complete frame. If it has a valid frame header, keep it for the next
+     * read; otherwise Python gets it too. */
     if (!read_frame_head(frames, &frame))
-        return pass_frames(self, shared, &for_python, frames.at + frames.size);
-    return pass_frames(self, shared, &for_python, frames.at) < 0
-               ? -1
-               : keep_incomplete(session_of(shared), frames);
+        return pass_frames(self, shared_connection, &pending_from, frames.at + frames.size);
+    if (pass_frames(self, shared_connection, &pending_from, frames.at) < 0)
+        return -1;
+    return keep_incomplete(session_of(shared_connection), frames);
 }
 
 int
-receive_backend_frames(FastPath *self, int fd, PyObject *shared)
+receive_backend_frames(FastPath *self, int fd, PyObject *shared_connection)
 {
-    Http2Session *session = session_of(shared);
-    if (GET(stream, closed, shared) != Py_False || !is_usable(shared) || !session->has_settings ||
-        !may_read_frames(session))
+    Http2Session *session = session_of(shared_connection);
+    if (GET(stream, closed, shared_connection) != Py_False || !is_usable(shared_connection) ||
+        !session->has_settings || !may_read_frames(session))
         return 0;
     Span frames;
-    ssize_t size = read_frames(self, shared, self->backend_frames, &frames);
+    ssize_t size = read_frames(self, shared_connection, self->backend_frames, &frames);
     if (size > 0)
-        return take_backend_frames(self, fd, shared, frames) < 0 ? -1 : 1;
+        return take_backend_frames(self, fd, shared_connection, frames) < 0 ? -1 : 1;
     if (is_early(size))
         return 1;
-    PyObject *cause = size < 0 ? read_error(records_of(shared)) : Py_NewRef(Py_None);
-    int failed = cause == NULL || call(self, shared, "broke_off", cause) < 0;
+
+    /* The read has failed, or the backend has closed the connection (None). */
+    PyObject *cause = size < 0 ? read_error(records_of(shared_connection)) : Py_NewRef(Py_None);
+    int failed = cause == NULL || call(self, shared_connection, "broke_off", cause) < 0;
     Py_XDECREF(cause);
     return failed ? -1 : 1;
 }

@@ -1,13 +1,16 @@
-/* Reads the frames of a backend, and takes the ordinary ones; see `upstream/connections/http2.py`.
+/* Reads the frames of an HTTP/2 backend, and handles the common ones in C.
  *
- * The frames of a response become the text that `StreamChannel.recv` would return, which is then
- * read like that of any backend. Any other frame goes to Python, after the exchanges that it
- * concerns. For the results of functions, see `../exchange.h`.
+ * The frames of a response are rewritten as HTTP/1.1, as `StreamChannel.recv` does in
+ * `upstream/connections/http2.py`. That text is then parsed like the response of any other backend.
+ * A frame that C does not handle is passed to Python, which first takes over the exchanges that the
+ * frame affects.
  */
 
 #pragma once
 
 #include "../in_flight.h"
 
-/* Reads from a backend. */
-int receive_backend_frames(FastPath *self, int fd, PyObject *shared);
+/* Reads once from a backend connection, and handles its frames. Returns 1, 0 if Python has to do
+ * the read, or -1 with an exception set.
+ */
+int receive_backend_frames(FastPath *self, int fd, PyObject *shared_connection);

@@ -11,7 +11,7 @@
 
 #include <sys/epoll.h>
 
-/* Adds `bytes` to `*held`; 0: there is no memory. */
+/* Appends `bytes` to `*held`, which owns its memory. Returns 1, or 0 if memory runs out. */
 static int
 hold(Span *held, Span bytes)
 {
@@ -23,10 +23,11 @@ hold(Span *held, Span bytes)
     return 1;
 }
 
-/* The connection ----------------------------------------------------------------------------- */
+/* Sending on a connection -------------------------------------------------------------------- */
 
-/* Sends the start of a request, and returns how many bytes were taken. None are while the
- * connection is being opened, or while its PROXY header is in the backlog. */
+/* Sends as much of `request` as the socket accepts, and returns the number of bytes. That is 0
+ * while the connection is being opened, or while its PROXY header is still unsent.
+ */
 static size_t
 send_start(FastPath *self, PyObject *upstream, Span request)
 {
@@ -35,28 +36,37 @@ send_start(FastPath *self, PyObject *upstream, Span request)
                        : 0;
     if (sent <= 0)
         return 0;
-    SET(upstream, connect_s, upstream, self->nothing);
+    SET(upstream, connect_s, upstream, self->nothing); /* Connected: cancel the connect time-out. */
     SET(stream, progress_at, upstream, self->now);
     return sent;
 }
 
-/* Sends a request to a backend that speaks HTTP/1.1, or holds it until its connection is open. */
+/* Sends a request to an HTTP/1.1 backend, or holds it until the connection is open. Returns 1, 0 to
+ * leave it to Python, or -1 with an exception set.
+ */
 static int
 send_by_http1(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
 {
-    PyObject *upstream =
-        take_connection(self, client, session, &outgoing->request, outgoing->exchange != NULL);
+    int has_waited = outgoing->exchange != NULL;
+    PyObject *upstream = take_connection(self, client, session, &outgoing->request, has_waited);
     if (upstream == NULL)
         return PyErr_Occurred() ? -1 : 0;
-    int upstream_fd = (int)INTEGER(stream, fd, upstream), result = 1;
-    Span held = {NULL, 0};
+
+    int upstream_fd = (int)INTEGER(stream, fd, upstream);
+    int result = 1;
+    Span held = NO_SPAN;
     size_t sent = 0;
     Exchange *reserved = reserve_exchange(self, client->fd, upstream_fd, outgoing->head);
-    if (reserved == NULL ||
-        !((sent = send_start(self, upstream, outgoing->unsent)) || hold(&held, outgoing->unsent)))
+    if (reserved != NULL)
+        sent = send_start(self, upstream, outgoing->unsent);
+
+    /* If nothing was sent, hold the request until the socket is writable. */
+    if (reserved == NULL || (!sent && !hold(&held, outgoing->unsent))) {
+        /* Memory has run out. Give up the connection and the backend, and let Python try. */
         result = call(self, upstream, "close", NULL) < 0
                      ? -1
                      : call(self, PyTuple_GET_ITEM(session, BACKEND), "leave", NULL);
+    }
     else if (!sent && call(self, upstream, "await_writable", NULL) < 0)
         result = -1;
     if (result <= 0) {
@@ -77,46 +87,59 @@ take_writable(FastPath *self, Exchange *exchange, uint32_t mask)
     assert(!is_sent(exchange) && exchange->upstream != NULL);
     Span held = exchange->waiting.held;
     size_t sent = 0;
-    if ((mask & (EPOLLOUT | EPOLLERR | EPOLLHUP)) == EPOLLOUT) {
+    int is_writable_without_error = (mask & (EPOLLOUT | EPOLLERR | EPOLLHUP)) == EPOLLOUT;
+    if (is_writable_without_error) {
+        /* A PROXY header in the backlog has to go first. */
         if (call(self, exchange->upstream, "flush", NULL) < 0)
             return -1;
         sent = send_start(self, exchange->upstream, held);
     }
     if (!sent)
         return resume_python(self, exchange) < 0 ? -1 : 1;
-    exchange->waiting.held = (Span){NULL, 0};
+
+    exchange->waiting.held = NO_SPAN; /* This marks the request as sent. */
+    /* Connecting took the time since the request arrived, minus its earlier waits. */
     exchange->connect_s = self->now_s - exchange->asked_at - exchange->pin_s - exchange->queue_s;
     exchange->batch = self->batch;
+    /* After a partial send, Python sends the remainder. */
     int failed =
         sent < held.size && resume_python_with(self, exchange, without_first(held, sent)) < 0;
     PyMem_Free((void *)held.at);
     return failed ? -1 : 1;
 }
 
-/* Sends a request to the backend of `session`, which has room for it. */
+/* Sends a request to the backend of `session`, which has capacity for it. Returns 1, 0 to leave it
+ * to Python, or -1 with an exception set.
+ */
 static int
 send_request(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
+    /* For a WebSocket, first try a connection that needs no Python object. */
     int done = outgoing->request.opens_websocket
                    ? open_bare_connection(self, client, session, outgoing)
                    : 0;
     if (done)
         return done;
+
     if (outgoing->request.opens_websocket || !has_http2_connections(backend))
         return send_by_http1(self, client, session, outgoing);
     done = send_by_http2(self, client, session, outgoing);
+    /* Unlike `send_by_http1`, that function does not count the request at the backend. */
     return done > 0 && count_use(backend, 1) < 0 ? -1 : done;
 }
 
 /* The queue ---------------------------------------------------------------------------------- */
 
-/* Holds a request until the backend of `session` has room; see `FastPath_after_queue`. */
+/* Queues a request until the backend of `session` has capacity; the queue then calls
+ * `FastPath_after_queue`. Returns 1, 0 to leave the request to Python, or -1 with an exception set.
+ */
 static int
 join_queue(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
 {
     const Request *request = &outgoing->request;
     Waiting waiting = {.is_repeatable = request->is_repeatable};
+    /* The owner of a queue entry has to be a Python object; see `find_queued`. */
     PyObject *connection = as_python(self, client->connection);
     if (connection == NULL || sync_reactor(self) < 0)
         return -1;
@@ -125,10 +148,12 @@ join_queue(FastPath *self, const Client *client, PyObject *session, Outgoing *ou
         recycle_exchange(self, reserved);
         return 0;
     }
+
     waiting.queue_entry =
         call_method(PyTuple_GET_ITEM(session, CONNECTOR), "join_queue", "OONO",
                     PyTuple_GET_ITEM(session, BACKEND), PyTuple_GET_ITEM(session, DECISION),
                     get_attribute((PyObject *)self, "_after_queue"), connection);
+    /* None means that the queue has refused the request. */
     if (waiting.queue_entry == NULL || waiting.queue_entry == Py_None) {
         PyMem_Free((void *)waiting.held.at);
         recycle_exchange(self, reserved);
@@ -156,6 +181,7 @@ hold_request(FastPath *self, const Client *client, PyObject *session, Outgoing *
 Exchange *
 find_queued(FastPath *self, PyObject *queue_entry)
 {
+    /* The owner of the entry is the client's connection, so search the exchanges of that client. */
     PyObject *owner = (PyObject *)Py_TYPE(queue_entry) == QueuedRequest_class
                           ? AS(QueuedRequest, queue_entry)->owner
                           : Py_None;
@@ -174,7 +200,9 @@ send_waiting_request(FastPath *self, Exchange *exchange)
     PyObject *connection = exchange->connection;
     exchange->queue_s = self->now_s - exchange->asked_at - exchange->pin_s;
     if (GET(backend, accepts_pinned, PyTuple_GET_ITEM(exchange->session, BACKEND)) != Py_True)
-        return 0; /* The backend's name no longer has this address. */
+        return 0; /* The backend's host name no longer resolves to this address. */
+
+    /* Rebuild the arguments with which the request would have been sent at once. */
     Client client = {.fd = exchange->client_fd,
                      .connection = connection,
                      .context = exchange->context,
@@ -188,12 +216,15 @@ send_waiting_request(FastPath *self, Exchange *exchange)
                          .unsent = waiting.held,
                          .exchange = exchange,
                          .facts = &exchange->facts};
+
     exchange->waiting = (Waiting){0};
     int done = send_request(self, &client, exchange->session, &outgoing);
     if (exchange->upstream == NULL) {
+        /* It has got no connection, so the exchange keeps the request for Python. */
         exchange->waiting = waiting;
         return done;
     }
+
     SET(stream, progress_at, exchange->upstream, self->now); /* The response's time-out begins. */
     if (done > 0 && outgoing.unsent.size && resume_python_with(self, exchange, outgoing.unsent) < 0)
         done = -1;
@@ -210,16 +241,18 @@ send_to_backend(FastPath *self, const Client *client, PyObject *session, Outgoin
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     outgoing->exchange = NULL;
     if (GET(backend, accepts_pinned, backend) != Py_True)
-        return 0;
+        return 0; /* Python decides what happens if the backend accepts no requests. */
     if (has_room(self, GET(backend, configured_backend, backend)))
         return send_request(self, client, session, outgoing);
     if (PyErr_Occurred())
         return -1;
+    /* The backend is full. Only Python queues WebSockets. */
     return outgoing->request.opens_websocket ? 0 : join_queue(self, client, session, outgoing);
 }
 
-/* Holds a piece of the body of a request that waits. Python continues with a body of more than one
- * read, and pauses the client. -1 with an exception. */
+/* Appends `piece` to the body of a request that is not sent yet. If the body outgrows one read,
+ * Python takes over, and pauses the client. Returns 0, or -1 with an exception set.
+ */
 static int
 hold_body(FastPath *self, Exchange *exchange, Span piece)
 {
@@ -238,9 +271,12 @@ forward_body(FastPath *self, Exchange *exchange, Span piece)
     if (!is_sent(exchange))
         return hold_body(self, exchange, piece);
     exchange->body_bytes += piece.size;
-    if (exchange->backend.stream.id) {
+
+    if (exchange->backend.stream.id) { /* The backend speaks HTTP/2. */
         int done = send_body_by_http2(self, exchange, piece);
-        return done ? Py_MIN(done, 0) : resume_python_with(self, exchange, piece);
+        if (!done)
+            return resume_python_with(self, exchange, piece);
+        return done < 0 ? -1 : 0;
     }
     Span unsent = piece.size ? send_some(exchange->upstream, piece) : piece;
     return unsent.size ? stall(self, exchange, unsent) : 0;

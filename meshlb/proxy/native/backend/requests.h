@@ -1,8 +1,11 @@
 /* Sends a request to its backend, at once or after a wait.
  *
- * An exchange holds its request while it waits for room at the backend, and while a new connection
- * is being opened. Python continues with any wait that does not end well. For the results of
- * functions, see `../exchange.h`.
+ * An exchange (a request and its response) holds a copy of its request while it waits in the queue
+ * of a full backend, or for a new connection to open. If a wait fails, Python takes the exchange
+ * over.
+ *
+ * Unless they say otherwise, the functions return 1 if they have done their work, 0 if Python has
+ * to do it, or -1 with an exception set.
  */
 
 #pragma once
@@ -11,23 +14,27 @@
 #include "../in_flight.h"
 #include "../span.h"
 
-/* Handles an event of a connection that has yet to take the request of `exchange`. If it still
- * takes nothing, Python finds out itself why. */
+/* Handles an event of a backend connection that has yet to accept the request of `exchange`. If it
+ * still accepts nothing, Python takes over, and finds the cause. Returns 1, or -1 with an exception
+ * set.
+ */
 int take_writable(FastPath *self, Exchange *exchange, uint32_t mask);
 
-/* Returns the exchange that waits with `queue_entry`; NULL if there is none. */
+/* Returns the exchange whose `QueuedRequest` is `queue_entry`, or NULL if there is none. */
 Exchange *find_queued(FastPath *self, PyObject *queue_entry);
 
-/* Sends the request of `exchange`, for which its backend has room now. */
+/* Sends the held request of `exchange`, now that its backend has capacity for it. */
 int send_waiting_request(FastPath *self, Exchange *exchange);
 
-/* Sends a request to the backend of `session`, or lets it wait for that backend. */
+/* Sends a request to the backend of `session`, or queues it if that backend is full. */
 int send_to_backend(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing);
 
-/* Sends the backend a piece of the request's body; Python continues unless all is taken. -1 with an
- * exception. */
+/* Sends a piece of the request body to the backend. If the backend does not accept all of it, the
+ * exchange stalls, or Python takes it over. Returns 0, or -1 with an exception set.
+ */
 int forward_body(FastPath *self, Exchange *exchange, Span piece);
 
-/* Begins an exchange that keeps its request until `send_waiting_request`; NULL: there is no memory.
+/* Starts an exchange that holds its request until `send_waiting_request` is called. Returns it, or
+ * NULL if memory runs out.
  */
 Exchange *hold_request(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing);

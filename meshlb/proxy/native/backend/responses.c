@@ -15,25 +15,32 @@
 PyObject *
 counts_to_end(const Exchange *exchange)
 {
-    PyObject *context = exchange->context, *backend = PyTuple_GET_ITEM(exchange->session, BACKEND);
+    PyObject *context = exchange->context;
+    PyObject *backend = PyTuple_GET_ITEM(exchange->session, BACKEND);
     PyObject *counts =
         PyDict_GetItemWithError(AS(RequestCounts, recorder_of(context)->requests)->latest,
                                 GET(backend, configured_backend, backend));
     if (counts == NULL && !PyErr_Occurred()) {
+        /* The listener has no counts for this backend yet, so let Python create them. */
         counts = PyObject_CallFunctionObjArgs(begin_counts_OBJECT, context, exchange->facts.route,
                                               backend, NULL);
-        Py_XDECREF(counts); /* `latest` keeps it. */
+        Py_XDECREF(counts); /* The dict `latest` keeps a reference. */
     }
-    int may_end = counts != NULL && PyList_GET_SIZE(AS(Latest, counts)->ended) < ENDED_MAX &&
-                  !clients_of(context)->draining && !clients_of(context)->parking &&
-                  GET(backend, accepts_pinned, backend) == Py_True &&
-                  (!exchange->backend.stream.id ||
-                   PyList_GET_SIZE(GET(backend, idle, backend)) < IDLE_CONNECTIONS_MAX);
-    return may_end ? counts : NULL;
+
+    /* Python finishes the exchange if the list of finished requests is full, if the listener is
+     * draining or parking its clients for an upgrade, or if the backend connection has to be closed
+     * instead of becoming idle. (C can close an HTTP/1.1 connection when too many are idle.) */
+    int may_finish = counts != NULL && PyList_GET_SIZE(AS(Latest, counts)->ended) < ENDED_MAX &&
+                     !clients_of(context)->draining && !clients_of(context)->parking &&
+                     GET(backend, accepts_pinned, backend) == Py_True &&
+                     (!exchange->backend.stream.id ||
+                      PyList_GET_SIZE(GET(backend, idle, backend)) < IDLE_CONNECTIONS_MAX);
+    return may_finish ? counts : NULL;
 }
 
-/* Returns whether the end of the backend's stream, which has just been read, completes the
- * response. With TLS, that takes a close_notify. */
+/* Returns whether the backend, which has just closed its connection, has thereby completed the
+ * response. With TLS, that requires a close_notify.
+ */
 static int
 is_completed_by_close(const Exchange *exchange)
 {
@@ -46,22 +53,30 @@ int
 read_piece(FastPath *self, Exchange *exchange, size_t size, Piece *piece)
 {
     assert(is_sent(exchange) && size <= (size_t)READ_BYTES);
-    if (!(size || is_completed_by_close(exchange)) ||
-        (piece->counts = counts_to_end(exchange)) == NULL)
+    if (!size && !is_completed_by_close(exchange))
+        return 0; /* The backend has closed too early. */
+    piece->counts = counts_to_end(exchange);
+    if (piece->counts == NULL)
         return 0;
+
     piece->head = piece->trailers = (Span){"", 0};
     piece->body = (Span){self->in, size};
     piece->before = piece->rest = exchange->response.rest;
+    /* The first piece has the head; later ones have only body bytes. */
     if (exchange->is_answering ? !read_body(&piece->rest, self->in, self->in + size, NULL)
                                : !read_first_piece(self, exchange, size, piece))
         return 0;
+    /* If a stream of Server-Sent Events may be issuing a session id here, Python has to see it. */
     if (exchange->awaits_first_event && watch_events(exchange, piece) <= 0)
         return 0;
-    /* A large read may have left bytes that follow the response, out of turn. */
+
+    /* A large read may have left bytes in the socket that follow the response. No request has asked
+     * for them, so the connection is not reused if there are any. */
     if (piece->rest.is_over && !exchange->response.closes && !exchange->backend.stream.id &&
         size >= (size_t)RECORD_BYTES)
         exchange->response.closes = !is_silent(exchange->upstream);
-    piece->rest.is_over |= !size;
+    if (!size) /* The backend has closed, which ends this body. */
+        piece->rest.is_over = 1;
     return exchange->compressor == NULL || compress_piece(self, exchange, piece) > 0;
 }
 
@@ -76,57 +91,67 @@ note_piece(FastPath *self, Exchange *exchange, const Piece *piece, size_t body_b
     SET(stream, progress_at, exchange->upstream, self->now);
 }
 
-/* Adds one to the count of `key`, whose reference this steals; -1 with an exception. */
+/* Adds one to the count of `key` in a dict. This steals the reference to `key`, which is NULL if
+ * creating it has failed. Returns 0, or -1 with an exception set.
+ */
 static int
-count_under(PyObject *by_key, PyObject *key)
+count_under(PyObject *count_by_key, PyObject *key)
 {
     if (key == NULL)
         return -1;
-    PyObject *before = PyDict_GetItem(by_key, key);
-    PyObject *after = PyLong_FromSsize_t(before == NULL ? 1 : PyLong_AsSsize_t(before) + 1);
-    int result = after == NULL ? -1 : PyDict_SetItem(by_key, key, after);
-    Py_XDECREF(after);
+    PyObject *old_count = PyDict_GetItem(count_by_key, key);
+    PyObject *new_count =
+        PyLong_FromSsize_t(old_count == NULL ? 1 : PyLong_AsSsize_t(old_count) + 1);
+    int result = new_count == NULL ? -1 : PyDict_SetItem(count_by_key, key, new_count);
+    Py_XDECREF(new_count);
     Py_DECREF(key);
     return result;
 }
 
-/* Counts the outcome of a complete response, as `reporting.finish` does; -1 with an exception. */
+/* Counts a complete response as served, by route; or as an error, by route and status. Python does
+ * this in `reporting.finish`. Returns 0, or -1 with an exception set.
+ */
 static int
 count_outcome(const Exchange *exchange, PyObject *counts)
 {
     PyObject *route = GET(route, name, exchange->facts.route);
     const int status = exchange->response.status;
-    PyObject *by_key =
+    PyObject *count_by_key =
         status < ERRORS_FROM ? AS(Latest, counts)->served : AS(Latest, counts)->errors;
     PyObject *key = status < ERRORS_FROM ? Py_NewRef(route) : Py_BuildValue("Oi", route, status);
-    return count_under(by_key, key);
+    return count_under(count_by_key, key);
 }
 
-/* Does as `reporting._offer_example`; -1 with an exception. */
+/* Keeps the request as a candidate for the node's samples of served and failed requests, as
+ * `reporting._offer_example` does. Returns 0, or -1 with an exception set.
+ */
 static int
 offer_sample(const Exchange *exchange, PyObject *counts)
 {
     const int status = exchange->response.status;
-    PyObject *some =
+    PyObject *candidates =
         status < ERRORS_FROM ? AS(Latest, counts)->some_served : AS(Latest, counts)->some_refused;
-    if (PyList_GET_SIZE(some) >= CANDIDATES_MAX || exchange->opens_websocket)
+    if (PyList_GET_SIZE(candidates) >= CANDIDATES_MAX || exchange->opens_websocket)
         return 0;
-    double took_s = exchange->answered_at - Py_MAX(exchange->asked_at, exchange->received_at);
+    /* Measure from the latest piece of the request to the head of the response. */
+    double first_byte_s = exchange->answered_at - Py_MAX(exchange->asked_at, exchange->received_at);
     PyObject *candidate =
         Py_BuildValue("(OOidny#O)", GET(route, name, exchange->facts.route), Py_None, status,
-                      Py_MAX(0.0, took_s), (Py_ssize_t)exchange->body_bytes, exchange->head,
+                      Py_MAX(0.0, first_byte_s), (Py_ssize_t)exchange->body_bytes, exchange->head,
                       (Py_ssize_t)exchange->head_bytes, exchange->facts.peer);
-    int result = candidate == NULL ? -1 : PyList_Append(some, candidate);
+    int result = candidate == NULL ? -1 : PyList_Append(candidates, candidate);
     Py_XDECREF(candidate);
     return result;
 }
 
-/* Returns the index of the first bound in `BUCKETS_S` that `took_s` does not exceed. */
+/* Returns the index of the histogram bucket for `duration_s`: that of the first bound in
+ * `BUCKETS_S` that it does not exceed, or else the last one.
+ */
 static Py_ssize_t
-bucket_of(double took_s)
+bucket_of(double duration_s)
 {
     Py_ssize_t index = 0, last = PyTuple_GET_SIZE(BUCKETS_S_OBJECT) - 1;
-    while (index < last && took_s > PyFloat_AsDouble(PyTuple_GET_ITEM(BUCKETS_S_OBJECT, index)))
+    while (index < last && duration_s > PyFloat_AsDouble(PyTuple_GET_ITEM(BUCKETS_S_OBJECT, index)))
         index++;
     return index;
 }
@@ -135,21 +160,26 @@ int
 count_exchange(FastPath *self, const Exchange *exchange, PyObject *counts)
 {
     const Response *response = &exchange->response;
-    double took_s = self->now_s - exchange->asked_at;
+    double duration_s = self->now_s - exchange->asked_at;
+    /* The commonest requests have the status 200, no body, and a response that was forwarded in one
+     * go. They are only added to a histogram and two totals.
+     */
     if (response->status == USUAL_STATUS && !exchange->body_bytes &&
         exchange->answered_at == self->now_s) {
         Latest *latest = AS(Latest, counts);
-        latest->usual_s += took_s;
+        latest->usual_s += duration_s;
         latest->usual_bytes += (long long)response->body_bytes;
-        return count_under(latest->usual, PyLong_FromSsize_t(bucket_of(took_s)));
+        return count_under(latest->usual, PyLong_FromSsize_t(bucket_of(duration_s)));
     }
-    PyObject *all = AS(Latest, counts)->ended;
-    PyObject *ended = Py_BuildValue(
+
+    /* Any other request is listed individually. When the list is full, Python sums it up. */
+    PyObject *finished_requests = AS(Latest, counts)->ended;
+    PyObject *record = Py_BuildValue(
         "(iddOnn)", response->status, exchange->asked_at, exchange->answered_at, self->now,
         (Py_ssize_t)exchange->body_bytes, (Py_ssize_t)response->body_bytes);
-    int result = ended == NULL ? -1 : PyList_Append(all, ended);
-    Py_XDECREF(ended);
-    if (result < 0 || PyList_GET_SIZE(all) < ENDED_MAX)
+    int result = record == NULL ? -1 : PyList_Append(finished_requests, record);
+    Py_XDECREF(record);
+    if (result < 0 || PyList_GET_SIZE(finished_requests) < ENDED_MAX)
         return result;
     return succeeded(call_method(recorder_of(exchange->context)->requests, "take", "O", counts));
 }
@@ -158,16 +188,21 @@ int
 end_exchange(FastPath *self, Exchange *exchange, PyObject *counts)
 {
     assert(exchange->is_answering && exchange->response.rest.is_over);
-    PyObject *connection = Py_NewRef(exchange->connection),
-             *upstream = Py_NewRef(exchange->upstream);
+    /* Keep what is still needed after `release_exchange` has cleared the exchange. */
+    PyObject *connection = Py_NewRef(exchange->connection);
+    PyObject *upstream = Py_NewRef(exchange->upstream);
     PyObject *backend = Py_NewRef(PyTuple_GET_ITEM(exchange->session, BACKEND));
     const Response response = exchange->response;
     const Stream stream = exchange->backend.stream;
+
     int failed = count_outcome(exchange, counts) < 0 ||
                  count_exchange(self, exchange, counts) < 0 || offer_sample(exchange, counts) < 0 ||
                  log_exchange(self, exchange) < 0;
     note_progress(self, connection);
     release_exchange(self, exchange);
+
+    /* Give back the HTTP/2 stream slot, or the HTTP/1.1 connection. The backend's count of
+     * connections has to go down even after an exception. */
     failed = failed || (stream.id ? release_place(self, backend, upstream, &stream)
                                   : release(self, connection, upstream, &response)) < 0;
     int result = failed ? leave_backend_after_error(self, backend)

@@ -1,6 +1,8 @@
-/* Reads the response of a backend, and ends the exchange with it.
+/* Parses a backend's response piece by piece, and counts and ends the exchange when it is complete.
  *
- * For the results of functions, see `../exchange.h`.
+ * A piece is the part of the response that one read has brought. `counts` is the backend's
+ * `Latest`: the Python object in which its recent requests are collected before they are added to
+ * the metrics.
  */
 
 #pragma once
@@ -8,18 +10,26 @@
 #include "../exchange.h"
 #include "../in_flight.h"
 
-/* Returns the `Latest` of the backend if the exchange may come to its end here; else NULL. */
+/* Returns a borrowed reference to the backend's `Latest` if C may finish `exchange`. Returns NULL
+ * if Python has to finish it, or with an exception set.
+ */
 PyObject *counts_to_end(const Exchange *exchange);
 
-/* Reads what has come of a response, `size` bytes in `in`; 0: for Python, or an exception. */
+/* Parses the next `size` bytes of the response, which are in `self->in`, into `*piece`. A `size` of
+ * 0 means that the backend has closed. Returns 1, or 0 if C cannot forward the bytes now; then an
+ * exception may be set.
+ */
 int read_piece(FastPath *self, Exchange *exchange, size_t size, Piece *piece);
 
-/* Notes that the client has got `piece`, with a body of `body_bytes`. */
+/* Records that `piece`, with `body_bytes` bytes of body, has been passed on to the client. */
 void note_piece(FastPath *self, Exchange *exchange, const Piece *piece, size_t body_bytes);
 
-/* Counts an exchange that has ended, as `RequestCounts.add` does; -1 with an exception. */
+/* Counts the duration and the sizes of a finished exchange, as `RequestCounts.add` does. Returns 0,
+ * or -1 with an exception set.
+ */
 int count_exchange(FastPath *self, const Exchange *exchange, PyObject *counts);
 
-/* Ends an exchange whose response is complete: counts and logs it, and releases its backend's
- * connection. -1 with an exception. */
+/* Ends an exchange whose response is complete: counts and logs it, and releases its backend
+ * connection. Returns 0, or -1 with an exception set.
+ */
 int end_exchange(FastPath *self, Exchange *exchange, PyObject *counts);

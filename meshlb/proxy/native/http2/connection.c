@@ -14,6 +14,7 @@
 
 #include <time.h>
 
+/* Returns the exchange that has `stream_id` on the client connection `fd`, or NULL. */
 static Exchange *
 find_stream(FastPath *self, int fd, uint32_t stream_id)
 {
@@ -23,35 +24,41 @@ find_stream(FastPath *self, int fd, uint32_t stream_id)
     return exchange;
 }
 
-/* Fills `client`; 0 if Python has to read all frames of `connection`. */
+/* Fills in `client`, and returns whether C may handle the frames of `connection` now. */
 static int
 find_http2_client(Client *client, int fd, PyObject *connection)
 {
     Http2Session *session = session_of(connection);
-    const HttpClient *native = struct_in(&connection);
+    const HttpClient *client_struct = struct_in(&connection);
     if (is_closed(connection))
         return 0;
-    if (native != NULL)
-        return find_client(client, fd, connection, native->opening->context, native->address,
-                           boolean(native->is_secure));
+    if (client_struct != NULL)
+        return find_client(client, fd, connection, client_struct->opening->context,
+                           client_struct->address, boolean(client_struct->is_secure));
+    /* Python handles a connection that is shutting down, or is in the middle of a header block. */
     return find_client(client, fd, connection, GET(http2, context, connection),
                        GET(http2, client, connection), GET(http2, secure, connection)) &&
            !session->is_closing && !session->has_sent_goaway && !session->has_received_goaway &&
            !session->_block_of;
 }
 
-/* Takes a frame that concerns no open stream. */
+/* Handles a frame that affects no stream in C, and acknowledges it if necessary. Returns 1, 0 to
+ * leave it to Python, or -1 with an exception set.
+ */
 static int
 take_control_frame(FastPath *self, PyObject *connection, const Frame *frame)
 {
     if (frame->kind == WINDOW_UPDATE && has_python_writers(connection))
-        return 0; /* Streams in Python may wait for it. */
-    return apply_control_frame(session_of(connection), frame)
-               ? acknowledge_frame(self, connection, frame)
-               : 0;
+        return 0; /* Streams in Python may be waiting for the window to open. */
+    if (!apply_control_frame(session_of(connection), frame))
+        return 0;
+    return acknowledge_frame(self, connection, frame);
 }
 
-/* Closes the struct of a client that leaves with `*frames`, and takes them off. */
+/* Closes the connection of a client that is only a C struct, if it has no open stream, and
+ * `*frames` are all GOAWAY; they are consumed. Returns 1, 0 to leave them to Python, or -1 with an
+ * exception set.
+ */
 static int
 take_goaway(FastPath *self, PyObject *connection, Span *frames)
 {
@@ -60,30 +67,36 @@ take_goaway(FastPath *self, PyObject *connection, Span *frames)
         return 0;
     if (send_frames(self, connection) < 0)
         return -1;
-    HttpClient *native = struct_in(&connection);
-    if (native == NULL || bytes_owed_to(native)) /* Python waits for their delivery. */
+
+    /* If the client has yet to acknowledge some bytes, Python waits for that before it closes. */
+    HttpClient *client_struct = struct_in(&connection);
+    if (client_struct == NULL || bytes_owed_to(client_struct))
         return 0;
     *frames = without_first(*frames, frames->size);
-    return close_http_client(self, native, 0) < 0 ? -1 : 1;
+    return close_http_client(self, client_struct, /* with_reset */ 0) < 0 ? -1 : 1;
 }
 
-/* Applies a WINDOW_UPDATE of `exchange`. */
+/* Applies a WINDOW_UPDATE for the stream of `exchange`. Returns 1, or 0 to leave it to Python. */
 static int
 take_window_update(PyObject *connection, Exchange *exchange, const Frame *frame)
 {
     Http2Session *session = session_of(connection);
-    long by = increment_of(frame);
-    long long window = (long long)by + exchange->stream.send_window;
-    if (!by || window > WINDOW_MAX)
-        return 0;
-    /* Firefox widens the window of each request at once. */
+    long increment = increment_of(frame);
+    long long window = (long long)increment + exchange->stream.send_window;
+    if (!increment || window > WINDOW_MAX)
+        return 0; /* Python reports the protocol error. */
+    /* An update beyond the initial window counts towards the flood limit. It is still common:
+     * Firefox enlarges the window of each request at once. */
     int done = window > session->_first_send_window ? count_useless(session) : 1;
     if (done > 0)
         exchange->stream.send_window = window;
     return done;
 }
 
-/* Takes `frame`, which `*frames` begins with, off `*frames`; perhaps with some frames behind it. */
+/* Handles `frame`, the first of `*frames`, and removes it from them, perhaps with further DATA
+ * frames of its stream. `exchange` is that of its stream, or NULL. Returns 1, 0 to leave the frame
+ * to Python, or -1 with an exception set.
+ */
 static int
 take_frame(FastPath *self, const Client *client, const Frame *frame, Exchange *exchange,
            Span *frames)
@@ -93,18 +106,23 @@ take_frame(FastPath *self, const Client *client, const Frame *frame, Exchange *e
     if (frame->kind == DATA)
         return exchange != NULL ? take_data(self, exchange, frames)
                                 : take_message(self, client, frame, frames);
-    Span behind = without_first(*frames, frame->whole.size);
-    int done = frame->kind == HEADERS ? take_headers(self, client, frame, &behind)
-               : exchange == NULL     ? take_control_frame(self, client->connection, frame)
-               : frame->kind == WINDOW_UPDATE
-                   ? take_window_update(client->connection, exchange, frame)
-                   : 0;
+
+    Span after_frame = without_first(*frames, frame->whole.size);
+    int done = 0;
+    if (frame->kind == HEADERS)
+        done = take_headers(self, client, frame, &after_frame);
+    else if (exchange == NULL)
+        done = take_control_frame(self, client->connection, frame);
+    else if (frame->kind == WINDOW_UPDATE)
+        done = take_window_update(client->connection, exchange, frame);
     if (done > 0)
-        *frames = behind;
+        *frames = after_frame;
     return done;
 }
 
-/* Returns whether `frames` cancel a request that they also begin. Python then does not begin it. */
+/* Returns whether `frames` reset a stream that was not open before them. Such frames are left to
+ * Python, which does not even start a request that is cancelled in the same read.
+ */
 static int
 cancels_new_request(const Http2Session *session, Span frames)
 {
@@ -115,32 +133,37 @@ cancels_new_request(const Http2Session *session, Span frames)
     return 0;
 }
 
-/* Passes everything from `begin` to `end` to Python, after all exchanges; -1 with an exception. */
+/* Hands all exchanges of the client off to Python, and then passes it the bytes from `begin` to
+ * `end`. Returns 0, or -1 with an exception set.
+ */
 static int
 pass_everything(FastPath *self, int fd, PyObject *connection, const char *begin, const char *end)
 {
     return resume_python_with_all(self, fd) < 0 ? -1 : pass_frames(self, connection, &begin, end);
 }
 
-/* Deals with the bytes from `begin` on, which end with `rest`, an incomplete frame. -1 with an
- * exception. */
+/* Handles the end of a read: the frames from `pending_from` on, which Python has yet to get, and
+ * then `incomplete`, an incomplete frame that may be empty. Returns 0, or -1 with an exception set.
+ */
 static int
-pass_rest(FastPath *self, int fd, PyObject *connection, const char *begin, Span rest)
+pass_rest(FastPath *self, int fd, PyObject *connection, const char *pending_from, Span incomplete)
 {
     Frame frame;
-    if (!read_frame_head(rest, &frame) || frame.kind != DATA ||
+    if (!read_frame_head(incomplete, &frame) || frame.kind != DATA ||
         find_stream(self, fd, frame.stream_id) == NULL)
-        return pass_frames(self, connection, &begin, rest.at + rest.size);
-    /* Python would not know the stream, and would give the frame no more time than a head. */
-    if (pass_frames(self, connection, &begin, rest.at) < 0)
+        return pass_frames(self, connection, &pending_from, incomplete.at + incomplete.size);
+
+    /* This is a DATA frame of a stream in C, so keep it from Python. Python would not know the
+     * stream, and would apply the time-out for a request head to the frame. */
+    if (pass_frames(self, connection, &pending_from, incomplete.at) < 0)
         return -1;
     Http2Session *session = session_of(connection);
     if (!session->_block_of)
-        session->completed++;
-    return keep_incomplete(session, rest);
+        session->completed++; /* A change of this counter cancels that time-out. */
+    return keep_incomplete(session, incomplete);
 }
 
-/* Returns monotonic seconds, to within some milliseconds. This needs no system call. */
+/* Returns a monotonic time in seconds, to within some milliseconds. This needs no system call. */
 static inline double
 coarse_time(void)
 {
@@ -149,64 +172,81 @@ coarse_time(void)
     return (double)now.tv_sec + (double)now.tv_nsec * 1e-9;
 }
 
-/* Handles `bytes` of a client, from the start of a frame or of the preface; -1 with an
- * exception. */
+/* Handles the `bytes` from a client, which begin with a frame or with the connection preface.
+ * Returns 0, or -1 with an exception set.
+ *
+ * Consecutive frames that C does not handle are collected, and passed to Python in one call. That
+ * happens before C handles a later frame, so the order is kept.
+ */
 static int
 take_frames(FastPath *self, Client *client, Span bytes)
 {
     int fd = client->fd;
     PyObject *connection = client->connection;
     Http2Session *session = session_of(connection);
-    Span frames = bytes, preface = span_of(session->_awaits);
+    Span frames = bytes;
+    Span preface = span_of(session->_awaits); /* Empty once it has arrived. */
     if (preface.size && begins_with(frames, preface)) {
         frames = without_first(frames, preface.size);
         Py_SETREF(session->_awaits, Py_NewRef(self->no_bytes));
         session->completed++;
     }
-    const char *for_python = frames.at,
-               *end = frames.at + frames.size; /* Python has yet to get these. */
+    const char *pending_from = frames.at; /* The start of the frames that Python has yet to get. */
+    const char *end = frames.at + frames.size;
+    /* If the preface is still expected, it is incomplete or wrong. */
     if (PyBytes_GET_SIZE(session->_awaits) || cancels_new_request(session, frames))
-        return pass_everything(self, fd, connection, for_python, end);
+        return pass_everything(self, fd, connection, pending_from, end);
+
     Frame frame;
-    double until = coarse_time() + TURN_S_MAX;
-    for (Span behind = frames; next_frame(&behind, &frame); behind = frames) {
-        int is_of_stream = frame.kind == DATA || frame.kind == HEADERS ||
-                           frame.kind == WINDOW_UPDATE || frame.kind == RST_STREAM;
-        int is_new = frame.kind == HEADERS && frame.stream_id > session->_latest;
-        if (is_new && coarse_time() >= until) /* Python lets the other requests wait. */
-            return pass_everything(self, fd, connection, for_python, end);
+    double time_slice_ends_at = coarse_time() + TURN_S_MAX;
+    for (Span after_frame = frames; next_frame(&after_frame, &frame); after_frame = frames) {
+        int is_stream_frame = frame.kind == DATA || frame.kind == HEADERS ||
+                              frame.kind == WINDOW_UPDATE || frame.kind == RST_STREAM;
+        int opens_stream = frame.kind == HEADERS && frame.stream_id > session->_latest;
+        /* After the time slice, Python defers further requests so that other clients get served. */
+        if (opens_stream && coarse_time() >= time_slice_ends_at)
+            return pass_everything(self, fd, connection, pending_from, end);
+
         int has_exchange =
-            is_of_stream && !is_new && find_stream(self, fd, frame.stream_id) != NULL;
-        /* Behind a frame for Python, a control frame goes there too, which saves a call. */
-        int is_control = frame.kind != DATA && frame.kind != HEADERS && for_python == frames.at;
-        int is_ours = is_new || has_exchange || is_control ||
-                      (frame.kind == DATA && find_websocket(session, frame.stream_id) != NULL);
-        if (is_ours && for_python < frames.at) {
-            if (pass_frames(self, connection, &for_python, frames.at) < 0)
+            is_stream_frame && !opens_stream && find_stream(self, fd, frame.stream_id) != NULL;
+        /* A control frame that follows a frame for Python goes there too, which saves a call. */
+        int is_control = frame.kind != DATA && frame.kind != HEADERS && pending_from == frames.at;
+        int may_handle_in_c =
+            opens_stream || has_exchange || is_control ||
+            (frame.kind == DATA && find_websocket(session, frame.stream_id) != NULL);
+        if (may_handle_in_c && pending_from < frames.at) {
+            if (pass_frames(self, connection, &pending_from, frames.at) < 0)
                 return -1;
+            /* Those frames may have ended the connection, or begun a header block. */
             if (!find_http2_client(client, fd, connection))
-                return pass_everything(self, fd, connection, for_python, end);
+                return pass_everything(self, fd, connection, pending_from, end);
         }
+
+        /* Python may have taken the exchange over meanwhile; then it gets this frame too. */
         Exchange *exchange = has_exchange ? find_stream(self, fd, frame.stream_id) : NULL;
+        int has_lost_exchange = has_exchange && exchange == NULL;
         int done = 0;
-        if (is_ours && (exchange != NULL) == has_exchange && (session->has_settings || is_control))
+        if (may_handle_in_c && !has_lost_exchange && (session->has_settings || is_control))
             done = take_frame(self, client, &frame, exchange, &frames);
         if (done < 0)
             return -1;
         if (done) {
-            for_python = frames.at;
+            pending_from = frames.at;
             session->completed++;
             if (!find_http2_client(client, fd, connection))
-                return pass_everything(self, fd, connection, for_python, end);
+                return pass_everything(self, fd, connection, pending_from, end);
             continue;
         }
+
+        /* The frame is left to Python, which first needs the exchanges that it affects. New
+         * settings may change the windows of all streams. */
         if ((exchange != NULL && resume_python(self, exchange) < 0) ||
             (frame.kind == SETTINGS && !(frame.flags & ACK) &&
              resume_python_with_all(self, fd) < 0))
             return -1;
-        frames = behind;
+        frames = after_frame;
     }
-    return pass_rest(self, fd, connection, for_python, frames);
+    return pass_rest(self, fd, connection, pending_from, frames);
 }
 
 int
@@ -219,19 +259,25 @@ receive_frames(FastPath *self, int fd, PyObject *connection)
     ssize_t size = read_frames(self, connection, self->frames, &bytes);
     if (is_early(size))
         return 1;
-    HttpClient *native = struct_in(&connection);
-    if (size <= 0 && native != NULL && !has_streams(native->session))
-        return close_http_client(self, native, 1) < 0 ? -1 : 1;
+
+    /* If the client has disconnected, C can close a struct without streams by itself. */
+    HttpClient *client_struct = struct_in(&connection);
+    if (size <= 0 && client_struct != NULL && !has_streams(client_struct->session))
+        return close_http_client(self, client_struct, /* with_reset */ 1) < 0 ? -1 : 1;
     if (size <= 0)
         return pass_read_to_python(self, connection, size);
-    return take_frames(self, &client, bytes) < 0 || continue_stalled_streams(self, fd) < 0 ? -1 : 1;
+
+    /* The frames may have opened windows for which stalled responses wait. */
+    int failed = take_frames(self, &client, bytes) < 0 || continue_stalled_streams(self, fd) < 0;
+    return failed ? -1 : 1;
 }
 
 int
 begin_http2(FastPath *self, HttpClient *client, Http2Session *session)
 {
     client->session = (Http2Session *)Py_NewRef(session);
-    /* A ticket is only held back if data has arrived. Then one `send` after the next read will do.
+    /* If TLS is holding back a session ticket, the client's first data has already arrived. Then
+     * the ticket and our frames can go out in one `send`, after that data is read.
      */
     return client->records->unsent != NULL ? 0 : send_frames(self, (PyObject *)client);
 }
@@ -239,6 +285,7 @@ begin_http2(FastPath *self, HttpClient *client, Http2Session *session)
 int
 receive_native_frames(FastPath *self, HttpClient *client)
 {
+    /* `begin_http2` may have left our first frames unsent, so flush after this batch of events. */
     if (!client->session->has_settings && PyList_Append(self->writers, (PyObject *)client) < 0)
         return -1;
     if (check_http_client_by(client, self->now_s + client->opening->recheck_s) < 0)

@@ -20,19 +20,22 @@ count_useless(Http2Session *session)
     return 1;
 }
 
-/* Applies SETTINGS, unless they would change the windows of open streams. */
+/* Applies the payload of a SETTINGS frame, entirely or not at all. Returns 1, or 0 to leave it to
+ * Python, as when it is invalid, or would change the windows of open streams.
+ */
 static int
 apply_settings(Http2Session *session, Span payload)
 {
-    long long window = session->_first_send_window, streams_max = session->streams_max;
+    long long initial_window = session->_first_send_window;
+    long long streams_max = session->streams_max;
     double fields_bytes_max = session->fields_bytes_max;
     for (Setting setting; payload.size;) {
         if (!next_setting(&payload, &setting))
             return 0;
         if (setting.name == INITIAL_WINDOW_SIZE) {
-            if (setting.value != window && has_streams(session))
+            if (setting.value != initial_window && has_streams(session))
                 return 0;
-            window = setting.value;
+            initial_window = setting.value;
         }
         else if (setting.name == MAX_CONCURRENT_STREAMS)
             streams_max = setting.value;
@@ -41,18 +44,23 @@ apply_settings(Http2Session *session, Span payload)
     }
     if (!count_useless(session))
         return 0;
-    session->_first_send_window = window;
+
+    session->_first_send_window = initial_window;
     session->streams_max = streams_max;
     session->fields_bytes_max = fields_bytes_max;
     session->has_settings = 1;
     return 1;
 }
 
+/* Applies a WINDOW_UPDATE for the connection. Returns 1, or 0 to leave it to Python. */
 static int
-widen_send_window(Http2Session *session, long by)
+widen_send_window(Http2Session *session, long increment)
 {
-    long long window = session->_send_window + by;
-    if (!by || window > WINDOW_MAX ||
+    long long window = session->_send_window + increment;
+    /* An update that only returns bytes that we have sent is needed. One that raises the window to
+     * a new peak counts towards the flood limit.
+     */
+    if (!increment || window > WINDOW_MAX ||
         (window > session->_widest_send_window && !count_useless(session)))
         return 0;
     session->_send_window = window;
@@ -60,33 +68,39 @@ widen_send_window(Http2Session *session, long by)
     return 1;
 }
 
-/* Returns whether `frame` is valid, and needs no more than perhaps an acknowledgement. */
+/* Returns whether `frame` is valid, and needs at most an acknowledgement. */
 static int
 is_without_effect(const Http2Session *session, const Frame *frame)
 {
-    uint32_t id = frame->stream_id;
+    uint32_t stream_id = frame->stream_id;
     size_t size = frame->payload.size;
     if (frame->kind == PING)
-        return !id && size == PING_BYTES;
+        return !stream_id && size == PING_BYTES;
+    /* A stream must not depend on itself. */
     if (frame->kind == PRIORITY)
-        return id && size == PRIORITY_BYTES && read_number(frame->payload.at) != id;
-    /* These cross the end of their response on the way. */
+        return stream_id && size == PRIORITY_BYTES && read_number(frame->payload.at) != stream_id;
+    /* These may arrive for a stream that has just ended, because the client sent them before it saw
+     * the end of the response. The id has to be one that the client has used: odd, and not above
+     * its latest.
+     */
     if (frame->kind == WINDOW_UPDATE || frame->kind == RST_STREAM)
-        return size == sizeof(uint32_t) && id & 1 && id <= session->_latest &&
-               find_python_stream(session, id) == NULL;
-    return frame->kind > CONTINUATION; /* An extension, such as PRIORITY_UPDATE. */
+        return size == sizeof(uint32_t) && stream_id & 1 && stream_id <= session->_latest &&
+               find_python_stream(session, stream_id) == NULL;
+    /* Higher types are extensions, such as PRIORITY_UPDATE, and are ignored. */
+    return frame->kind > CONTINUATION;
 }
 
 int
 apply_control_frame(Http2Session *session, const Frame *frame)
 {
     assert(!session->_block_of && !session->is_closing);
-    if (frame->kind == SETTINGS && !frame->stream_id)
-        return frame->flags & ACK
-                   ? session->has_settings && !frame->payload.size && count_useless(session)
-                   : apply_settings(session, frame->payload);
+    if (frame->kind == SETTINGS && !frame->stream_id) {
+        if (frame->flags & ACK)
+            return session->has_settings && !frame->payload.size && count_useless(session);
+        return apply_settings(session, frame->payload);
+    }
     if (!session->has_settings)
-        return 0;
+        return 0; /* The first frame has to be SETTINGS; Python reports the error. */
     if (frame->kind == WINDOW_UPDATE && !frame->stream_id)
         return widen_send_window(session, increment_of(frame));
     return is_without_effect(session, frame) && count_useless(session);

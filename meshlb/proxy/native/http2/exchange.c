@@ -14,8 +14,9 @@
 
 /* The request --------------------------------------------------------------------------------- */
 
-/* Accounts for `size` bytes of an exchange's request, which go to its backend; -1 with an
- * exception. */
+/* Does the flow control for `size` bytes of request body that go to the backend: charges them to
+ * the receive windows, and returns them to the client. Returns 0, or -1 with an exception set.
+ */
 static int
 account_upload(FastPath *self, Exchange *exchange, long size)
 {
@@ -25,55 +26,67 @@ account_upload(FastPath *self, Exchange *exchange, long size)
     return acknowledge(self, exchange->connection, &exchange->stream, size, exchange->rest.is_over);
 }
 
-/* Reads the request of a HEADERS frame, and takes the start of its body off `*later_frames` into
- * `*body`; 0: for Python. */
+/* Translates the request in a HEADERS `frame` to HTTP/1.1, and parses that into `outgoing`. Returns
+ * 1, or 0 to leave the request to Python.
+ *
+ * The start of the body is moved from `*later_frames` into `*body`. The changes to the HPACK table
+ * stay in `*block`, for the caller to commit.
+ */
 static int
 read_stream(FastPath *self, const Client *client, const Frame *frame, Span *later_frames,
             Block *block, BodyPiece *body, Outgoing *outgoing)
 {
     Http2Session *session = session_of(client->connection);
     Decoder *decoder = decoder_of(session);
-    int has_body = !(frame->flags & END_STREAM), is_chunked = has_body;
-    Span text;
+    int has_body = !(frame->flags & END_STREAM);
+    int is_chunked = has_body; /* `translate_request` clears this if there is a Content-Length. */
+    Span encoded_block;
     begin_decoding(decoder, self->strings, block);
-    if (!find_block(frame, &text) || !decode_block(decoder, text, block))
+    if (!find_block(frame, &encoded_block) || !decode_block(decoder, encoded_block, block))
         return 0;
+
     Writer message = writer_of(self->translated);
     if (!translate_request(block->fields, block->count, &is_chunked, &message))
         return 0;
-    *body = (BodyPiece){TEXT(""), 0, 1};
+    *body = (BodyPiece){.text = TEXT(""), .is_last = 1};
     if (has_body) {
         Stream stream = open_stream(session, frame->stream_id);
-        BodyRoom room = {&message, receive_room(session, &stream), is_chunked};
-        *body = gather_body(later_frames, frame->stream_id, room);
+        BodyRoom target = {&message, receive_room(session, &stream), is_chunked};
+        *body = gather_body(later_frames, frame->stream_id, target);
     }
     if (!read_outgoing(self, client, written(&message), outgoing))
         return 0;
-    /* The stream, and not the length, says where the body ends. An empty one is for Python. */
+
+    /* Python handles a stream that ends before its Content-Length is reached, and DATA frames for a
+     * body of length 0. */
     Request *request = &outgoing->request;
     if ((body->is_last && !request->rest.is_over) ||
         (has_body && request->rest.is_over && !request->body.size))
         return 0;
-    request->rest.is_over = body->is_last;
+    request->rest.is_over = body->is_last; /* END_STREAM ends the body, not the length. */
     return 1;
 }
 
-/* Opens and ends a stream with the response of this node's own that `outgoing` has. */
+/* Sends a response that this node has made itself, which is in `outgoing->unsent` as HTTP/1.1, on
+ * the new stream `stream_id`. Returns 1, or -1 with an exception set.
+ */
 static int
 answer_by_http2(FastPath *self, PyObject *connection, uint32_t stream_id, const Outgoing *outgoing)
 {
     Http2Session *session = session_of(connection);
     Span head = {outgoing->unsent.at, outgoing->unsent.size - outgoing->answer_body_bytes};
     Span body = without_first(outgoing->unsent, head.size);
-    Writer fields = writer_of(self->strings);
-    begin_block(session, &fields);
-    translate_response(head, &fields);
-    if (fields.has_overflowed)
+    Writer encoded_fields = writer_of(self->strings);
+    begin_block(session, &encoded_fields);
+    translate_response(head, &encoded_fields);
+    if (encoded_fields.has_overflowed)
         return raise_overflow("the head of this node's own response");
-    Span block = end_block(session, &fields);
+    Span block = end_block(session, &encoded_fields);
+
     session->_latest = stream_id;
     session->_send_window -= (long)body.size;
-    session->resets -= session->resets > 0;
+    if (session->resets > 0) /* For the flood limit, each response makes up for one reset. */
+        session->resets--;
     int failed =
         add_message_frames(self, connection, stream_id, block, body, 1) < 0 ||
         (PyByteArray_GET_SIZE(session->_out) >= READ_BYTES && send_frames(self, connection) < 0);
@@ -84,27 +97,35 @@ int
 take_headers(FastPath *self, const Client *client, const Frame *frame, Span *later_frames)
 {
     Http2Session *session = session_of(client->connection);
+    /* A new stream needs an odd id above all earlier ones, and has to stay within our limit on
+     * concurrent streams. Python handles any other HEADERS, such as trailers. */
     if (frame->stream_id <= session->_latest || !(frame->stream_id & 1) ||
         PyDict_GET_SIZE(session->streams) + session->lent_streams >= session->_streams_max)
         return 0;
+
     Block block;
     BodyPiece body;
     Outgoing outgoing;
-    Span rest = *later_frames;
-    int done = read_stream(self, client, frame, &rest, &block, &body, &outgoing);
+    Span remaining = *later_frames;
+    int done = read_stream(self, client, frame, &remaining, &block, &body, &outgoing);
     if (done)
         done = forward_request(self, client, &outgoing);
     if (done <= 0)
         return done;
-    *later_frames = rest;
+
+    /* C has handled the request, so now consume its frames, and update the HPACK table. */
+    *later_frames = remaining;
     Exchange *exchange = outgoing.exchange;
-    if (exchange == NULL)
-        return commit_block(decoder_of(session), &block) < 0
-                   ? -1
-                   : answer_by_http2(self, client->connection, frame->stream_id, &outgoing);
+    if (exchange == NULL) { /* No backend is involved: this node responds itself. */
+        if (commit_block(decoder_of(session), &block) < 0)
+            return -1;
+        return answer_by_http2(self, client->connection, frame->stream_id, &outgoing);
+    }
+
     exchange->stream = open_stream(session, frame->stream_id);
     session->lent_streams++;
     session->_latest = frame->stream_id;
+    /* If the backend has not accepted all bytes, Python takes over and sends the remainder. */
     int failed = commit_block(decoder_of(session), &block) < 0 ||
                  account_upload(self, exchange, body.content_bytes) < 0 ||
                  (outgoing.unsent.size && resume_python_with(self, exchange, outgoing.unsent) < 0);
@@ -114,63 +135,73 @@ take_headers(FastPath *self, const Client *client, const Frame *frame, Span *lat
 int
 take_data(FastPath *self, Exchange *exchange, Span *frames)
 {
-    Writer text = writer_of(self->translated);
-    BodyRoom room = {&text, receive_room(session_of(exchange->connection), &exchange->stream),
-                     exchange->rest.is_chunked};
-    if (!room.is_chunked)
-        room.content_bytes_max =
-            Py_MIN((long long)room.content_bytes_max, (long long)exchange->rest.left_bytes);
-    /* Once a response has begun, Python cannot take over with a piece that is yet to be sent. */
+    /* Take no more than the receive windows and the Content-Length allow. */
+    Writer http1_body = writer_of(self->translated);
+    BodyRoom target = {&http1_body,
+                       receive_room(session_of(exchange->connection), &exchange->stream),
+                       exchange->rest.is_chunked};
+    if (!target.is_chunked)
+        target.content_bytes_max =
+            Py_MIN((long long)target.content_bytes_max, (long long)exchange->rest.left_bytes);
+    /* Nor take more than an HTTP/2 backend accepts now. Its response may have started, and then
+     * Python cannot take over with a piece of the request that is yet to be sent. */
     if (exchange->backend.stream.id)
-        room.content_bytes_max = Py_MIN(room.content_bytes_max, upload_room(exchange));
-    Span rest = *frames;
-    BodyPiece body = gather_body(&rest, exchange->stream.id, room);
-    if (exchange->rest.is_over || rest.size == frames->size ||
-        !takes_body(exchange, body.text.size) ||
-        (body.is_last && body.text.size < exchange->rest.left_bytes))
+        target.content_bytes_max = Py_MIN(target.content_bytes_max, upload_room(exchange));
+
+    Span remaining = *frames;
+    BodyPiece body = gather_body(&remaining, exchange->stream.id, target);
+    int took_no_frame = remaining.size == frames->size;
+    int ends_too_early = body.is_last && body.text.size < exchange->rest.left_bytes;
+    if (exchange->rest.is_over || took_no_frame || !takes_body(exchange, body.text.size) ||
+        ends_too_early)
         return 0;
-    *frames = rest;
-    if (!room.is_chunked)
+
+    *frames = remaining;
+    if (!target.is_chunked)
         exchange->rest.left_bytes -= body.text.size;
     exchange->rest.is_over = body.is_last;
-    return account_upload(self, exchange, body.content_bytes) < 0 ||
-                   forward_body(self, exchange, body.text) < 0
-               ? -1
-               : 1;
+    int failed = account_upload(self, exchange, body.content_bytes) < 0 ||
+                 forward_body(self, exchange, body.text) < 0;
+    return failed ? -1 : 1;
 }
 
 /* The response -------------------------------------------------------------------------------- */
 
-/* Does for the stream of `exchange` what `Http2Session._sent_end` does. */
+/* Updates the session for a stream whose response is complete, as `Http2Session._sent_end` does. */
 static void
 end_stream(Http2Session *session, const Exchange *exchange)
 {
     session->lent_streams--;
-    session->resets -= session->resets > 0;
+    if (session->resets > 0) /* For the flood limit, each response makes up for one reset. */
+        session->resets--;
+    /* If the stream's receive window has grown, return the growth to the connection's reserve. */
     session->_spare_window_bytes += exchange->stream.window_bytes - session->_window_bytes;
 }
 
-/* Returns how much content the windows of `exchange` have room for. */
+/* Returns how many bytes of body content the client's flow-control windows allow now. */
 static size_t
 window_room(const Exchange *exchange)
 {
-    long long window = session_of(exchange->connection)->_send_window;
-    return Py_MAX(0, Py_MIN(window, exchange->stream.send_window));
+    long long connection_window = session_of(exchange->connection)->_send_window;
+    return Py_MAX(0, Py_MIN(connection_window, exchange->stream.send_window));
 }
 
-/* Adds the frames of a header `block` and of `content`; -1 with an exception. */
+/* Queues the frames of a header `block` and of `content`, either of which may be empty, and charges
+ * the send windows. Returns 0, or -1 with an exception set.
+ */
 static int
-add_response_frames(FastPath *self, Exchange *exchange, Span block, Span content, int is_last)
+add_response_frames(FastPath *self, Exchange *exchange, Span block, Span content, int ends_stream)
 {
     exchange->stream.send_window -= (long)content.size;
     session_of(exchange->connection)->_send_window -= (long)content.size;
     note_progress(self, exchange->connection);
     return add_message_frames(self, exchange->connection, exchange->stream.id, block, content,
-                              is_last);
+                              ends_stream);
 }
 
-/* Ends `exchange` if its client has been given everything, or stalls it with `unsent`. Sends the
- * frames if there are many. -1 with an exception. */
+/* Stalls `exchange` if there are `unsent` bytes, or ends it if the entire response is queued. Then
+ * sends the queued frames at once if they are many. Returns 0, or -1 with an exception set.
+ */
 static int
 finish_delivery(FastPath *self, Exchange *exchange, Span unsent, PyObject *counts)
 {
@@ -189,8 +220,9 @@ finish_delivery(FastPath *self, Exchange *exchange, Span unsent, PyObject *count
     return result;
 }
 
-/* Returns whether Python would read the whole response ahead of its client, which frees the
- * backend. `size` bytes of it have just arrived. */
+/* Returns whether the response, as far as its size is known, fits into Python's buffer for a slow
+ * client. Buffering it there frees the backend. `size` bytes of it have just arrived.
+ */
 static int
 is_small_response(const Exchange *exchange, const Piece *piece, size_t size)
 {
@@ -206,47 +238,63 @@ deliver_by_http2(FastPath *self, Exchange *exchange, const Piece *piece)
     Span content = content_of(piece->body, piece->before, self->translated);
     if (content.at == NULL)
         return 0;
-    Span block = TEXT(""), trailers = piece->trailers;
+
+    /* Split the content into what may be sent now, and what has to wait. If the socket is behind,
+     * only a small response may be added to its backlog. */
+    Span block = TEXT("");
+    Span trailers = piece->trailers;
     int is_small = is_small_response(exchange, piece, content.size);
     int is_blocked = has_backlog(connection) && !(is_small && may_add_to_backlog(connection));
-    Span taken = {content.at, is_blocked ? 0 : Py_MIN(content.size, window_room(exchange))};
-    Span unsent = without_first(content, taken.size);
-    if (piece->head.size > (size_t)FRAME_BYTES_MAX / 2 ||
-        (piece->head.size && !may_add_to_backlog(connection)) ||
-        (unsent.size && (exchange->backend.stream.id || (is_small && piece->head.size))))
+    Span sendable = {content.at, is_blocked ? 0 : Py_MIN(content.size, window_room(exchange))};
+    Span unsent = without_first(content, sendable.size);
+
+    /* The header block has to fit into one frame, and may be almost twice as large as the head. */
+    if (piece->head.size > (size_t)FRAME_BYTES_MAX / 2)
         return 0;
+    if (piece->head.size && !may_add_to_backlog(connection))
+        return 0;
+    /* Waiting content pauses the backend's connection, which is impossible if HTTP/2 streams share
+     * it. And a small response is better buffered by Python from its start. */
+    if (unsent.size && (exchange->backend.stream.id || (is_small && piece->head.size)))
+        return 0;
+
     if (piece->head.size) {
-        Writer fields = writer_of(self->strings);
-        begin_block(session_of(connection), &fields);
-        translate_response(piece->head, &fields);
-        if (fields.has_overflowed)
+        Writer encoded_fields = writer_of(self->strings);
+        begin_block(session_of(connection), &encoded_fields);
+        translate_response(piece->head, &encoded_fields);
+        if (encoded_fields.has_overflowed)
             return 0;
-        block = end_block(session_of(connection), &fields);
+        block = end_block(session_of(connection), &encoded_fields);
     }
     note_piece(self, exchange, piece, content.size);
-    int is_last = piece->rest.is_over && !unsent.size && !trailers.size;
-    if (add_response_frames(self, exchange, block, taken, is_last) < 0 ||
+    int ends_stream = piece->rest.is_over && !unsent.size && !trailers.size;
+    if (add_response_frames(self, exchange, block, sendable, ends_stream) < 0 ||
         (trailers.size && add_response_frames(self, exchange, trailers, TEXT(""), 1) < 0))
         return -1;
-    if (unsent.size && is_small)
+
+    if (unsent.size && is_small) /* Python buffers the remainder, which frees the backend. */
         return resume_python_with(self, exchange, unsent) < 0 ? -1 : 1;
     return finish_delivery(self, exchange, unsent, piece->counts) < 0 ? -1 : 1;
 }
 
-/* Returns the stalled exchange that may send and has waited longest; NULL if there is none. */
+/* Returns the stalled exchange of the client at `fd` that has waited longest, among those whose
+ * stream window is open. Returns NULL if there is none.
+ */
 static Exchange *
 next_to_continue(FastPath *self, int fd)
 {
-    Exchange *found = NULL;
+    Exchange *longest_waiting = NULL;
     for (Exchange *exchange = exchange_at(self, fd); exchange != NULL; exchange = exchange->next)
         if (is_stalled(exchange) && exchange->stream.id && exchange->client_fd == fd &&
             exchange->stream.send_window > 0 &&
-            (found == NULL || exchange->progress_at <= found->progress_at))
-            found = exchange;
-    return found;
+            (longest_waiting == NULL || exchange->progress_at <= longest_waiting->progress_at))
+            longest_waiting = exchange;
+    return longest_waiting;
 }
 
-/* Sends as much of what `exchange` has kept as its windows allow; -1 with an exception. */
+/* Queues as much of the stalled response of `exchange` as its windows allow. Returns 0, or -1 with
+ * an exception set.
+ */
 static int
 continue_stream(FastPath *self, Exchange *exchange)
 {
@@ -254,11 +302,11 @@ continue_stream(FastPath *self, Exchange *exchange)
     if (counts == NULL)
         return PyErr_Occurred() ? -1 : resume_python(self, exchange);
     Span *unsent = &exchange->stall.unsent;
-    Span taken = {unsent->at, Py_MIN(unsent->size, window_room(exchange))};
-    *unsent = without_first(*unsent, taken.size);
+    Span sendable = {unsent->at, Py_MIN(unsent->size, window_room(exchange))};
+    *unsent = without_first(*unsent, sendable.size);
     exchange->progress_at = self->now_s;
-    int is_last = exchange->response.rest.is_over && !unsent->size;
-    if (add_response_frames(self, exchange, TEXT(""), taken, is_last) < 0 ||
+    int ends_stream = exchange->response.rest.is_over && !unsent->size;
+    if (add_response_frames(self, exchange, TEXT(""), sendable, ends_stream) < 0 ||
         (!unsent->size && end_stall(self, exchange) < 0))
         return -1;
     return finish_delivery(self, exchange, TEXT(""), counts);
@@ -270,11 +318,12 @@ continue_stalled_streams(FastPath *self, int fd)
     for (Exchange *exchange;
          self->stalled_exchanges && (exchange = next_to_continue(self, fd)) != NULL;) {
         PyObject *connection = exchange->connection;
-        /* If streams wait in Python too, it has to share the line among all of them. */
-        int is_for_python = has_python_writers(connection);
-        if (!is_for_python && (has_backlog(connection) || !window_room(exchange)))
-            break;
-        if ((is_for_python ? resume_python : continue_stream)(self, exchange) < 0)
+        /* If streams in Python are waiting too, Python has to share the bandwidth among all. */
+        int needs_python = has_python_writers(connection);
+        if (!needs_python && (has_backlog(connection) || !window_room(exchange)))
+            break; /* The socket or the connection's window is full, which blocks all streams. */
+        int result = needs_python ? resume_python(self, exchange) : continue_stream(self, exchange);
+        if (result < 0)
             return -1;
     }
     return 0;

@@ -1,7 +1,9 @@
-/* The client's side of an exchange of HTTP/2; see `proxy/http2/stream.py`.
+/* Reads requests from the streams of an HTTP/2 client, and sends it their responses.
  *
- * An exchange is a stream that the session only counts. For the results of functions, see
- * `../exchange.h`.
+ * This is the C counterpart of `proxy/http2/stream.py`. The `Exchange` has the state of its stream;
+ * Python's `Http2Session` only counts it, in `lent_streams`. Unless they say otherwise, the
+ * functions return 1 if they have done their work, 0 if Python has to do it, or -1 with an
+ * exception set.
  */
 
 #pragma once
@@ -11,15 +13,20 @@
 #include "../span.h"
 #include "syntax.h"
 
-/* Forwards the request that a HEADERS frame begins, and takes its DATA off `*later_frames`. */
+/* Forwards the request that a HEADERS `frame` begins. DATA frames of that request at the start of
+ * `*later_frames` are forwarded with it, and removed from there.
+ */
 int take_headers(FastPath *self, const Client *client, const Frame *frame, Span *later_frames);
 
-/* Forwards the DATA frames of `exchange` that `*frames` begins with, and takes them off. */
+/* Forwards the DATA frames of `exchange` at the start of `*frames`, and removes them from there. */
 int take_data(FastPath *self, Exchange *exchange, Span *frames);
 
-/* Sends `piece` of a response to the client, after this batch unless there is much to send. */
+/* Queues the frames for `piece` of a response. They are sent after this batch of events, or at once
+ * if many bytes are queued.
+ */
 int deliver_by_http2(FastPath *self, Exchange *exchange, const Piece *piece);
 
-/* Continues the stalled exchanges of the client at `fd`, whose windows or socket may have room now;
- * -1 with an exception. */
+/* Continues the stalled responses of the client at `fd`, whose flow-control windows or socket may
+ * accept more now. Returns 0, or -1 with an exception set.
+ */
 int continue_stalled_streams(FastPath *self, int fd);

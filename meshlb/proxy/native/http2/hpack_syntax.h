@@ -1,8 +1,8 @@
-/* HPACK (RFC 7541): decodes and encodes header blocks.
+/* Decodes and encodes header blocks with HPACK (RFC 7541).
  *
- * The dynamic table stays in Python's `hpack.Decoder`. A block is decoded without changing it,
- * and `commit_block` changes it afterwards. So until then Python can still decode the same block,
- * and it alone says what is wrong with a malformed one.
+ * The dynamic table stays in Python's `hpack.Decoder`. Decoding a block does not change the table;
+ * `commit_block` does that afterwards. Until then, the same block can still be left to Python,
+ * which is also the only code that reports what is wrong with a malformed block.
  */
 
 #pragma once
@@ -11,39 +11,58 @@
 #include "../span.h"
 #include "../structs/http2.h"
 
-/* Fields of one block, of which browsers use one for each cookie; more are for Python. */
+/* The most fields in a header block; Python handles larger blocks. Browsers send one field for each
+ * cookie.
+ */
 #define BLOCK_FIELDS_ROOM 256
 
-/* Fills the tables from those of `core.protocols.http2.hpack`. */
+/* Fills the static table and the Huffman tables from `core.protocols.http2.hpack`. Call this before
+ * any other function of this file.
+ */
 void fill_hpack_tables(void);
 
-/* The fields of one block or of consecutive ones, and their changes to the dynamic table. */
+/* The fields of one header block or of consecutive ones, and their uncommitted changes to the
+ * dynamic table. */
 typedef struct {
     Field fields[BLOCK_FIELDS_ROOM];
     size_t count;
-    PyObject *table; /* Python's list, with the oldest entry first. `added` continues it. */
+
+    /* The current dynamic table is `table` followed by `added`, without the first `evicted_count`
+     * entries. */
+    PyObject *table; /* Python's list, with the oldest entry first. */
     Field added[BLOCK_FIELDS_ROOM];
     size_t added_count, evicted_count;
-    long table_bytes, room_bytes;
+    long table_bytes, room_bytes; /* The size of that table, and its limit. */
     int changes_table;
-    int is_of_backend;
-    Writer strings; /* It holds the strings that had to be unpacked. */
+
+    int is_of_backend; /* The peer is a backend, whose table entries may be shared. */
+    Writer strings;    /* The memory for the strings that were Huffman-encoded. */
 } Block;
 
-/* Does as `hpack.list_size`. Neither a block nor the lines of HTTP/1.1 for `fields` are larger. */
+/* Returns the size of a header list as HTTP/2 limits count it, like `hpack.list_size`. Neither the
+ * encoded block nor the HTTP/1.1 lines for `fields` are larger than that.
+ */
 size_t list_bytes(const Field *fields, size_t count);
 
-/* Prepares `block` for the next blocks of `decoder`. `strings` has room for twice their size. */
+/* Prepares `block` for the next header blocks of `decoder`. The buffer `strings` needs twice their
+ * encoded size.
+ */
 void begin_decoding(Decoder *decoder, Buffer strings, Block *block);
 
-/* Decodes `text` as `decoder` would, and adds its fields to `block`; 0: for Python. */
-int decode_block(Decoder *decoder, Span text, Block *block);
+/* Decodes `encoded` as `decoder` would, and adds its fields to `block`. Returns 1, or 0 to leave it
+ * to Python.
+ */
+int decode_block(Decoder *decoder, Span encoded, Block *block);
 
-/* Makes the changes of `block` to the table of `decoder`; -1 with an exception. */
+/* Applies the changes in `block` to the dynamic table of `decoder`. Returns 0, or -1 with an
+ * exception set.
+ */
 int commit_block(Decoder *decoder, const Block *block);
 
-/* Writes a field as `hpack.encode` does, with its name in lower case. */
+/* Encodes a field as `hpack.encode` does: with its name in lower case, and without the dynamic
+ * table or Huffman coding.
+ */
 void encode_field(Writer *to, Span name, Span value);
 
-/* Does as `hpack.encode`. */
+/* Calls `encode_field` for each of the `fields`. */
 void encode_fields(Writer *to, const Field *fields, size_t count);

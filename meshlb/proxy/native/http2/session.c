@@ -3,11 +3,16 @@
 #include "../sockets.h"
 #include "control.h"
 
-/* The room that the first frame of a batch gets, so that most further ones need no more. */
+/* The least that is allocated for queued frames, so that most further frames need no reallocation.
+ */
 #define FIRST_FRAMES_ROOM 4096
 
-/* Gives `frames` a larger `size`; -1 with an exception. `PyByteArray_Resize` alone would move them
- * for each frame, as it leaves little room and gives back what it finds unused. */
+/* Grows the bytearray `frames` to `size` bytes. Returns 0, or -1 with an exception set.
+ *
+ * `PyByteArray_Resize` alone would move the bytes for each frame, because it allocates little spare
+ * memory, and frees what it finds unused. So the size is set directly while the allocation
+ * suffices.
+ */
 static int
 grow_frames(PyObject *frames, Py_ssize_t size)
 {
@@ -16,27 +21,31 @@ grow_frames(PyObject *frames, Py_ssize_t size)
         PyByteArray_Resize(frames, Py_MAX(size, FIRST_FRAMES_ROOM)) < 0)
         return -1;
     Py_SET_SIZE(array, size);
-    array->ob_start[size] = 0;
+    array->ob_start[size] = 0; /* CPython keeps a NUL after the content of a bytearray. */
     return 0;
 }
 
-/* Lets `*to` write `size` more bytes of frames, which are sent after this batch; -1 with an
- * exception. */
+/* Extends the connection's queue of frames by `size` bytes, and points the writer `*to` at them.
+ * Call `end_frames` after writing. Returns 0, or -1 with an exception set.
+ */
 static int
 begin_frames(FastPath *self, PyObject *connection, size_t size, Writer *to)
 {
     PyObject *frames = session_of(connection)->_out;
-    Py_ssize_t before = PyByteArray_GET_SIZE(frames);
-    /* If there are frames already, the code that has added them has arranged for them to be sent.
+    Py_ssize_t queued_bytes = PyByteArray_GET_SIZE(frames);
+    /* The first frame schedules a flush after this batch. If frames are queued already, the code
+     * that has added them has done so.
      */
-    if ((!before && PyList_Append(self->writers, connection) < 0) ||
-        grow_frames(frames, before + size) < 0)
+    if ((!queued_bytes && PyList_Append(self->writers, connection) < 0) ||
+        grow_frames(frames, queued_bytes + size) < 0)
         return -1;
-    *to = writer_at(PyByteArray_AS_STRING(frames) + before, size);
+    *to = writer_at(PyByteArray_AS_STRING(frames) + queued_bytes, size);
     return 0;
 }
 
-/* Takes the frames of `to` back unless they fill their room exactly; -1 with an exception. */
+/* Checks that `to` has filled exactly the bytes that `begin_frames` has reserved, and returns 0.
+ * Otherwise it removes them from the queue, and returns -1 with an exception set.
+ */
 static int
 end_frames(PyObject *connection, const Writer *to)
 {
@@ -56,13 +65,16 @@ send_frames(FastPath *self, PyObject *connection)
     Span unsent = {PyByteArray_AS_STRING(frames), PyByteArray_GET_SIZE(frames)};
     if (!unsent.size || is_closed(connection))
         return 0;
+
+    /* Python's offsets of the latest DATA frame are no longer valid once the queue is emptied. */
     Py_SETREF(session->_last_data, Py_NewRef(Py_None));
+    /* Bytes in Python's backlog have to go first. Python adds to it whatever is not sent here. */
     if (!has_backlog(connection))
         unsent = send_some(connection, unsent);
-    PyObject *rest = PyBytes_FromStringAndSize(unsent.at, unsent.size);
-    int failed = rest == NULL || PyByteArray_Resize(frames, 0) < 0 ||
-                 (unsent.size && call(self, connection, "send", rest) < 0);
-    Py_XDECREF(rest);
+    PyObject *remainder = PyBytes_FromStringAndSize(unsent.at, unsent.size);
+    int failed = remainder == NULL || PyByteArray_Resize(frames, 0) < 0 ||
+                 (unsent.size && call(self, connection, "send", remainder) < 0);
+    Py_XDECREF(remainder);
     return failed ? -1 : 0;
 }
 
@@ -81,39 +93,47 @@ end_block(Http2Session *session, const Writer *block)
 }
 
 int
-add_message_frames(FastPath *self, PyObject *connection, uint32_t id, Span block, Span content,
-                   int is_last)
+add_message_frames(FastPath *self, PyObject *connection, uint32_t stream_id, Span block,
+                   Span content, int ends_stream)
 {
-    size_t data_frames = (content.size + FRAME_BYTES_MAX - 1) / FRAME_BYTES_MAX;
-    if (!data_frames && !block.size)
-        data_frames = is_last;
-    size_t size = (data_frames + (block.size > 0)) * FRAME_HEAD_BYTES + block.size + content.size;
+    size_t data_frame_count = (content.size + FRAME_BYTES_MAX - 1) / FRAME_BYTES_MAX;
+    /* If there is nothing else to carry END_STREAM, it needs an empty DATA frame. */
+    if (!data_frame_count && !block.size && ends_stream)
+        data_frame_count = 1;
+    size_t frame_count = block.size ? data_frame_count + 1 : data_frame_count;
+    size_t size = frame_count * FRAME_HEAD_BYTES + block.size + content.size;
     if (!size)
         return 0;
+
     Writer to;
     if (begin_frames(self, connection, size, &to) < 0)
         return -1;
     if (block.size)
-        write_frame(&to, HEADERS, END_HEADERS | (is_last && !data_frames ? END_STREAM : 0), id,
-                    block);
-    while (data_frames--) {
+        write_frame(&to, HEADERS, END_HEADERS | (ends_stream && !data_frame_count ? END_STREAM : 0),
+                    stream_id, block);
+    while (data_frame_count--) {
         Span part = {content.at, Py_MIN(content.size, (size_t)FRAME_BYTES_MAX)};
-        write_frame(&to, DATA, is_last && !data_frames ? END_STREAM : 0, id, part);
+        write_frame(&to, DATA, ends_stream && !data_frame_count ? END_STREAM : 0, stream_id, part);
         content = without_first(content, part.size);
     }
     return end_frames(connection, &to);
 }
 
+/* Queues a WINDOW_UPDATE; the stream id 0 stands for the connection. Returns 0, or -1 with an
+ * exception set.
+ */
 static int
-grow_window(FastPath *self, PyObject *connection, uint32_t stream_id, long by)
+grow_window(FastPath *self, PyObject *connection, uint32_t stream_id, long increment)
 {
-    assert(by > 0 && by <= WINDOW_MAX);
-    char bytes[sizeof(uint32_t)];
-    Writer number = ARRAY_WRITER(bytes), to;
-    write_number(&number, by);
-    if (begin_frames(self, connection, FRAME_HEAD_BYTES + sizeof(bytes), &to) < 0)
+    assert(increment > 0 && increment <= WINDOW_MAX);
+    char payload[sizeof(uint32_t)];
+    Writer payload_writer = ARRAY_WRITER(payload);
+    write_number(&payload_writer, increment);
+
+    Writer to;
+    if (begin_frames(self, connection, FRAME_HEAD_BYTES + sizeof(payload), &to) < 0)
         return -1;
-    write_frame(&to, WINDOW_UPDATE, 0, stream_id, written(&number));
+    write_frame(&to, WINDOW_UPDATE, 0, stream_id, written(&payload_writer));
     return end_frames(connection, &to);
 }
 
@@ -130,14 +150,17 @@ reopen_stream_window(FastPath *self, PyObject *connection, Stream *stream)
 {
     if (stream->unacknowledged_bytes < stream->window_bytes / 2)
         return 0;
+
+    /* A long round trip needs a large window. So it also grows by as much as was consumed, up to
+     * its limit, out of a reserve that all streams of the connection share. */
     Http2Session *session = session_of(connection);
-    long wider = Py_MIN(Py_MAX(0, session->_window_bytes_max - stream->window_bytes),
-                        Py_MIN(session->_spare_window_bytes, stream->unacknowledged_bytes));
-    session->_spare_window_bytes -= wider;
-    if (grow_window(self, connection, stream->id, stream->unacknowledged_bytes + wider) < 0)
+    long growth_bytes = Py_MIN(Py_MAX(0, session->_window_bytes_max - stream->window_bytes),
+                               Py_MIN(session->_spare_window_bytes, stream->unacknowledged_bytes));
+    session->_spare_window_bytes -= growth_bytes;
+    if (grow_window(self, connection, stream->id, stream->unacknowledged_bytes + growth_bytes) < 0)
         return -1;
-    stream->window_bytes += wider;
-    stream->receive_window += stream->unacknowledged_bytes + wider;
+    stream->window_bytes += growth_bytes;
+    stream->receive_window += stream->unacknowledged_bytes + growth_bytes;
     stream->unacknowledged_bytes = 0;
     return 0;
 }
@@ -146,19 +169,20 @@ int
 give_back(FastPath *self, PyObject *connection, long size)
 {
     Http2Session *session = session_of(connection);
-    long owed = session->_unacknowledged_bytes += size;
-    if (owed < session->_window_bytes / 2)
+    session->_unacknowledged_bytes += size;
+    long increment = session->_unacknowledged_bytes;
+    if (increment < session->_window_bytes / 2)
         return 0;
     session->_unacknowledged_bytes = 0;
-    session->_receive_window += owed;
-    return grow_window(self, connection, 0, owed);
+    session->_receive_window += increment;
+    return grow_window(self, connection, 0, increment);
 }
 
 int
-acknowledge(FastPath *self, PyObject *connection, Stream *stream, long size, int has_ended)
+acknowledge(FastPath *self, PyObject *connection, Stream *stream, long size, int has_received_end)
 {
     stream->unacknowledged_bytes += size;
-    if (!has_ended && reopen_stream_window(self, connection, stream) < 0)
+    if (!has_received_end && reopen_stream_window(self, connection, stream) < 0)
         return -1;
     return give_back(self, connection, size);
 }
@@ -167,30 +191,39 @@ Stream
 open_stream(Http2Session *session, uint32_t id)
 {
     long window_bytes = session->_window_bytes;
-    return (Stream){id, session->_first_send_window, window_bytes, window_bytes, 0};
+    return (Stream){.id = id,
+                    .send_window = session->_first_send_window,
+                    .receive_window = window_bytes,
+                    .window_bytes = window_bytes};
 }
 
 BodyPiece
-gather_body(Span *frames, uint32_t stream_id, BodyRoom room)
+gather_body(Span *frames, uint32_t stream_id, BodyRoom target)
 {
-    BodyPiece piece = {{room.to->end, 0}, 0, 0};
+    BodyPiece piece = {.text = {target.to->end, 0}};
     Frame frame;
-    for (Span rest = *frames; !piece.is_last && next_frame(&rest, &frame); *frames = rest) {
+    for (Span remaining = *frames; !piece.is_last && next_frame(&remaining, &frame);
+         *frames = remaining) {
         long size = frame.payload.size;
+        /* Padding is left to Python, and so are empty frames that do not end the stream, which
+         * count towards the flood limit.
+         */
         if (frame.kind != DATA || frame.stream_id != stream_id || frame.flags & PADDED ||
             !(size || frame.flags & END_STREAM) ||
-            piece.content_bytes + size > room.content_bytes_max)
+            piece.content_bytes + size > target.content_bytes_max)
             break;
-        Writer longer = *room.to;
-        if (room.is_chunked)
-            write_chunk(&longer, frame.payload, frame.flags & END_STREAM);
+
+        /* Write through a copy, so that a frame that does not fit leaves the writer unchanged. */
+        Writer attempt = *target.to;
+        if (target.is_chunked)
+            write_chunk(&attempt, frame.payload, frame.flags & END_STREAM);
         else
-            append(&longer, frame.payload);
-        if (longer.has_overflowed)
+            append(&attempt, frame.payload);
+        if (attempt.has_overflowed)
             break;
-        *room.to = longer;
+        *target.to = attempt;
         piece.is_last = frame.flags & END_STREAM;
-        piece.text = written_since(room.to, piece.text.at);
+        piece.text = written_since(target.to, piece.text.at);
         piece.content_bytes += size;
     }
     return piece;
@@ -231,27 +264,28 @@ ssize_t
 read_frames(FastPath *self, PyObject *connection, Buffer buffer, Span *bytes)
 {
     Http2Session *session = session_of(connection);
-    Span begun = span_of(session->_begun);
-    if (begun.size + READ_BYTES > buffer.size) {
+    Span incomplete = span_of(session->_begun);
+    if (incomplete.size + READ_BYTES > buffer.size) {
         errno = ENOBUFS;
         return -1;
     }
+
     char *to = buffer.at + buffer.size - READ_BYTES;
     ssize_t size = receive_from(connection, to);
     if (size <= 0)
         return size;
-    memcpy(to - begun.size, begun.at, begun.size);
-    *bytes = (Span){to - begun.size, begun.size + size};
+    memcpy(to - incomplete.size, incomplete.at, incomplete.size);
+    *bytes = (Span){to - incomplete.size, incomplete.size + size};
     Py_SETREF(session->_begun, Py_NewRef(self->no_bytes));
     note_progress(self, connection);
     return size;
 }
 
 int
-keep_incomplete(Http2Session *session, Span rest)
+keep_incomplete(Http2Session *session, Span incomplete)
 {
-    PyObject *begun = PyBytes_FromStringAndSize(rest.at, rest.size);
-    if (begun != NULL)
-        Py_SETREF(session->_begun, Py_NewRef(begun));
-    return succeeded(begun);
+    PyObject *copy = PyBytes_FromStringAndSize(incomplete.at, incomplete.size);
+    if (copy != NULL)
+        Py_SETREF(session->_begun, Py_NewRef(copy));
+    return succeeded(copy);
 }

@@ -1,6 +1,8 @@
-/* The windows of an `Http2Session`, of a client or a backend, and the frames that wait to be sent.
+/* Does the flow control of an HTTP/2 connection to a client or a backend, and queues its frames.
  *
- * This does the ordinary cases of `core/protocols/http2/session.py`, on its struct.
+ * These are the common cases of `core/protocols/http2/session.py`. They work directly on the fields
+ * of Python's `Http2Session`, so that C and Python can take turns on one connection. Queued frames
+ * are sent together after the current batch of epoll events.
  */
 
 #pragma once
@@ -11,7 +13,7 @@
 #include "../span.h"
 #include "syntax.h"
 
-/* Returns the session of a client's connection, or of a backend's `SharedConnection`. */
+/* Returns the HTTP/2 state of a client's connection, or of a backend's `SharedConnection`. */
 static inline Http2Session *
 session_of(PyObject *connection)
 {
@@ -23,7 +25,7 @@ session_of(PyObject *connection)
                                 : GET(shared, session, connection));
 }
 
-/* Returns whether streams in Python wait to send on a client's connection. */
+/* Returns whether streams that Python serves are waiting to send on a client's connection. */
 static inline int
 has_python_writers(PyObject *connection)
 {
@@ -31,87 +33,108 @@ has_python_writers(PyObject *connection)
            PyList_GET_SIZE(GET(http2, _writers, connection));
 }
 
+/* Returns the HPACK decoder for the peer's header blocks. */
 static inline Decoder *
 decoder_of(const Http2Session *session)
 {
     return AS(Decoder, session->_decoder);
 }
 
-/* Sends the frames that wait for the peer; -1 with an exception. */
+/* Sends the queued frames now. Returns 0, or -1 with an exception set. */
 int send_frames(FastPath *self, PyObject *connection);
 
-/* Writes what has to precede the fields of the next header block. */
+/* Begins an outgoing header block. The first one on a connection has to announce that this side
+ * uses no dynamic HPACK table.
+ */
 void begin_block(const Http2Session *session, Writer *to);
 
-/* Returns the block that `begin_block` has begun. It has not overflowed, and has to be sent. */
+/* Returns the block that `begin_block` has begun, which must not have overflowed. The caller has to
+ * send it, because the announcement is not repeated.
+ */
 Span end_block(Http2Session *session, const Writer *block);
 
-/* Adds the frames for a header `block`, which may be empty, and for `content`; -1 with an
- * exception. */
-int add_message_frames(FastPath *self, PyObject *connection, uint32_t id, Span block, Span content,
-                       int is_last);
+/* Queues a HEADERS frame for `block` unless that is empty, and DATA frames for `content`. If
+ * `ends_stream` is set, the last frame has END_STREAM. The caller charges the send windows. Returns
+ * 0, or -1 with an exception set.
+ */
+int add_message_frames(FastPath *self, PyObject *connection, uint32_t stream_id, Span block,
+                       Span content, int ends_stream);
 
-/* Takes `size` bytes that have arrived off the windows. */
+/* Subtracts `size` received bytes from the receive windows of `stream` and of its connection. */
 void use_receive_windows(PyObject *connection, Stream *stream, long size);
 
-/* Returns the used bytes of `stream` to the peer, once they are many; -1 with an exception. */
+/* Queues a WINDOW_UPDATE for `stream` once half of its receive window is consumed. Returns 0, or -1
+ * with an exception set.
+ */
 int reopen_stream_window(FastPath *self, PyObject *connection, Stream *stream);
 
-/* Does as `Http2Session._give_back`; -1 with an exception. */
+/* Returns `size` consumed bytes to the connection's receive window, as `Http2Session._give_back`
+ * does; small amounts are collected for one WINDOW_UPDATE. Returns 0, or -1 with an exception set.
+ */
 int give_back(FastPath *self, PyObject *connection, long size);
 
-/* Does as `Http2Session.acknowledge`; -1 with an exception. */
-int acknowledge(FastPath *self, PyObject *connection, Stream *stream, long size, int has_ended);
+/* Records that `size` received bytes of `stream` are consumed, so that the peer may send more. If
+ * the peer has ended the stream, only the connection's window is reopened. Returns 0, or -1 with an
+ * exception set.
+ */
+int acknowledge(FastPath *self, PyObject *connection, Stream *stream, long size,
+                int has_received_end);
 
-/* Returns a stream that `session` begins now. */
+/* Returns the initial flow-control state of a new stream. This does not change `session`. */
 Stream open_stream(Http2Session *session, uint32_t id);
 
-/* Returns how many bytes the peer may send on `stream` now. */
+/* Returns how many bytes the receive windows allow the peer to send on `stream` now. */
 static inline long
 receive_room(Http2Session *session, const Stream *stream)
 {
     return Py_MIN(stream->receive_window, session->_receive_window);
 }
 
-/* Consecutive DATA frames of one stream, as a piece of a body of HTTP/1.1. */
+/* Consecutive DATA frames of one stream, rewritten as a piece of an HTTP/1.1 body. */
 typedef struct {
-    Span text;
-    long content_bytes;
-    int is_last;
+    Span text;          /* The content, with the framing of chunks if those were asked for. */
+    long content_bytes; /* The size without that framing, which is what flow control counts. */
+    int is_last;        /* The last frame has END_STREAM. */
 } BodyPiece;
 
-/* Where `gather_body` writes, and how much it may take. */
+/* Where `gather_body` writes, and how much content it may take. */
 typedef struct {
     Writer *to;
     long content_bytes_max;
     int is_chunked; /* Each frame becomes a chunk. */
 } BodyRoom;
 
-/* Takes the DATA frames of a stream that `*frames` begins with, as far as they fit into `room`. */
-BodyPiece gather_body(Span *frames, uint32_t stream_id, BodyRoom room);
+/* Consumes the DATA frames of one stream at the start of `*frames`, as far as they fit into
+ * `target`, and returns their content.
+ */
+BodyPiece gather_body(Span *frames, uint32_t stream_id, BodyRoom target);
 
-/* Returns whether `frame` is a valid PING that awaits an answer. gRPC clients and servers send one
- * with most calls, to measure the line. */
+/* Returns whether `frame` is a valid PING that has to be acknowledged. gRPC clients and servers
+ * send one with most calls, to measure the network path.
+ */
 int is_ping(const Frame *frame);
 
-/* Adds the frame that acknowledges `frame`, if it awaits one; 1, or -1 with an exception. */
+/* Queues the ACK for `frame` if it needs one. Returns 1, or -1 with an exception set. */
 int acknowledge_frame(FastPath *self, PyObject *connection, const Frame *frame);
 
-/* Passes the bytes from `*begin` to `end` to Python, and moves `*begin` there; -1 with an
- * exception. */
+/* Passes the bytes from `*begin` to `end` to the connection's Python object, and advances `*begin`
+ * to `end`. Returns 0, or -1 with an exception set.
+ */
 int pass_frames(FastPath *self, PyObject *connection, const char **begin, const char *end);
 
-/* Reads from `connection` into the last READ_BYTES of `buffer`, and puts the start of a frame
- * that an earlier read has brought before them. Call `may_read_frames` first. Returns as recv(2)
- * does; if that is positive, `*bytes` has both. */
+/* Reads from `connection` into the last READ_BYTES of `buffer`, and copies any incomplete frame
+ * from the previous read in front of them. Call `may_read_frames` first.
+ *
+ * The result is that of recv(2). If it is positive, `*bytes` covers the old and the new bytes.
+ */
 ssize_t read_frames(FastPath *self, PyObject *connection, Buffer buffer, Span *bytes);
 
-/* Returns whether `read_frames` has room for the incomplete frame that `session` holds. */
+/* Returns whether the incomplete frame that `session` holds is small enough for `read_frames`. */
 static inline int
 may_read_frames(Http2Session *session)
 {
     return PyBytes_GET_SIZE(session->_begun) <= FRAME_HEAD_BYTES + FRAME_BYTES_MAX;
 }
 
-/* Keeps `rest`, an incomplete frame, for the next read; -1 with an exception. */
-int keep_incomplete(Http2Session *session, Span rest);
+/* Keeps an incomplete frame for the next read. Returns 0, or -1 with an exception set. */
+int keep_incomplete(Http2Session *session, Span incomplete);

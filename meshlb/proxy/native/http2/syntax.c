@@ -18,34 +18,37 @@ write_number(Writer *to, uint32_t number)
 }
 
 inline int
-read_frame_head(Span text, Frame *frame)
+read_frame_head(Span bytes, Frame *frame)
 {
-    const uint8_t *p = (const uint8_t *)text.at;
-    if (text.size < (size_t)FRAME_HEAD_BYTES)
+    const uint8_t *p = (const uint8_t *)bytes.at;
+    if (bytes.size < (size_t)FRAME_HEAD_BYTES)
         return 0;
+
+    /* The header has a 24-bit length, the type, the flags, and a 31-bit stream id. */
     size_t size = p[0] << 16 | p[1] << 8 | p[2];
-    *frame = (Frame){p[3],
-                     p[4],
-                     read_number(text.at + 5),
-                     {text.at + FRAME_HEAD_BYTES, size},
-                     {text.at, FRAME_HEAD_BYTES + size}};
+    *frame = (Frame){.kind = p[3],
+                     .flags = p[4],
+                     .stream_id = read_number(bytes.at + 5),
+                     .payload = {bytes.at + FRAME_HEAD_BYTES, size},
+                     .whole = {bytes.at, FRAME_HEAD_BYTES + size}};
     return size <= (size_t)FRAME_BYTES_MAX;
 }
 
 inline int
-next_frame(Span *text, Frame *frame)
+next_frame(Span *bytes, Frame *frame)
 {
-    if (!read_frame_head(*text, frame) || frame->whole.size > text->size)
+    if (!read_frame_head(*bytes, frame) || frame->whole.size > bytes->size)
         return 0;
-    *text = without_first(*text, frame->whole.size);
+    *bytes = without_first(*bytes, frame->whole.size);
     return 1;
 }
 
 inline void
-write_frame(Writer *to, long kind, long flags, uint32_t stream_id, Span payload)
+write_frame(Writer *to, long type, long flags, uint32_t stream_id, Span payload)
 {
     assert(payload.size <= (size_t)FRAME_BYTES_MAX);
-    write_number(to, (uint32_t)(payload.size << 8 | kind));
+    /* The 24-bit length and the type share the first four bytes. */
+    write_number(to, (uint32_t)(payload.size << 8 | type));
     append_byte(to, (char)flags);
     write_number(to, stream_id);
     append(to, payload);
@@ -54,9 +57,9 @@ write_frame(Writer *to, long kind, long flags, uint32_t stream_id, Span payload)
 void
 write_goaway(Writer *to, uint32_t last_stream_id)
 {
-    char payload[GOAWAY_BYTES_MIN] = {0};
-    Writer start = ARRAY_WRITER(payload);
-    write_number(&start, last_stream_id);
+    char payload[GOAWAY_BYTES_MIN] = {0}; /* The error code stays 0, which is NO_ERROR. */
+    Writer payload_writer = ARRAY_WRITER(payload);
+    write_number(&payload_writer, last_stream_id);
     write_frame(to, GOAWAY, 0, 0, (Span){payload, sizeof(payload)});
 }
 
@@ -75,15 +78,18 @@ next_setting(Span *payload, Setting *setting)
     const uint8_t *p = (const uint8_t *)payload->at;
     if (payload->size < SETTING_BYTES)
         return 0;
-    long name = p[0] << 8 | p[1];
+    long id = p[0] << 8 | p[1];
+    /* `read_number` clears the top bit, but a setting has all 32 bits. */
     uint32_t value = (uint32_t)p[2] << 24 | read_number(payload->at + 2);
-    *setting = (Setting){name, value};
+    *setting = (Setting){id, value};
     *payload = without_first(*payload, SETTING_BYTES);
-    if (name == MAX_FRAME_SIZE)
+
+    /* Check the ranges of RFC 9113 6.5.2. The two ENABLE settings are booleans. */
+    if (id == MAX_FRAME_SIZE)
         return value >= (uint32_t)FRAME_BYTES_MAX && value < 1 << 24;
-    if (name == INITIAL_WINDOW_SIZE)
+    if (id == INITIAL_WINDOW_SIZE)
         return value <= (uint32_t)WINDOW_MAX;
-    return value <= 1 || (name != ENABLE_PUSH && name != ENABLE_CONNECT_PROTOCOL);
+    return value <= 1 || (id != ENABLE_PUSH && id != ENABLE_CONNECT_PROTOCOL);
 }
 
 int
@@ -94,6 +100,7 @@ find_block(const Frame *frame, Span *block)
         return 0;
     if (!(frame->flags & HAS_PRIORITY))
         return 1;
+    /* Skip the priority fields, in which a stream must not depend on itself. */
     if (block->size < PRIORITY_BYTES || read_number(block->at) == frame->stream_id)
         return 0;
     *block = without_first(*block, PRIORITY_BYTES);
@@ -109,17 +116,17 @@ is_of_connection(Span name)
            NAMED(name, "transfer-encoding") || NAMED(name, "upgrade");
 }
 
-/* Returns whether `text` is not empty, and all its bytes are of `kind`. */
+/* Returns whether `text` is not empty, and all its bytes are in `char_class`. */
 static inline int
-consists_of(Span text, uint8_t kind)
+consists_of(Span text, uint8_t char_class)
 {
     for (size_t i = 0; i < text.size; i++)
-        if (!is_kind(text.at[i], kind))
+        if (!is_kind(text.at[i], char_class))
             return 0;
     return text.size > 0;
 }
 
-/* Returns whether `value` can stand in a line of HTTP/1.1 as it is. */
+/* Returns whether `value` is a valid HTTP/1.1 field value, without whitespace around it. */
 static inline int
 is_plain_value(Span value)
 {
@@ -127,7 +134,7 @@ is_plain_value(Span value)
     return skip_value(value.at, end) == end && without_blanks(value).size == value.size;
 }
 
-/* Returns whether `field` is valid in HTTP/2, and can be a line of HTTP/1.1 as it is. */
+/* Returns whether `field` is valid in HTTP/2, and can be written as an HTTP/1.1 line unchanged. */
 static inline int
 is_plain_field(Field field)
 {
@@ -135,10 +142,11 @@ is_plain_field(Field field)
            !is_of_connection(field.name);
 }
 
+/* Writes `field` as the line "name: value", with CRLF. */
 static inline void
 write_line(Writer *to, Field field)
 {
-    char *at = to->end; /* This runs for each field, so its four parts share one check. */
+    char *at = to->end; /* This runs for each field, so its four parts share one bounds check. */
     if (!advance(to, field.name.size + 2 + field.value.size + 2))
         return;
     at = mempcpy(mempcpy(at, field.name.at, field.name.size), ": ", 2);
@@ -146,9 +154,10 @@ write_line(Writer *to, Field field)
 }
 
 void
-write_chunk(Writer *to, Span content, int ends)
+write_chunk(Writer *to, Span content, int ends_body)
 {
     if (content.size) {
+        /* Write the size in hexadecimal, without leading zeros. */
         int shift = 0;
         while (content.size >> shift > 0xf)
             shift += 4;
@@ -158,27 +167,29 @@ write_chunk(Writer *to, Span content, int ends)
         append(to, content);
         APPEND(to, "\r\n");
     }
-    if (ends)
+    if (ends_body)
         APPEND(to, "0\r\n\r\n");
 }
 
 Span
-content_of(Span text, Rest rest, Buffer room)
+content_of(Span piece, Rest body_state, Buffer buffer)
 {
-    if (!rest.is_chunked)
-        return text;
-    Writer content = writer_of(room);
-    read_body(&rest, text.at, text.at + text.size, &content);
+    if (!body_state.is_chunked)
+        return piece;
+    Writer content = writer_of(buffer);
+    read_body(&body_state, piece.at, piece.at + piece.size, &content);
     return written(&content);
 }
 
 /* From and to clients ------------------------------------------------------------------------- */
 
-/* Writes the request line and Host for the four pseudo-header fields that begin `fields`; 0: for
- * Python. */
+/* Writes the request line and the Host field for the first four `fields`, which have to be the four
+ * pseudo-header fields of a request, in any order. Returns 1, or 0 to leave the request to Python.
+ */
 static int
 translate_target(const Field *fields, Writer *to)
 {
+    /* A missing field stays empty, and so fails the check below. */
     Span method = {"", 0}, path = method, scheme = method, authority = method;
     for (int i = 0; i < 4; i++) {
         if (IS(fields[i].name, ":method"))
@@ -208,17 +219,23 @@ translate_request(const Field *fields, size_t count, int *is_chunked, Writer *to
     size_t cookie_count = 0;
     if (count < 4 || list_bytes(fields, count) > room_left(to) || !translate_target(fields, to))
         return 0;
+
+    /* The regular fields follow the four pseudo-header fields. */
     for (const Field *field = fields + 4; field < fields + count; field++) {
         Span name = field->name;
+        /* Python handles a Host next to :authority. In TE, HTTP/2 allows only "trailers". */
         if (!is_plain_field(*field) || IS(name, "host") ||
             (IS(name, "te") && !IS(field->value, "trailers")))
             return 0;
-        *is_chunked &= !IS(name, "content-length");
+        if (IS(name, "content-length"))
+            *is_chunked = 0;
         if (IS(name, "cookie"))
             cookie_count++;
         else if (!IS(name, "te"))
             write_line(to, *field);
     }
+
+    /* HTTP/2 may split the cookies into many fields; HTTP/1.1 needs one (RFC 9113 8.2.3). */
     if (cookie_count)
         APPEND(to, "Cookie: ");
     for (const Field *field = fields + 4; cookie_count; field++)
@@ -236,6 +253,7 @@ void
 translate_response(Span head, Writer *to)
 {
     static const Span status = {":status", 7};
+    /* The three digits follow "HTTP/1.1 "; the NUL that `sizeof` counts stands for the space. */
     encode_field(to, status, (Span){head.at + sizeof("HTTP/1.1"), 3});
     Field field;
     for (Span lines = field_lines(head); next_field(&lines, &field);)
@@ -248,31 +266,38 @@ translate_response(Span head, Writer *to)
 int
 list_request_fields(Span head, Span scheme, RequestFields *list)
 {
+    /* The head begins with "METHOD target HTTP/1.1", and is known to be valid. */
     const char *target = (const char *)memchr(head.at, ' ', head.size) + 1;
     Span lines = field_lines(head);
     Field field, *to = list->fields;
     *to++ = (Field){TEXT(":method"), {head.at, target - 1 - head.at}};
     *to++ = (Field){TEXT(":scheme"), scheme};
     *to++ = (Field){TEXT(":path"), {target, lines.at - TEXT(" HTTP/1.1\r\n").size - target}};
-    Field *authority = to++;
+    Field *authority = to++; /* Its value comes from the Host field. */
     *authority = (Field){TEXT(":authority"), TEXT("")};
+
     list->wants_trailers = 0;
     while (next_field(&lines, &field)) {
+        /* Leave space for the `te` field that is added below. */
         if (to + 1 == list->fields + BLOCK_FIELDS_ROOM)
             return 0;
         if (NAMED(field.name, "host"))
             authority->value = field.value;
-        else if (NAMED(field.name, "te"))
+        else if (NAMED(field.name, "te")) /* This proxy writes that line, in this spelling. */
             list->wants_trailers |= IS(field.name, "TE") && IS(field.value, "trailers");
         else if (!is_of_connection(field.name))
             *to++ = field;
     }
+
+    /* Always send this field, because gRPC servers insist on it. */
     *to++ = (Field){TEXT("te"), TEXT("trailers")};
     list->count = to - list->fields;
     return authority->value.size > 0;
 }
 
-/* Returns whether `field` reports a failed gRPC call, which Python counts; 1 with an exception. */
+/* Returns whether `field` reports a failed gRPC call, which Python has to count. The result is also
+ * 1 if an exception is set.
+ */
 static int
 is_grpc_error(Field field)
 {
@@ -286,17 +311,21 @@ write_response_lines(const Field *fields, size_t count, Writer *to, StatedBody *
     if (!count || !IS(fields->name, ":status"))
         return 0;
     Span status = fields->value;
+    /* Interim (1xx) responses are left to Python. */
     if (status.size != 3 || !consists_of(status, DIGIT) || status.at[0] < '2')
         return 0;
+
+    /* HTTP/2 has no reason phrase, so use the standard one, if there is any. */
     PyObject *phrase = look_up(PHRASES_OBJECT, status.at, status.size);
     if (phrase == NULL && PyErr_Occurred())
         return 0;
-    Span words = phrase == NULL ? TEXT("") : span_of(phrase);
+    Span reason_phrase = phrase == NULL ? TEXT("") : span_of(phrase);
     APPEND(to, "HTTP/1.1 ");
     append(to, status);
     APPEND(to, " ");
-    append(to, words);
+    append(to, reason_phrase);
     APPEND(to, "\r\n");
+
     *body = (StatedBody){.length = -1, .is_bodiless = IS(status, "204") || IS(status, "304")};
     for (const Field *field = fields + 1; field < fields + count; field++) {
         if (!is_plain_field(*field) || is_grpc_error(*field) ||
@@ -314,10 +343,10 @@ are_plain_trailers(const Field *fields, size_t count)
     for (const Field *field = fields; field < fields + count; field++) {
         if (!is_plain_field(*field) || is_grpc_error(*field))
             return 0;
-        PyObject *may = PyObject_CallFunction(may_be_response_trailer_OBJECT, "y#", field->name.at,
-                                              (Py_ssize_t)field->name.size);
-        Py_XDECREF(may);
-        if (may != Py_True)
+        PyObject *is_allowed = PyObject_CallFunction(may_be_response_trailer_OBJECT, "y#",
+                                                     field->name.at, (Py_ssize_t)field->name.size);
+        Py_XDECREF(is_allowed);
+        if (is_allowed != Py_True)
             return 0;
     }
     return 1;

@@ -1,7 +1,8 @@
-/* The frames of HTTP/2, and the translation of its heads to and from HTTP/1.1.
+/* Parses and writes HTTP/2 frames, and translates message heads to and from HTTP/1.1.
  *
- * The rest of the fast path knows only HTTP/1.1. So a head that arrives becomes the text that
- * `core.protocols.http2.translation` would write, and a head that leaves is translated from text.
+ * The rest of the fast path knows only HTTP/1.1. So a head that arrives is rewritten as the text
+ * that `core.protocols.http2.translation` would produce, and a head that leaves is translated from
+ * such text. This code rejects nothing: an unusual or invalid message is left to Python.
  */
 
 #pragma once
@@ -10,83 +11,102 @@
 #include "../span.h"
 #include "hpack_syntax.h"
 
+/* The sizes of frame payloads, and of one setting in SETTINGS (RFC 9113 section 6). */
 #define PRIORITY_BYTES 5
 #define PING_BYTES 8
 #define SETTING_BYTES 6
 #define GOAWAY_BYTES_MIN 8
-/* Room for such a GOAWAY with its head. */
+/* The size of the shortest GOAWAY, including its frame header. */
 #define GOAWAY_ROOM 17
-/* Room for the framing of a chunk, and for the last chunk behind it. */
+/* The space for the framing of one HTTP/1.1 chunk, and for the final empty chunk after it. */
 #define CHUNK_ROOM 16
 static_assert(CHUNK_ROOM >= sizeof("ffffff\r\n\r\n0\r\n\r\n") - 1,
               "the framing of the longest frame must fit");
-/* Room for the status line of a response and for the line about its framing. */
+/* The space for the status line of a response, and for Content-Length or Transfer-Encoding. */
 #define STATUS_ROOM 128
 
+/* A parsed frame. Its spans point into the received bytes. */
 typedef struct {
     long kind, flags;
     uint32_t stream_id;
     Span payload;
-    Span whole; /* With its head. */
+    Span whole; /* The frame header and the payload. */
 } Frame;
 
-/* Reads a number of 31 bits, such as that of a stream. */
+/* Reads four bytes in network order, and clears the reserved top bit, as for a stream id. */
 uint32_t read_number(const char *at);
 
 /* Writes four bytes in network order. */
 void write_number(Writer *to, uint32_t number);
 
-/* Reads the head of the frame that `text` begins with; 0 if that is incomplete, or the frame too
- * long. */
-int read_frame_head(Span text, Frame *frame);
+/* Parses the frame header at the start of `bytes`; the payload need not have arrived. Returns 1, or
+ * 0 if the header is incomplete, or the frame is too long.
+ */
+int read_frame_head(Span bytes, Frame *frame);
 
-/* Takes the frame that `*text` begins with; 0 if that is incomplete or too long. */
-int next_frame(Span *text, Frame *frame);
+/* Moves the first frame of `*bytes` into `*frame`. Returns 1, or 0 if that frame is incomplete or
+ * too long.
+ */
+int next_frame(Span *bytes, Frame *frame);
 
-/* Writes a frame with its head. */
-void write_frame(Writer *to, long kind, long flags, uint32_t stream_id, Span payload);
+/* Writes a frame header and its `payload`. */
+void write_frame(Writer *to, long type, long flags, uint32_t stream_id, Span payload);
 
-/* Writes a GOAWAY without an error. */
+/* Writes a GOAWAY with the code NO_ERROR. */
 void write_goaway(Writer *to, uint32_t last_stream_id);
 
-/* Returns whether `frames` consist of valid GOAWAY frames. Node.js sends two. */
+/* Returns whether `frames` consist only of valid GOAWAY frames. Node.js sends two in a row. */
 int are_goaways(Span frames);
 
-/* Returns by how much a WINDOW_UPDATE widens a window; 0: it is malformed. */
+/* Returns the increment in a WINDOW_UPDATE, or 0 if the frame is malformed. */
 static inline long
 increment_of(const Frame *frame)
 {
     return frame->payload.size == sizeof(uint32_t) ? read_number(frame->payload.at) : 0;
 }
 
+/* One entry of a SETTINGS frame. */
 typedef struct {
     long name;
     uint32_t value;
 } Setting;
 
-/* Takes the setting that `*payload` begins with; 0 if that is incomplete or invalid. */
+/* Moves the first setting of `*payload` into `*setting`. Returns 1, or 0 if that setting is
+ * incomplete or invalid.
+ */
 int next_setting(Span *payload, Setting *setting);
 
-/* Finds the header block of a HEADERS frame that has all of it; 0: for Python. */
+/* Sets `*block` to the header block in a HEADERS frame. Returns 1, or 0 to leave the frame to
+ * Python because it is padded, needs a CONTINUATION, or is invalid.
+ */
 int find_block(const Frame *frame, Span *block);
 
 #define CHUNKED_LINE "Transfer-Encoding: chunked\r\n"
 
-/* Writes `content` as a chunk unless it is empty, and the last chunk if the body `ends`. */
-void write_chunk(Writer *to, Span content, int ends);
+/* Writes `content` as an HTTP/1.1 chunk unless it is empty, and then the final chunk if `ends_body`
+ * is set.
+ */
+void write_chunk(Writer *to, Span content, int ends_body);
 
-/* Returns the content of `text`, a valid piece of a body of which `rest` was still to come. That of
- * chunks is written to `room`, and is absent if it does not fit. */
-Span content_of(Span text, Rest rest, Buffer room);
+/* Returns the content of `piece`, a valid piece of an HTTP/1.1 body, without the framing of chunks.
+ * `body_state` is the state of the body before that piece.
+ *
+ * The content of chunks is copied to `buffer`. If it does not fit, the result is `NO_SPAN`.
+ */
+Span content_of(Span piece, Rest body_state, Buffer buffer);
 
 /* From and to clients ------------------------------------------------------------------------- */
 
-/* Writes the head of HTTP/1.1 for the fields of a request; 0: for Python. `*is_chunked` says first
- * whether a body follows, and then whether that has no stated length. */
+/* Writes the HTTP/1.1 head for the `fields` of a request. Returns 1, or 0 to leave it to Python.
+ *
+ * The caller sets `*is_chunked` if a body follows. It is cleared if the request has a
+ * Content-Length.
+ */
 int translate_request(const Field *fields, size_t count, int *is_chunked, Writer *to);
 
-/* Writes the header block for `head`, which `read_response` has written. The block
- * takes less than twice the size of `head`. */
+/* Writes the HPACK header block for the HTTP/1.1 `head` that `read_response` has written. The block
+ * is less than twice as large as `head`.
+ */
 void translate_response(Span head, Writer *to);
 
 /* To and from backends ------------------------------------------------------------------------ */
@@ -98,20 +118,27 @@ typedef struct {
     int wants_trailers; /* The head has `TE: trailers`. */
 } RequestFields;
 
-/* Does as `translation.request_fields` for a `head` that this proxy has composed; 0: for Python. */
+/* Fills `list` with the HTTP/2 fields for an HTTP/1.1 `head` that this proxy has composed, as
+ * `translation.request_fields` does. Returns 1, or 0 to leave the request to Python.
+ */
 int list_request_fields(Span head, Span scheme, RequestFields *list);
 
 /* What the head of a backend's response says about its body. */
 typedef struct {
-    long long length;       /* -1: it states none. */
+    long long length;       /* Its Content-Length; -1 if it has none. */
     int is_bodiless;        /* Its status allows no body. */
     int announces_trailers; /* It has a Trailer field. */
 } StatedBody;
 
-/* Does as `translation.response_lines` for a final response. It writes at most STATUS_ROOM more
- * than `list_bytes`; 0: for Python, or an exception. */
+/* Writes the HTTP/1.1 status line and field lines for the `fields` of a final response, as
+ * `translation.response_lines` does, and fills in `*body`. The output exceeds `list_bytes` by at
+ * most STATUS_ROOM.
+ *
+ * Returns 1, or 0 to leave the response to Python; then an exception may be set.
+ */
 int write_response_lines(const Field *fields, size_t count, Writer *to, StatedBody *body);
 
-/* Returns whether a client may get these trailers of a response as they are; 0 also with an
- * exception. */
+/* Returns whether these response trailers may be forwarded to a client unchanged. The result is
+ * also 0 if an exception is set.
+ */
 int are_plain_trailers(const Field *fields, size_t count);

@@ -20,28 +20,36 @@ take_message(FastPath *self, const Client *client, const Frame *frame, Span *fra
 {
     PyObject *connection = client->connection;
     Http2Session *session = session_of(connection);
-    PyObject *object = find_websocket(session, frame->stream_id);
-    if (object == NULL)
+    PyObject *python_stream = find_websocket(session, frame->stream_id);
+    if (python_stream == NULL)
         return 0;
-    PyObject *pipe = GET(request_stream, _pipe, object);
-    StreamState *state = AS(StreamState, object);
-    Stream stream = {frame->stream_id, 0, state->receive_window, state->window_bytes,
-                     state->unacknowledged_bytes};
+    PyObject *pipe = GET(request_stream, _pipe, python_stream);
+    StreamState *state = AS(StreamState, python_stream);
+    /* The flow-control functions work on a `Stream`, so use a copy, and write it back below. */
+    Stream stream = {.id = frame->stream_id,
+                     .receive_window = state->receive_window,
+                     .window_bytes = state->window_bytes,
+                     .unacknowledged_bytes = state->unacknowledged_bytes};
     long size = frame->payload.size;
+    /* Python handles flags (END_STREAM and padding), empty frames, protocol errors, and a pipe that
+     * is closed or has unsent bytes. */
     if (frame->flags || !size || size > receive_room(session, &stream) || state->has_received_end ||
         GET(stream, closed, pipe) != Py_False || GET(stream, backlog, pipe) != Py_None)
         return 0;
+
     *frames = without_first(*frames, frame->whole.size);
     Span unsent = send_some(pipe, frame->payload);
-    SET(request_stream, progress_at, object, self->now);
+    SET(request_stream, progress_at, python_stream, self->now);
     use_receive_windows(connection, &stream, size);
-    if (!unsent.size && acknowledge(self, connection, &stream, size, 0) < 0)
+    if (!unsent.size && acknowledge(self, connection, &stream, size, /* has_received_end */ 0) < 0)
         return -1;
     state->receive_window = stream.receive_window;
     state->window_bytes = stream.window_bytes;
     state->unacknowledged_bytes = stream.unacknowledged_bytes;
     if (!unsent.size)
         return 1;
+
+    /* Python sends the remainder, and reopens the window once the pipe has accepted it. */
     PyObject *arguments = Py_BuildValue("(y#l)", unsent.at, (Py_ssize_t)unsent.size, size);
     int failed = arguments == NULL || call(self, pipe, "forward", arguments) < 0;
     Py_XDECREF(arguments);
@@ -57,15 +65,25 @@ read_pipe(FastPath *self, int fd, PyObject *pipe)
     PyObject *connection = GET(request_stream, _connection, stream);
     Http2Session *session = session_of(connection);
     StreamState *state = AS(StreamState, stream);
-    long room = Py_MIN(state->send_window, session->_send_window);
-    if (room <= 0 || GET(request_stream, _pipe, stream) != pipe ||
+    long sendable_bytes = Py_MIN(state->send_window, session->_send_window);
+    /* Leave the read to Python if, for example, a window is closed, this stream has unsent bytes,
+     * or the connection has many frames queued. */
+    if (sendable_bytes <= 0 || GET(request_stream, _pipe, stream) != pipe ||
         GET(request_stream, is_writing, stream) != Py_False ||
         GET(stream, backlog, connection) != Py_None ||
         PyByteArray_GET_SIZE(session->_out) >= READ_BYTES || !is_usable(connection))
         return 0;
-    ssize_t size = recv(fd, self->in, Py_MIN(room, READ_BYTES), 0);
-    if (size <= 0) /* Python reads the end again, but an error is reported only once. */
-        return size == 0 ? 0 : !is_early(size) && call(self, stream, "abort", NULL) < 0 ? -1 : 1;
+
+    ssize_t size = recv(fd, self->in, Py_MIN(sendable_bytes, READ_BYTES), 0);
+    if (size == 0)
+        return 0; /* Python's own read finds the end of the pipe again. */
+    if (size < 0) {
+        if (is_early(size))
+            return 1;
+        /* The kernel reports an error only once, so it cannot be left to Python's read. */
+        return call(self, stream, "abort", NULL) < 0 ? -1 : 1;
+    }
+
     SET(request_stream, progress_at, stream, self->now);
     SET(stream, progress_at, connection, self->now);
     state->send_window -= size;

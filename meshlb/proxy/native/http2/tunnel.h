@@ -1,7 +1,9 @@
-/* Copies the messages of a WebSocket between its HTTP/2 stream and the pipe to its tunnel.
+/* Relays the bytes of a WebSocket that a client has opened on an HTTP/2 stream (RFC 8441).
  *
- * These are the ordinary cases of `proxy.http2.websocket_stream.StreamPipe`. For the results, see
- * `../exchange.h`.
+ * A tunnel needs a socket of its own, so a loopback connection, the pipe, links it to the stream.
+ * These functions copy between the stream and the pipe, in the common cases of
+ * `proxy.http2.websocket_stream.StreamPipe`. Those that return an int return 1 if they have done
+ * their work, 0 if Python has to do it, or -1 with an exception set.
  */
 
 #pragma once
@@ -11,12 +13,15 @@
 #include "../span.h"
 #include "syntax.h"
 
-/* Returns the stream with this number if it is a WebSocket; else NULL. */
+/* Returns a borrowed reference to the `Http2Stream` with this id if it is a WebSocket, or NULL. */
 PyObject *find_websocket(Http2Session *session, uint32_t stream_id);
 
-/* Sends the content of a DATA `frame` into the pipe of its WebSocket, and takes it off
- * `*frames`. */
+/* Writes the payload of a DATA `frame` to the pipe of its WebSocket, and removes the frame from the
+ * start of `*frames`.
+ */
 int take_message(FastPath *self, const Client *client, const Frame *frame, Span *frames);
 
-/* Reads from the pipe of a WebSocket as much as the client's windows allow, and sends that on. */
+/* Reads as much from the pipe of a WebSocket as the client's flow-control windows allow, and queues
+ * it as DATA frames.
+ */
 int read_pipe(FastPath *self, int fd, PyObject *pipe);
