@@ -5,8 +5,9 @@ checked only at the handshake, so she could stay for days. Hence the rule: **a c
 as long as its client would be admitted now.** For expiring certificates, see `recheck_at_expiry`.
 
 An `AccessPolicy` has a listener's current access rules: addresses, client certificates and logins.
-`ClientCredentials` record what a client presented: its address, certificates and request head. They
-are checked by the code that admits new clients, so a rule that is merely reworded refuses nobody.
+`ClientCredentials` record what a client presented: its address, its certificates, and the head
+(start line and fields) of its request. They are checked by the same code that admits new clients,
+so a rule that is merely reworded refuses nobody.
 
 A refused client loses its tunnels at once, and its connection after the response in progress, which
 may take `GRACE_S` (see `Http1Connection.review`). If only the request would be refused, the
@@ -101,10 +102,14 @@ class ClientCredentials(NamedTuple):
     tls: TlsProof | None
     """What the client proved in its TLS handshake with this node; None if there was none."""
     head: bytes = b""
-    """The head of the request in progress, or of the one that began the tunnel; empty: none."""
+    """The head of the request in progress, or of the request that began the tunnel; empty if there
+    is none.
+    """
     target: str = ""
-    """The pool that has the request; for a forward proxy, the IP address that the request goes to.
-    Without a `head`, the name of the server to which TLS is passed through.
+    """Where the client's traffic goes.
+
+    With a `head`, this is the pool that has the request, or for a forward proxy the IP address of
+    the destination. Without one, it is the SNI name of a TLS passthrough, if any.
     """
     login: Proof = ()
     """The proof of the client's login, see `RouteLogin.proof_of`; empty if no login was needed."""
@@ -112,6 +117,7 @@ class ClientCredentials(NamedTuple):
     def pack(self) -> list[Any]:
         """Serialize the credentials for another process; `unpack` is the inverse."""
         proof = self.tls
+        # The slices are the remaining fields of these named tuples, in their order.
         tls = None if proof is None else [proof.version, sorted(proof.authorities), *proof[2:]]
         return [bytes(self.client), *self[1:3], tls, *self[4:]]
 
@@ -121,6 +127,7 @@ class ClientCredentials(NamedTuple):
         client, expects_proxy_header, secure, tls, head, target, login = packed
         proof = None if tls is None else TlsProof(tls[0], frozenset(tls[1]), *tls[2:4])
         if field_value(head, b"sec-websocket-version") and not field_value(head, b"upgrade"):
+            # Releases up to 0.2.0.dev0 left these fields out. Insert them before the blank line.
             head = b"%b%b\r\n" % (head[:-2], _WEBSOCKET_LINES)
         return cls(client, expects_proxy_header, secure, proof, head, target, tuple(login))
 
@@ -146,14 +153,14 @@ def credentials_of(
     expects_proxy_header = context.settings.proxy_protocol
     if state is None or state.request is None:
         return ClientCredentials(client, expects_proxy_header, secure, proof)
-    is_forwarded = context.settings.protocol == "forward"
+    is_forward_proxy = context.settings.protocol == "forward"
     return ClientCredentials(
         client,
         expects_proxy_header,
         secure,
         proof,
-        _head_of(state.request, is_forwarded=is_forwarded),
-        "" if is_forwarded else state.pool_name,
+        _head_of(state.request, is_forwarded=is_forward_proxy),
+        "" if is_forward_proxy else state.pool_name,
         state.login_proof,
     )
 
@@ -163,11 +170,11 @@ def _head_of(request: RequestHead, *, is_forwarded: bool) -> bytes:
     if not is_forwarded:
         return request.as_sent()
     destination = str(destination_of(request.host, default_port=80) or "").encode()
-    credentials = request.field(b"proxy-authorization") or b""
+    authorization = request.field(b"proxy-authorization") or b""
     target = destination
     if request.method != b"CONNECT":
         target = b"http://%b%b" % (destination, request.target.removeprefix(b"*"))
-    fields = b"Host: %b\r\nProxy-Authorization: %b\r\n" % (destination, credentials)
+    fields = b"Host: %b\r\nProxy-Authorization: %b\r\n" % (destination, authorization)
     return b"%b %b HTTP/1.1\r\n%b\r\n" % (request.method, target, fields)
 
 
@@ -178,29 +185,30 @@ class AccessPolicy:
         self,
         context: PolicyListener,
         tls: ServerTls | None,
-        passes_through: Callable[[str], Pool | Split[Pool] | None] = lambda name: None,
+        passthrough_target: Callable[[str], Pool | Split[Pool] | None] = lambda name: None,
     ) -> None:
-        """Take the rules from the listener's settings and from its `tls` requirements.
+        """Take the rules from the listener's settings, and from its `tls` requirements.
 
-        `passes_through` returns where TLS is passed through to for a server name, if it is.
+        `passthrough_target` maps an SNI name to the pool or split to which its TLS is passed
+        through, or to None if this node terminates it.
         """
         settings = context.settings
         self._context = context
         self._tls = tls
-        self._passes_through = passes_through
+        self._passes_through = passthrough_target
         self._conditions = (
             RouteConditions(among=settings.from_, not_among=settings.not_from)
             if settings.from_ or settings.not_from
             else None
         )
-        make_parser = ForwardRequestParser if settings.protocol == "forward" else RequestParser
-        self._parser = make_parser(head_bytes_max=sys.maxsize)  # `max_head` is not an access rule.
+        parser_class = ForwardRequestParser if settings.protocol == "forward" else RequestParser
+        self._parser = parser_class(head_bytes_max=sys.maxsize)  # `max_head` is not an access rule.
         self._undecided: dict[tuple[ClientCredentials, Callable[[], None]], None] = {}
-        """The credentials that wait for a password check, each with its refusal callback."""
+        """An ordered set of the credentials that await a password check, with refusal callbacks."""
 
     @property
     def has_address_rules(self) -> bool:
-        """Whether `has_place_for` refuses any address."""
+        """Whether the listener restricts client addresses, by `from` or `not_from`."""
         return self._conditions is not None
 
     def has_place_for(self, client: bytes) -> bool:
@@ -208,47 +216,57 @@ class AccessPolicy:
         return self._conditions is None or self._conditions.is_within(client)
 
     def review_tunnel(self, tunnel: Tunnel) -> None:
-        """Close `tunnel` if the current rules refuse its client, or send its room elsewhere."""
+        """Close `tunnel` if the current rules refuse its client.
+
+        If the tunnel is in a room (a session that several clients share) whose route now leads to
+        another pool, make its client reconnect.
+        """
         credentials = tunnel.credentials
         if isinstance(credentials, ClientCredentials) and not (
             self.admit_connection(credentials) and self.admit_request(credentials, tunnel.cut)
         ):
             tunnel.cut()
         elif isinstance(credentials, ClientCredentials) and is_shared_label(tunnel.params.rule):
+            # Its sticky rule is `shared`, so the tunnel is in a room.
             pools = self.pools_for(credentials)
-            # The tunnel is in a room: its key is shared with clients that must use one backend.
-            # `target` is its pool only if there is a `head`.
-            own = (
-                credentials.head and credentials.target
-            ) or tunnel.params.backend.configured_backend.pool
-            if pools and own not in pools:
+            # `target` is the tunnel's pool only if there is a `head`.
+            recorded_pool = credentials.head and credentials.target
+            current_pool = recorded_pool or tunnel.params.backend.configured_backend.pool
+            if pools and current_pool not in pools:
                 tunnel.reroute()
 
     def pools_for(self, credentials: ClientCredentials) -> Sequence[str]:
         """Return the names of the pools that the client would be sent to now."""
         settings = self._context.settings
         if credentials.head:
-            if settings.protocol != "http" or (found := self._request_of(credentials)) is None:
+            if settings.protocol != "http":
                 return ()
-            request, client = found
+            parsed = self._request_of(credentials)
+            if parsed is None:
+                return ()
+            request, client = parsed
             routes = self._context.routes
             route = routes.answering(request, client=client.address, secure=client.secure)
             return [pool.name for pool in route.pools]
-        if credentials.target and (passed := self._passes_through(credentials.target)):
-            return list(passed.configured) if isinstance(passed, Split) else [passed.name]
+
+        # Without a request, `target` is the SNI name of a TLS passthrough.
+        if credentials.target and (destination := self._passes_through(credentials.target)):
+            if isinstance(destination, Split):
+                return list(destination.configured)
+            return [destination.name]
         if settings.split is not None:
             return list(settings.split.pools)
         return [settings.pool] if settings.pool else ()
 
     def review_request(
-        self, credentials: ClientCredentials, state: RequestInHand, end: Callable[[], None]
+        self, credentials: ClientCredentials, state: RequestInHand, end_request: Callable[[], None]
     ) -> None:
-        """Call `end` if the current rules refuse the request, unless it ends within `GRACE_S`."""
-        asked_at = state.asked_at
+        """Call `end_request` if the rules now refuse the request, and it outlasts `GRACE_S`."""
+        started_at = state.asked_at
 
         def refuse() -> None:
-            if state.asked_at == asked_at:  # `state` is reused for the client's next request.
-                Farewell(self._context.reactor, end, state)
+            if state.asked_at == started_at:  # `state` is reused for the client's next request.
+                Farewell(self._context.reactor, end_request, state)
 
         if not self.admit_request(credentials, refuse):
             refuse()
@@ -267,18 +285,18 @@ class AccessPolicy:
             credentials.tls, partial(self._note, credentials)
         )
 
-    def _note(self, credentials: ClientCredentials, found: Verification) -> None:
+    def _note(self, credentials: ClientCredentials, verification: Verification) -> None:
         """Plan the next check of a client's certificate, or log why it is refused."""
         assert credentials.tls is not None
         context = self._context
-        if found.error:
+        if verification.error:
             client = credentials.client.decode()
             certificate = first_certificate(credentials.tls.chain)
             context.failure_log.about_certificate(
-                found.reason, client, certificate, now=context.reactor.now
+                verification.reason, client, certificate, now=context.reactor.now
             )
         else:
-            context.expiries.note_review(found.until)
+            context.expiries.note_review(verification.until)
 
     def admit_request(
         self, credentials: ClientCredentials, refuse_later: Callable[[], None]
@@ -291,6 +309,7 @@ class AccessPolicy:
         decision = self._judge_request(credentials)
         if isinstance(decision, bool):
             return decision
+        # The task ends when no checks are left, so the first check has to start it.
         if not self._undecided:
             self._context.nursery.start_soon(keep_running, "access rules", self._check_passwords)
         self._undecided[credentials, refuse_later] = None
@@ -301,27 +320,30 @@ class AccessPolicy:
         while self._undecided:
             credentials, refuse = next(iter(self._undecided))
             await trio.lowlevel.checkpoint()
-            with Contained("access rules") as check:
+            with Contained("access rules") as check:  # Reports a bug, and sets `has_failed`.
+                # Once the password has been checked, the same call returns a bool.
                 while isinstance(decision := self._judge_request(credentials), PasswordCheck):
                     try:
                         await decision.users.check(
                             decision.credentials, self._context.reactor.scheduler
                         )
-                    except UpstreamError:
+                    except UpstreamError:  # For example, too many checks are queued.
                         await trio.sleep(BUSY_S)
+
             self._context.reactor.update_time()
             if check.has_failed or not decision:
                 with Contained("access rules") as refusal:
                     refuse()
-                if refusal.has_failed:  # Try the other clients first.
-                    self._undecided[credentials, refuse] = self._undecided.pop(
-                        (credentials, refuse)
-                    )
+                if refusal.has_failed:
+                    # Move this client to the end of the queue, and try the others first.
+                    entry = credentials, refuse
+                    self._undecided[entry] = self._undecided.pop(entry)
                     await trio.sleep(BUSY_S)
                     continue
             del self._undecided[credentials, refuse]
 
     def _request_of(self, credentials: ClientCredentials) -> tuple[RequestHead, ClientFacts] | None:
+        """Return the recorded request with its client's address and scheme; None if invalid."""
         try:
             request = self._parser.parse(credentials.head)
         except DownstreamError:
@@ -334,12 +356,13 @@ class AccessPolicy:
         return request, self._context.forwarding.facts(peer, request, secure=credentials.secure)
 
     def _judge_request(self, credentials: ClientCredentials) -> bool | PasswordCheck:
+        """Return whether the request is admitted, or the password check that has to come first."""
         context = self._context
         if not (context.settings.speaks_http and credentials.head):
             return True
-        if (found := self._request_of(credentials)) is None:
+        if (parsed := self._request_of(credentials)) is None:
             return False
-        request, client = found
+        request, client = parsed
         return context.routes.admits(
             request,
             client=client.address,
@@ -357,12 +380,16 @@ class ClosedPolicy(AccessPolicy):
 
 
 class Farewell:
-    """Calls `end` after `GRACE_S`, unless the request that was in progress is complete by then."""
+    """Gives a refused client `GRACE_S` to finish its request, and then disconnects it."""
 
     def __init__(
         self, reactor: Reactor, end: Callable[[], None], state: RequestInHand | None = None
     ) -> None:
-        """Start the grace period. Without the `state` of a request, `end` is called in any case."""
+        """Start the grace period, after which `end` is called.
+
+        If the `state` of a request is given, `end` is called only if that request is still in
+        progress. The reactor keeps this object alive until then.
+        """
         self._state = state
         self._asked_at = 0.0 if state is None else state.asked_at
         self._due_at = reactor.now + GRACE_S
@@ -370,14 +397,15 @@ class Farewell:
         reactor.schedule(self, self._due_at)
 
     def check_deadline(self, now: float) -> float | None:
-        """Call `end` if the grace period has passed; see `Deadlines`."""
+        """End the client if the grace period has passed; otherwise return when to check again."""
         if now < self._due_at:
             return self._due_at
         state = self._state
+        # `state` is reused for the client's next request, which has another start time.
         if state is None or (state.asked_at == self._asked_at and not state.is_over):
             self._end()
         return None
 
     def abort(self) -> None:
-        """Call `end` at once, so that an internal error lets no refused client stay."""
+        """End the client at once, so that an internal error lets no refused client stay."""
         self._end()

@@ -4,9 +4,9 @@ Drains, moves of floating addresses, upgrades, rebalancing and changed access ru
 clients here. A client is registered with its listener. If it becomes a tunnel (a WebSocket, say),
 it moves to the process-wide `tunnels`, because a tunnel may outlive its listener.
 
-A client that the C fast path serves alone is *native*, and has only a small handle in Python.
-`take_from_c` turns it into a full Python client. That is slow for thousands, so many methods avoid
-it, or work *in turns*: a few clients at a time, with other work in between.
+A client that the C fast path serves alone has only a small handle in Python, a `NativeClient`.
+`take_from_c` turns it into a full Python client. That is slow for thousands of clients, so many
+methods avoid it, or work in batches: a few clients at a time, with other work in between.
 """
 
 import math
@@ -35,14 +35,17 @@ _Subject = TypeVar("_Subject", bound=Abortable)
 _Item = TypeVar("_Item")
 
 SCANNED_MAX: Final = 128
-"""How many clients a scan looks at before other work gets a turn: a few milliseconds at most."""
+"""How many clients are examined before other tasks may run: a few milliseconds at most."""
 
 
-async def scan(items: Iterable[_Item], look: Callable[[_Item], object]) -> list[_Item]:
-    """Return the items for which `look` is true, with pauses in which clients may come and go."""
+async def scan(items: Iterable[_Item], predicate: Callable[[_Item], object]) -> list[_Item]:
+    """Return the items for which `predicate` is true.
+
+    Other tasks run between the batches, so clients may come and go meanwhile.
+    """
     found = []
     for number, item in enumerate(list(items), 1):
-        if look(item):
+        if predicate(item):
             found.append(item)
         if number % SCANNED_MAX == 0:
             await trio.lowlevel.checkpoint()
@@ -65,19 +68,22 @@ class ListenerClients:
 
     Attributes:
         name: the name of the listener.
-        tunnels: the tunnels of all listeners; `tunnels_open` of them have this object as host.
-        native: the connections or flows that the C code owns; iterating hands them to Python.
+        tunnels: the tunnels of all listeners.
+        tunnels_open: how many of the `tunnels` belong to this listener.
+        native: the connections or flows that the C code owns. Iterating over this object turns
+            them into Python clients.
         are_flows: whether the clients are UDP flows.
-        opening_plan: how the C code begins a new connection; None: Python does.
-        accept_credit: how many clients the C code may accept before the `Acceptor` looks again.
-            Code that adds a client in another way, or lowers a limit, sets it to 0.
-        last_fd: from this descriptor on, the C code leaves new sockets to Python.
+        opening_plan: tells the C code how to begin a new connection; None: Python begins it.
+        accept_credit: how many clients the C code may accept before the `Acceptor` checks the
+            limits again. Code that adds a client in another way, or lowers a limit, sets it to 0.
+        last_fd: the C code leaves new sockets with this or a higher descriptor to Python.
         accepted: how many clients the C code has accepted since `sum_up`.
         draining: each response is the last one of its connection, and no new flow begins.
         allows_first_request: while draining, a client that has sent no request yet may send one.
-        parking: connections that can move to another process read no further request.
-        keeps_logins: `draining` is due to an upgrade, and does not apply to a client that is
-            logged in on its backend connection (NTLM, Negotiate). Neither does `parking`.
+        parking: during an upgrade, connections that can move to the new process read no further
+            request.
+        keeps_logins: `draining` is due to an upgrade. Then neither it nor `parking` applies to a
+            client that has authenticated its backend connection (NTLM, Negotiate).
     """
 
     native: Sequence[NativeClient]
@@ -123,6 +129,7 @@ class ListenerClients:
         self.native = reactor.native_clients()
         self.opening_plan = None
         self._shows_native = False
+        """Whether the last `sum_up` has included clients in C in the counters."""
         self.accept_credit = self.last_fd = self.accepted = 0
         self.are_flows = False
         self._dismisses_at = math.inf
@@ -140,7 +147,10 @@ class ListenerClients:
         return iter(list(self._open))
 
     def without_idle_in_c(self) -> list[Client]:
-        """Return the clients, except idle HTTP connections in C, which get no Python object."""
+        """Return the clients that may be using a backend, as Python objects.
+
+        That is all of them, except idle HTTP connections in C, which get no Python object.
+        """
         take_from_c([each for each in self.native if not getattr(each, "is_idle", False)])
         return list(self._open)
 
@@ -155,18 +165,21 @@ class ListenerClients:
         return [client for client in self if isinstance(client, ReactorStream)]
 
     async def connections_at(self, hosts: Collection[str]) -> list[ReactorStream]:
-        """Return the connections to these addresses; those to others stay in the C code."""
+        """Return the connections to these local IP addresses; the others stay in the C code."""
 
-        def take_if_there(client: NativeClient) -> None:
-            fd = getattr(client, "fd", None)  # A tunnel that is still connecting does not show it.
+        def convert_if_matching(client: NativeClient) -> None:
+            fd = getattr(client, "fd", None)  # A tunnel that is still connecting has no `fd`.
             if fd is None or local_host(fd) in hosts:
                 client.to_python()
 
         if self.are_flows:
             return []
-        await scan(self.native, take_if_there)
+        await scan(self.native, convert_if_matching)  # Called only for its side effect.
         streams = [client for client in self._open if isinstance(client, ReactorStream)]
-        return await scan(streams, lambda each: each in self._open and local_host(each.fd) in hosts)
+        # A connection may close between two batches, so check that it is still open.
+        return await scan(
+            streams, lambda stream: stream in self._open and local_host(stream.fd) in hosts
+        )
 
     @property
     def descriptors(self) -> list[int]:
@@ -191,11 +204,14 @@ class ListenerClients:
         """Add the clients in C to the counters, which an old listener of this name may share."""
         self._counters.accepted += self.accepted
         self.accepted = 0
+        # Also correct the number once more after the last client in C has left.
         if self.native or self._shows_native:
-            self._counters.connections, self._shows_native = len(self), bool(self.native)
+            self._counters.connections = len(self)
+            self._shows_native = bool(self.native)
 
     async def wait_empty(self) -> None:
         """Return when no client is left, apart from tunnels."""
+        # Only Python clients set `_emptied`, so convert the others, a batch at a time.
         while self.native:
             take_from_c(list(islice(self.native, ENDS_MAX)))
             await trio.lowlevel.checkpoint()
@@ -208,21 +224,22 @@ class ListenerClients:
         self.tunnels_open += 1
 
     def tunnel_judged(self, reason: Reason, labels: str, times: int = 1, *, is_brief: bool) -> None:
-        """Count the outcome of some tunnels."""
+        """Count the outcome of `times` tunnels; `is_brief`: the backend closed them at once."""
         self._counters.count(reason, labels, times=times)
         if is_brief and (key := f"{reason.label}/{labels}") in self._counters.outcomes:
             self._counters.brief_tunnels[key] += times
 
     def count_bytes(self, backend: Backend, up_bytes: int, down_bytes: int) -> None:
         """Count further bytes of a tunnel or a UDP flow."""
-        # Destinations and removed backends get no series, because their number is unlimited.
-        is_named = backend.pool != FORWARD and not backend.is_retired
-        name = f"{backend.pool}/{backend.name}" if is_named else "/"
+        # Destinations of forward proxies and removed backends get no metric series of their own,
+        # because their number is unlimited.
+        has_own_series = backend.pool != FORWARD and not backend.is_retired
+        name = f"{backend.pool}/{backend.name}" if has_own_series else "/"
         self._counters.tunnel_bytes[f"upstream/{name}"] += up_bytes
         self._counters.tunnel_bytes[f"downstream/{name}"] += down_bytes
 
     def count_use(self, backend: Backend, figure: str, count: int) -> None:
-        """Add to one of the figures in `ListenerCounters.tunnel_use`."""
+        """Add to a backend's `active_s`, `websockets` or `dropped`, which rollouts watch."""
         if count and backend.pool != FORWARD and not backend.is_retired:
             self._counters.tunnel_use[f"{figure}/{backend.pool}/{backend.name}"] += count
 
@@ -233,7 +250,10 @@ class ListenerClients:
     # Upgrades
 
     def announce_upgrade(self) -> None:
-        """Close each connection after its next response, unless it has an NTLM-style login."""
+        """Close each connection after its next response, because an upgrade has begun.
+
+        A client that has authenticated its backend connection (NTLM, Negotiate) is exempt.
+        """
         if not self.draining:
             self.close_after_response()
             self.keeps_logins = True
@@ -283,7 +303,7 @@ class ListenerClients:
             self._dismiss()
 
     def check_deadline(self, now: float) -> float | None:
-        """End the time in which idle clients may send one more request."""
+        """End the grace period of `drain` if it is over; otherwise return when to check again."""
         if now < self._dismisses_at:
             return self._dismisses_at
         self._dismiss()
@@ -293,6 +313,7 @@ class ListenerClients:
         """Do nothing if `check_deadline` fails: the clients are cut when the drain times out."""
 
     def _dismiss(self) -> None:
+        """End the grace period, and tell each client to close once it has nothing in progress."""
         self.allows_first_request = False
         take_from_c(list(islice(self.native, ENDS_MAX)))  # Thousands at once would stall the node.
         if self.native:
@@ -316,7 +337,7 @@ class ClientRegister:
     def __init__(
         self, reactor: Reactor, tunnels: Tunnels, listeners: Callable[[], Iterable[ListenerClients]]
     ) -> None:
-        """`listeners` returns the clients of each listener, including removed listeners."""
+        """Store the dependencies. `listeners` also returns the clients of removed listeners."""
         self._reactor = reactor
         self.tunnels = tunnels
         self._listeners = listeners
@@ -324,26 +345,32 @@ class ClientRegister:
     @property
     def connections(self) -> list[ReactorStream]:
         """The connections that are open now, without tunnels."""
-        return [client for each in self._listeners() for client in each.connections]
+        return [client for listener in self._listeners() for client in listener.connections]
 
     def without_idle_in_c(self) -> list[Client]:
         """Return the connections and flows that may be using a backend."""
-        return [client for each in self._listeners() for client in each.without_idle_in_c()]
+        return [client for listener in self._listeners() for client in listener.without_idle_in_c()]
 
     def busy_connections(self) -> list[Client]:
         """Like `without_idle_in_c`, but leave out UDP flows, which stay in the C code."""
-        listeners = [each for each in self._listeners() if not each.are_flows]
-        return [client for each in listeners for client in each.without_idle_in_c()]
+        listeners = [listener for listener in self._listeners() if not listener.are_flows]
+        return [client for listener in listeners for client in listener.without_idle_in_c()]
 
     def of_listener(
         self, name: str
     ) -> tuple[list[Client | NativeClient], list[Tunnel | NativeClient]]:
-        """Return the clients and tunnels of a listener and its predecessors; see `Tunnels.find`."""
+        """Return the clients and the tunnels of a listener, and of removed listeners of that name.
+
+        Those that the C code owns may be returned as `NativeClient` handles; see `Tunnels.find`.
+        """
         clients: list[Client | NativeClient] = []
-        for each in self._listeners():
-            if each.name == name:
-                # A drain creates Python objects for all clients in C anyway.
-                clients += each if each.draining else [*each.without_idle_in_c(), *each.native]
+        for listener in self._listeners():
+            if listener.name == name:
+                if listener.draining:
+                    # A drain creates Python objects for all clients in C anyway.
+                    clients += listener
+                else:
+                    clients += [*listener.without_idle_in_c(), *listener.native]
         return clients, self.tunnels.find(lambda params: params.host.name == name)
 
     # The clients at some IP addresses of this machine
@@ -351,52 +378,62 @@ class ClientRegister:
     async def connections_at(self, hosts: Collection[str]) -> list[ReactorStream]:
         """Return the connections to these addresses; some may have closed meanwhile."""
         found = []
-        for each in list(self._listeners()):
-            found += await each.connections_at(hosts)
+        for listener in list(self._listeners()):
+            found += await listener.connections_at(hosts)
         return found
 
     async def tunnels_at(self, hosts: Collection[str], *, since: float = -math.inf) -> list[Tunnel]:
-        """Return the tunnels of clients at these addresses that began at `since` or later."""
-        recent = [each for each in self.tunnels.find(bool) if each.began_at >= since]
-        there = await scan(recent, lambda each: self.tunnels.local_host_of(each) in hosts)
+        """Return the tunnels at these local addresses that began at `since` or later."""
+        # `find(bool)` returns all tunnels, and leaves those in C unconverted.
+        recent = [tunnel for tunnel in self.tunnels.find(bool) if tunnel.began_at >= since]
+        matching = await scan(recent, lambda tunnel: self.tunnels.local_host_of(tunnel) in hosts)
+        # Convert only the matching tunnels to Python objects.
         tunnels: list[Tunnel | None] = []
-        await self.in_turns(there, lambda each: tunnels.append(tunnel_of(each)))
-        return [each for each in tunnels if each is not None]
+        await self.in_turns(matching, lambda tunnel: tunnels.append(tunnel_of(tunnel)))
+        return [tunnel for tunnel in tunnels if tunnel is not None]
 
-    async def count_long_lived(self, so_long_s: float) -> Counter[str]:
-        """Count, by local address, the tunnels and the requests that have taken `so_long_s`."""
+    async def count_long_lived(self, age_s: float) -> Counter[str]:
+        """Count all tunnels, and the requests at least `age_s` old, by local IP address."""
         self._reactor.update_time()
-        at = self._reactor.now - so_long_s
+        cutoff = self._reactor.now - age_s
         counts = Counter[str]()
 
         def count_tunnel(tunnel: Tunnel | NativeClient) -> None:
             counts[self.tunnels.local_host_of(tunnel)] += 1
 
         def count_request(client: Client) -> None:
-            if isinstance(client, ReactorStream) and not client.closed and client.asked_before(at):
+            if (
+                isinstance(client, ReactorStream)
+                and not client.closed
+                and client.asked_before(cutoff)
+            ):
                 counts[local_host(client.fd)] += 1
 
-        await scan(self.tunnels.find(bool), count_tunnel)
+        await scan(self.tunnels.find(bool), count_tunnel)  # `bool` selects all tunnels.
         await scan(self.busy_connections(), count_request)
         return counts
 
-    async def in_turns(self, clients: Iterable[_Subject], act: Callable[[_Subject], None]) -> None:
-        """Call `act` with each client, with pauses for other work; abort a client if it raises."""
+    async def in_turns(
+        self, clients: Iterable[_Subject], action: Callable[[_Subject], None]
+    ) -> None:
+        """Call `action` with each client, in batches; abort a client for which it raises."""
         self._reactor.update_time()
         for number, client in enumerate(clients, 1):
             try:
-                act(client)
+                action(client)
             except Exception:
                 abort_after_bug(client)
             if number % ENDS_MAX == 0:
                 await trio.lowlevel.checkpoint()
 
-    async def has_requests_for(self, so_long_s: float, hosts: Collection[str]) -> bool:
-        """Return whether a request to these addresses has been in progress for `so_long_s`."""
+    async def has_requests_for(self, age_s: float, hosts: Collection[str]) -> bool:
+        """Return whether a request to these addresses has been in progress for `age_s`."""
         self._reactor.update_time()
-        at = self._reactor.now - so_long_s
+        cutoff = self._reactor.now - age_s
         clients = await self.connections_at(hosts)
-        return bool(await scan(clients, lambda each: not each.closed and each.asked_before(at)))
+        return bool(
+            await scan(clients, lambda client: not client.closed and client.asked_before(cutoff))
+        )
 
     async def drain_at(self, hosts: Collection[str]) -> bool:
         """Drain the connections to these addresses, and return whether there were any."""
@@ -407,19 +444,21 @@ class ClientRegister:
     # The end of the process
 
     async def wait_empty(self) -> None:
-        """Return when each listener has been without clients, and then no tunnel is left."""
-        for each in self._listeners():
-            await each.wait_empty()
+        """Wait until the clients of each listener have left, and then until no tunnel is left."""
+        for listener in self._listeners():
+            await listener.wait_empty()
         await self.tunnels.wait_empty()
 
     async def cut_in_turns(self) -> None:
-        """Like `cut`, but in batches, so that the node keeps serving members and operators."""
-        clients: list[Client | Tunnel] = [client for each in self._listeners() for client in each]
+        """Like `cut`, but in batches, so that the node still answers peers and the admin API."""
+        clients: list[Client | Tunnel] = [
+            client for listener in self._listeners() for client in listener
+        ]
         clients += self.tunnels
         await self.in_turns(clients, lambda client: client.cut())
 
     def cut(self) -> None:
         """End every connection, flow and tunnel."""
-        for each in self._listeners():
-            each.cut()
+        for listener in self._listeners():
+            listener.cut()
         self.tunnels.cut_all()

@@ -1,8 +1,13 @@
 """Admits the new clients of one listener, whatever its protocol, and counts those it refuses.
 
-A new connection or UDP flow passes three checks: `max_connections`, `from` and `not_from`, and the
-rate `limit`. The last two come later, because the client's address may be in a PROXY header. At a
-full listener, connections wait in the kernel's queue, while a new flow evicts the longest idle one.
+A new connection or UDP flow passes three checks:
+
+1. `max_connections`. At a full listener, connections wait in the kernel's queue, while a new flow
+   evicts the flow that has been idle for longest.
+2. The lists of networks in `from` and `not_from`.
+3. The rate `limit`.
+
+The last two come later than the first, because the client's address may be in a PROXY header.
 """
 
 import math
@@ -25,7 +30,8 @@ class NewClientGate:
         judged_at: when the connected clients were last checked against changed access rules.
             It is infinite until all are checked, because a client may become a tunnel meanwhile.
         checks_address: whether `admit` may refuse a client.
-        connections_earlier: the connections that earlier processes of the node still have here.
+        connections_earlier: how many connections to this listener are still served by processes
+            from before an upgrade. They count towards `max_connections`.
     """
 
     def __init__(
@@ -47,13 +53,13 @@ class NewClientGate:
         self.connections_earlier = 0
 
     def apply(
-        self, access_policy: AccessPolicy, rate: Limit | None, *, max_connections: int
+        self, access_policy: AccessPolicy, rate_limit: Limit | None, *, max_connections: int
     ) -> None:
         """Use other rules from now on; `max_connections` is for the whole node."""
         self.access_policy = access_policy
-        self._rate = rate
+        self._rate = rate_limit
         self._clients_max = self._part_of(max_connections)
-        self.checks_address = access_policy.has_address_rules or rate is not None
+        self.checks_address = access_policy.has_address_rules or rate_limit is not None
 
     def count_unchecked(self, change: int) -> None:
         """Add `change` to the number of clients that await a recheck of their access."""
@@ -61,8 +67,9 @@ class NewClientGate:
         self.judged_at = math.inf if self._unchecked else self._reactor.now
 
     def follow(self, access_policy: AccessPolicy) -> None:
-        """Check tunnels that still begin here by the access rules of the replacing listener."""
+        """Use the access rules of the listener that has replaced this one, for late tunnels."""
         self.access_policy = access_policy
+        # Leaving one client unchecked keeps `judged_at` infinite, so each new tunnel is checked.
         self.count_unchecked(1)
 
     @property
@@ -73,8 +80,9 @@ class NewClientGate:
     @property
     def room(self) -> int:
         """How many more clients this process may take; negative if it has too many."""
-        earlier = self.connections_earlier and self._part_of(self.connections_earlier)
-        return self._clients_max - self._clients.total - earlier
+        # Those connections are counted for the whole node, so only a share is charged here.
+        earlier_share = self.connections_earlier and self._part_of(self.connections_earlier)
+        return self._clients_max - self._clients.total - earlier_share
 
     @property
     def is_full(self) -> bool:
@@ -94,10 +102,12 @@ class NewClientGate:
         if not self.checks_address:
             return None
         address = client.encode()
-        rate = self._rate
+        rate_limit = self._rate
         if not self.access_policy.has_place_for(address):
             return Reason.ADDRESS_DENIED
-        if rate is not None and not rate.admit(key_of_address(address), self._reactor.now):
+        if rate_limit is not None and not rate_limit.admit(
+            key_of_address(address), self._reactor.now
+        ):
             return Reason.RATE_LIMIT
         return None
 

@@ -1,11 +1,13 @@
-"""The queue of a listener's new clients, while they arrive faster than the process can serve them.
+"""Queues a listener's new clients while they arrive faster than the process can serve them.
 
-Suppose thousands of TLS clients reconnect at once. They wait here, and the scheduler serves one per
-*turn*, in the order that `AdaptiveQueue` chooses, so established clients are still served.
+Suppose thousands of TLS clients reconnect at once. They wait here, and the scheduler lets them
+continue one at a time, with other work in between, so established clients are still served.
+`AdaptiveQueue` chooses the order.
 
-A client that hangs up is shed. A connected one is shed only if room is needed while others are
-giving up, because until then everybody is served in the end. A client that hung up before it was
-queued does not count as giving up: it may have left long ago, while this process was stalled.
+A client that hangs up is shed, that is, closed without being served. A client that is still
+connected is shed only if the listener or the queue is full while others are giving up, because
+until then everybody is served in the end. A client that hung up before it was queued does not count
+as giving up: it may have left long ago, while this process was stalled.
 """
 
 import select
@@ -28,7 +30,7 @@ class QueuedClient(Abortable, Protocol):
     fd: int
 
     def take_turn(self) -> None:
-        """Continue, as the wait is over."""
+        """Begin to serve the client, whose wait is over."""
 
     def on_left(self, event: int) -> None:
         """Handle the end of the client's stream during the wait; `event` is epoll's mask."""
@@ -44,7 +46,7 @@ def _has_hung_up(fd: int) -> bool:
 
 
 class OverloadQueue:
-    """The clients of one listener that wait for their first turn in this process."""
+    """The clients of one listener that this process has accepted, but not yet begun to serve."""
 
     def __init__(self, reactor: Reactor, counters: ListenerCounters) -> None:
         self._reactor = reactor
@@ -52,16 +54,18 @@ class OverloadQueue:
         self._counters = counters
         self._queue: AdaptiveQueue[QueuedClient] = AdaptiveQueue()
         self._gone_on_arrival: set[int] = set()
+        """The descriptors of the clients that had already hung up when they were queued."""
         self._is_enqueued = False
+        """Whether `_serve_next` is in the scheduler's queue."""
 
     def __len__(self) -> int:
         return self._queue.size
 
     def join(self, client: QueuedClient, resumes: bool) -> None:
-        """Add a client, whose descriptor is not in the reactor.
+        """Add a client, whose descriptor is not registered with the reactor.
 
         Args:
-            resumes: it has a TLS ticket, or the cookie of a session.
+            resumes: the client has a TLS ticket or the cookie of a session, and so is preferred.
         """
         if _has_hung_up(client.fd):
             self._gone_on_arrival.add(client.fd)
@@ -72,20 +76,24 @@ class OverloadQueue:
             self._ask_for_turn()
 
     def leave(self, client: QueuedClient) -> float:
-        """Remove a client if it waits, and return how long it has waited."""
-        since = self._queue.leave(client)
-        if since is None:
+        """Remove a client from the queue; return how long it has waited (0 if not queued)."""
+        joined_at = self._queue.leave(client)
+        if joined_at is None:
             return 0.0
         self._scheduler.forget_hang_up(client.fd)
         self._gone_on_arrival.discard(client.fd)
         self._counters.waiting -= 1
-        waited_s = max(0.0, self._reactor.now - since)
+        waited_s = max(0.0, self._reactor.now - joined_at)
         self._counters.waits.add_one(waited_s)
         return waited_s
 
-    def note_loss(self, waiting: QueuedClient | None = None) -> None:
-        """Record that a client gave up: `waiting`, or if None, one that just left the queue."""
-        if waiting is None or waiting.fd not in self._gone_on_arrival:
+    def note_loss(self, queued_client: QueuedClient | None = None) -> None:
+        """Record that a client has given up, which affects the order of the queue.
+
+        `queued_client` is that client if it is still queued. None stands for a client that has just
+        been dequeued.
+        """
+        if queued_client is None or queued_client.fd not in self._gone_on_arrival:
             self._queue.note_loss()
 
     def shed(self, client: QueuedClient, reason: str) -> None:
@@ -93,13 +101,14 @@ class OverloadQueue:
         self._counters.shed[reason] += 1
         if reason == LEFT:
             self.note_loss(client)
+        waited_s = self.leave(client)
         # A port scanner leaves at once, and has not given up.
-        leaving = Reason.GAVE_UP if self.leave(client) >= WAITED_S else Reason.CLIENT_LEFT
-        self._counters.count(leaving if reason == LEFT else Reason.OVERLOADED)
+        hang_up_outcome = Reason.GAVE_UP if waited_s >= WAITED_S else Reason.CLIENT_LEFT
+        self._counters.count(hang_up_outcome if reason == LEFT else Reason.OVERLOADED)
         client.shed()
 
     def make_room(self) -> bool:
-        """Shed the oldest client if it has little hope of being served; return whether it was."""
+        """Shed the oldest client if it is unlikely to be served; return whether one was shed."""
         client = self._queue.next_to_shed(LONG_S, self._reactor.now)
         if client is not None:
             self.shed(client, NO_ROOM)
@@ -111,7 +120,7 @@ class OverloadQueue:
         self._is_enqueued = True
 
     def abort(self) -> None:
-        """Continue at the next tick, after an internal error."""
+        """Pause the queue until the reactor's next tick, after an internal error in serving it."""
         self._is_enqueued = False
         self._reactor.schedule(self, self._reactor.now)
 

@@ -1,7 +1,7 @@
 """Accounts for the memory and disk space that all buffered bodies of a node share.
 
-As without buffers, each exchange may hold one more read of 64 KiB in each direction. After an
-upgrade, the earlier process counts its buffers separately.
+In addition to these limits, each request may hold one read of 64 KiB in each direction, as it does
+without buffering. After an upgrade, the old process counts its buffers separately from the new one.
 """
 
 import errno
@@ -33,7 +33,7 @@ log = structlog.get_logger()
 
 
 class Overflow(NamedTuple):
-    """Why there is no room for more of a body."""
+    """The reason why no more of a body can be buffered."""
 
     why: str
     """The label for the metrics: `BODY_LIMIT`, `NODE_LIMIT` or `DISK_ERROR`."""
@@ -42,7 +42,10 @@ class Overflow(NamedTuple):
 
 
 class BufferUsage(NamedTuple):
-    """The bytes that each process of a node has buffered. A process writes only its own."""
+    """The bytes that each process of a node has buffered, as arrays that the processes share.
+
+    A process writes only its own element of each array.
+    """
 
     memory: memoryview
     disk: memoryview
@@ -51,16 +54,16 @@ class BufferUsage(NamedTuple):
 
     @classmethod
     def alone(cls) -> "BufferUsage":
-        """Return the numbers for a node without workers."""
+        """Return empty arrays for a node without workers."""
         return cls(memoryview(array("Q", [0])), memoryview(array("Q", [0])), 0)
 
 
 class BufferLimits:
-    """One process's view of the node's room for buffers.
+    """One process's view of the node's memory and disk quotas for buffers.
 
     Attributes:
         settings: the limits in force; a reload replaces them.
-        threads: limits the threads that wait for the disk.
+        threads: limits the number of threads that wait for the disk.
     """
 
     def __init__(
@@ -94,34 +97,35 @@ class BufferLimits:
         self._usage.disk[self._usage.own] = self.counters.disk_bytes
 
     def log_streaming(self, reason: str, *, now: float) -> None:
-        """Log that a response keeps its backend waiting, unless that was logged a moment ago."""
+        """Log that a response is streamed instead of buffered, at most once in `LOG_EVERY_S`."""
         if now >= self._logged_at + LOG_EVERY_S:
             self._logged_at = now
+            # `reason` puts the names of options in backticks, which the log omits.
             log.warning("response cannot be buffered", reason=reason.replace("`", ""))
 
 
 def open_unnamed_file(directory: Path | None) -> IO[bytes]:
     """Return a new file that no other process can open, and that disappears when it is closed.
 
-    Without a `directory`, /var/tmp comes before /tmp, which is often in memory.
+    Without a `directory`, /var/tmp is preferred to /tmp, because /tmp is often in memory.
 
     Raises:
-        OSError: the file cannot be made.
+        OSError: the file cannot be created.
     """
     return tempfile.TemporaryFile(buffering=0, dir=directory or default_directory())
 
 
 def default_directory() -> Path | None:
     """Return the default directory for buffer files; None leaves the choice to Python."""
-    usual = (os.environ.get("TMPDIR", ""), "/var/tmp")
-    return next((Path(each) for each in usual if os.access(each, os.W_OK)), None)
+    candidates = (os.environ.get("TMPDIR", ""), "/var/tmp")
+    return next((Path(path) for path in candidates if os.access(path, os.W_OK)), None)
 
 
 def try_directory(settings: BufferSettings) -> None:
-    """Find out whether files can be made in the `directory` of `settings`, if they name one.
+    """Check that files can be created in the `directory` of `settings`, if they name one.
 
     Raises:
-        ConfigError: they cannot, for another reason than a full disk.
+        ConfigError: no file can be created there, for a reason other than a full disk.
     """
     if settings.directory is None:
         return

@@ -16,9 +16,12 @@ BUFFERING_FIELD: Final = b"x-accel-buffering"
 
 
 def is_conversation(request: RequestHead) -> bool:
-    """Return whether the client may wait for the response before it ends `request`."""
-    kind = request.field(b"content-type") or b""
-    return bool(request.upgrade) or kind.lower().startswith(_CALL_TYPES)
+    """Return whether the client may wait for the response before it ends `request`.
+
+    That is so for a protocol upgrade, and for a gRPC or Connect call.
+    """
+    content_type = request.field(b"content-type") or b""
+    return bool(request.upgrade) or content_type.lower().startswith(_CALL_TYPES)
 
 
 def expects_stream(request: RequestHead) -> bool:
@@ -32,6 +35,6 @@ def is_stream(response: ResponseHead) -> bool:
 
     The backend of such a response has to notice that the client reads slowly.
     """
-    kind = response.field(b"content-type") or b""
+    content_type = response.field(b"content-type") or b""
     buffering = response.field(BUFFERING_FIELD) or b""
-    return kind.lower().startswith(STREAM_TYPES) or buffering.lower() == b"no"
+    return content_type.lower().startswith(STREAM_TYPES) or buffering.lower() == b"no"

@@ -1,13 +1,15 @@
 """Stores the bytes of one body: in memory while they are few, and otherwise in an unnamed file.
 
-    0               _read_to            _filed_bytes          size_bytes
-    ├────────────────── the file ───────────┼─────── _tail ───────┤
-                        └─ _ahead ─┘
+    0           read offset                 size of the file     size of the body
+    ├───────────────────── the file ──────────────┼───── `_tail` ─────┤
+                     └─ read ahead ─┘
 
-New bytes join `_tail`. Well before that reaches a limit, a task begins to move it to the file, so
-the sender pauses only if the disk is slower than it. The reader gets what the kernel has cached at
-once, and the same task fetches anything else into `_ahead`: the reactor never waits for the disk.
-Bytes that cannot be written stay in `_tail`: whatever was appended can be read.
+New bytes are appended to `_tail`, in memory. Well before that reaches a limit, a task begins to
+move it to the file, so the sender pauses only if the disk is slower than it. Bytes that cannot be
+written stay in `_tail`, so whatever was appended can be read.
+
+The event loop never waits for the disk. `read` returns at once what the kernel has in its page
+cache; the same task reads anything else ahead, in a thread.
 """
 
 import contextlib
@@ -40,13 +42,16 @@ class SpoolOwner(Protocol):
     """The code that fills and reads a spool."""
 
     def on_spool_ready(self) -> None:
-        """Continue: the disk has finished, so there may be room, bytes to read, or an overflow."""
+        """Continue, because a read or write of the file has finished.
+
+        The spool may now have capacity, bytes to read, or an `overflow`.
+        """
 
     def on_spool_lost(self, reason: str) -> None:
         """End the exchange, because the file cannot be read."""
 
     def abort(self) -> None:
-        """End the exchange, because one of these methods has raised."""
+        """End the exchange, because one of these methods has raised an exception."""
 
 
 class Spool:
@@ -54,12 +59,12 @@ class Spool:
 
     Attributes:
         size_bytes: how much has been appended.
-        overflow: why no more should be appended; None: there is no such reason.
+        overflow: the disk limit or error that forbids appending more; None if there is none.
     """
 
     def __init__(
         self,
-        space: BufferLimits,
+        limits: BufferLimits,
         reactor: Reactor,
         nursery: trio.Nursery,
         owner: SpoolOwner,
@@ -68,7 +73,7 @@ class Spool:
     ) -> None:
         self.size_bytes = 0
         self.overflow: Overflow | None = None
-        self._space = space
+        self._space = limits
         self._reactor = reactor
         self._nursery = nursery
         self._owner = owner
@@ -79,16 +84,17 @@ class Spool:
         self._ahead = memoryview(b"")
         self._must_write = self._must_read = self._is_closed = False
         self._has_work: trio.Event | None = None
+        """The event that wakes the task which owns the file; None until that task has started."""
 
     @property
     def room_bytes(self) -> int:
-        """How much fits into the memory of this body and of the node; negative beyond a limit."""
-        space = self._space
-        return min(space.settings.body_memory_bytes - self._memory_bytes, space.free_memory_bytes)
+        """The free memory under the limits of this body and of the node; negative beyond one."""
+        limits = self._space
+        return min(limits.settings.body_memory_bytes - self._memory_bytes, limits.free_memory_bytes)
 
     @property
     def has_room(self) -> bool:
-        """Whether the sender may continue."""
+        """Whether the sender may continue: there is no overflow, and no wait for the disk."""
         return self.overflow is None and not (self._must_write and self.room_bytes < 0)
 
     @property
@@ -101,19 +107,28 @@ class Spool:
         self._tail += piece
         self.size_bytes += len(piece)
         self._count_memory()
-        if not (self._must_write or (is_last and self._has_work is None)) and self._should_write():
+        if self._must_write:
+            return
+        if is_last and self._has_work is None:  # There is no file yet.
+            return
+        if self._should_write():
             self._must_write = True
             self._wake()
 
     def read(self) -> bytes:
-        """Return the next piece; empty at the end, or if it must wait for `on_spool_ready`."""
+        """Return the next piece of the body.
+
+        The piece is empty at the end, or if the caller has to wait for `on_spool_ready`.
+        """
         if self._ahead:
             piece = bytes(self._ahead[:READ_BYTES])
+            # A new empty view lets the old buffer be freed.
             self._ahead = self._ahead[READ_BYTES:] or memoryview(b"")
             self._count_memory()
-        elif (start := self._read_to - self._filed_bytes) >= 0:
+        elif (start := self._read_to - self._filed_bytes) >= 0:  # The reader is beyond the file.
             piece = bytes(self._tail[start : start + READ_BYTES])
         elif not (piece := self._read_cached() if _NO_WAIT else b""):
+            # The bytes are not in the page cache, or this Python cannot tell. The task reads them.
             self._must_read = True
             self._wake()
             return b""
@@ -122,13 +137,15 @@ class Spool:
 
     def rewind(self) -> None:
         """Let `read` begin with the first byte again."""
-        self._read_to, self._ahead = 0, memoryview(b"")
+        self._read_to = 0
+        self._ahead = memoryview(b"")
         self._count_memory()
 
     def close(self) -> None:
         """Free the memory now, and the file soon. The owner is not called any more."""
         self._is_closed = True
-        self._tail, self._ahead = bytearray(), memoryview(b"")
+        self._tail = bytearray()
+        self._ahead = memoryview(b"")
         self._count_memory()
         if self._has_work is not None:
             self._has_work.set()
@@ -166,12 +183,14 @@ class Spool:
     # The task that owns the file
 
     def _wake(self) -> None:
+        """Wake the task that owns the file, and start it on first use."""
         if self._has_work is None:
             self._has_work = trio.Event()
             self._nursery.start_soon(run_or_abort, self, self._keep_file)
         self._has_work.set()
 
     async def _keep_file(self) -> None:
+        """Read and write the file as requested until the spool is closed; then close the file."""
         try:
             while not self._is_closed:
                 if self._must_read:
@@ -201,27 +220,31 @@ class Spool:
 
     async def _read_ahead(self) -> None:
         assert self._file is not None
-        space = self._space
+        limits = self._space
         start = self._read_to
-        async with space.threads:
-            wanted_bytes = min(space.settings.body_memory_bytes // 4, space.free_memory_bytes)
+        async with limits.threads:
+            wanted_bytes = min(limits.settings.body_memory_bytes // 4, limits.free_memory_bytes)
+            # Even if memory is short, read enough for one piece.
             size_bytes = min(max(wanted_bytes, READ_BYTES), self._filed_bytes - start)
             content = await _in_thread(os.pread, self._file.fileno(), size_bytes, start)
         if len(content) < size_bytes:
             raise OSError("its file has become shorter")
         self._must_read = False
+        # `rewind` or `close` may have been called during the read.
         if self._read_to == start and not self._is_closed:
             self._ahead = memoryview(content)
             self._count_memory()
 
     async def _write_tail(self) -> None:
-        space = self._space
-        async with space.threads:
+        """Append `_tail` to the file; set `overflow` if a limit or an error prevents that."""
+        limits = self._space
+        async with limits.threads:
             content = bytes(self._tail)  # The tail may grow while the thread writes.
             self.overflow = self._limit_against(len(content))
             if content and self.overflow is None:
+                # Reserve the space first, since other spools check the quota during the write.
                 self._disk_bytes += len(content)
-                space.use_disk(len(content))
+                limits.use_disk(len(content))
                 try:
                     await _in_thread(self._write, content)
                 except OSError as error:
@@ -231,13 +254,14 @@ class Spool:
                         "room, or choose another `node.buffers.directory`",
                     )
                 else:
-                    space.counters.written_bytes += len(content)
+                    limits.counters.written_bytes += len(content)
                     self._filed_bytes += len(content)
                     del self._tail[: len(content)]
                     self._count_memory()
         self._must_write = self._should_write()
 
     def _limit_against(self, size_bytes: int) -> Overflow | None:
+        """Return the limit that writing `size_bytes` more would exceed; None if there is none."""
         if self._filed_bytes + size_bytes > self._file_bytes_max:
             return Overflow(BODY_LIMIT, "a buffered body has reached `node.buffers.body_disk`")
         if size_bytes > self._space.free_disk_bytes:
@@ -248,9 +272,9 @@ class Spool:
         """Append `content` to the file, which is made if necessary. Runs in a thread."""
         if self._file is None:
             self._file = open_unnamed_file(self._space.settings.directory)
-        rest = memoryview(content)
-        while rest:
-            rest = rest[self._file.write(rest) :]
+        unwritten = memoryview(content)
+        while unwritten:
+            unwritten = unwritten[self._file.write(unwritten) :]
 
     async def _close_file(self, file: IO[bytes]) -> None:
         """Close `file` in a thread, because freeing a gigabyte takes a while."""
@@ -259,11 +283,11 @@ class Spool:
                 async with self._space.threads:
                     await _in_thread(file.close)
             finally:
-                file.close()
+                file.close()  # In case the thread has not run; closing twice is harmless.
 
 
 async def _in_thread(job: Callable[[*Ts], T], *arguments: *Ts) -> T:
-    """Return the result of `job`, without taking one of trio's shared threads.
+    """Run `job` in a thread and return its result, without using trio's shared thread limit.
 
     Raises:
         OSError: from `job`, or because the system has no thread to spare.

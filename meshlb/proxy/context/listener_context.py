@@ -52,7 +52,10 @@ RECHECK_S_MAX: Final = 5.0
 
 
 def recheck_s_of(needs: PoolNeeds) -> float:
-    """Return how often a connection is checked while it has a request at a pool with `needs`."""
+    """Return how often to check a connection while it has a request at a pool with `needs`.
+
+    A check enforces the pool's time-outs, and renews the session's stick-table entry.
+    """
     return min(needs.shortest_timeout_s, needs.shortest_ttl_s / RENEWALS_PER_TTL)
 
 
@@ -60,16 +63,18 @@ class ListenerContext:
     """State shared by all clients of one listener.
 
     Attributes:
-        gate: admits new clients.
-        overload_queue: the new clients that wait for their turn.
-        clients: has the admitted clients, and drains them.
-        heads: parses the heads of requests and responses.
-        routes: choose the pool that answers a request, by the current settings.
-        cache: has the decisions that further requests may follow.
+        gate: admits or refuses new clients.
+        overload_queue: the new clients that wait because the process is overloaded.
+        clients: the admitted clients.
+        heads: the parsers for the heads (start line and fields) of requests and responses.
+        routes: the route table, which chooses the pool for a request.
+        forwarding: finds a request's real client in the headers of `trusted_proxies`.
+        cache: the cached routing decisions, which further requests may reuse.
         recorder: counts and logs finished requests.
-        nursery: runs the tasks of clients that wait for a decision.
-        table: the stick table, which is paused in an upgrade.
-        table_ahead_s: by how much the stick table's clock is ahead of trio's clock.
+        expiries: rechecks the connected clients when a client certificate expires.
+        nursery: runs the tasks of clients that have to wait for a routing decision.
+        table: the stick table, which is paused during an upgrade.
+        table_ahead_s: how far the stick table's clock is ahead of trio's clock.
         recheck_s: how often a connection is checked for the listener's time-outs.
         has_hurried_pools: whether a pool's time-outs or `ttl` need checks sooner than `recheck_s`.
     """
@@ -119,8 +124,10 @@ class ListenerContext:
     ) -> None:
         """Start without clients. Call `apply` next.
 
-        `tunnels` takes over upgraded connections, and `access_logs` and `tracers` have the log and
-        the tracer that the settings name. For `part_of`, see `NewClientGate`.
+        Args:
+            tunnels: takes over the connections that become tunnels, such as WebSockets.
+            access_logs, tracers: those of the whole process; the settings choose among them.
+            part_of: returns this process's share of a node-wide number of connections.
         """
         self.reactor = reactor
         self.nursery = nursery
@@ -128,21 +135,25 @@ class ListenerContext:
         self.buffers = buffers
         self.table = table
         self.table_ahead_s = table_ahead_s
-        self.listener_counters = own = counters.listeners.setdefault(name, ListenerCounters())
+        self.listener_counters = listener_counters = counters.listeners.setdefault(
+            name, ListenerCounters()
+        )
         self.failure_log = FailureLog(name)
-        self.clients = ListenerClients(name, reactor, own, tunnels)
-        self.overload_queue = OverloadQueue(reactor, own)
+        self.clients = ListenerClients(name, reactor, listener_counters, tunnels)
+        self.overload_queue = OverloadQueue(reactor, listener_counters)
         self.expiries = RecheckAtExpiry(reactor)
         self.heads = HeadParsers()
         self.recorder = RequestRecorder(
             reactor,
             counters,
-            own,
+            listener_counters,
             failure_log=self.failure_log,
             access_logs=access_logs,
             tracers=tracers,
         )
-        self.gate = NewClientGate(reactor, self.clients, own, part_of, self.recorder.log_refusal)
+        self.gate = NewClientGate(
+            reactor, self.clients, listener_counters, part_of, self.recorder.log_refusal
+        )
         self.cache = DecisionCache(
             table, table_ahead_s=lambda: self.table_ahead_s, on_dropped=self.recorder.close_counts
         )
@@ -157,18 +168,24 @@ class ListenerContext:
     ) -> None:
         """Use other settings from now on; exchanges in progress keep the old ones."""
         needs = {pool.needs for pool in pools.every.values()}
-        is_kept = self.cache.holds_with(pools)
-        if not (is_kept and self.heads.drops_cookies_of(pools)):
+        # The cached decisions can survive a reload that changes only Kubernetes sites.
+        cache_stays_valid = self.cache.holds_with(pools)
+        if not (cache_stays_valid and self.heads.drops_cookies_of(pools)):
             self._leave_fast_path()
-        if not is_kept:
+        if not cache_stays_valid:
             self.forwarding = Forwarding(settings.trusted_proxies)
+
         self.settings = settings
         self.routes = pools.routes
         self.has_tls = has_tls
         self.recheck_s = min(RECHECK_S_MAX, settings.timeouts.head_s, settings.timeouts.idle_s)
-        self.has_hurried_pools = any(recheck_s_of(each) < self.recheck_s for each in needs)
+        self.has_hurried_pools = any(
+            recheck_s_of(pool_needs) < self.recheck_s for pool_needs in needs
+        )
         self.heads.apply(settings, pools, needs, address)
-        self.clients.tunnels.native.sum_up()  # Tunnels that have ended belong in the old log.
+
+        # Tunnels that have already ended in the C code belong in the old log.
+        self.clients.tunnels.native.sum_up()
         had_log = self.recorder.connections.is_on
         self.recorder.apply(settings, pools.every)
         if self.recorder.connections.is_on and not had_log:
@@ -176,14 +193,14 @@ class ListenerContext:
         self.cache.apply(settings, pools)
 
     def _leave_fast_path(self) -> None:
-        """Take all requests back from the fast path, while the settings can still parse them."""
+        """Take all requests back from the C fast path, while the old parsers can read them."""
         if is_compiled():
             for fd in self.clients.descriptors:
                 self.reactor.leave_fast_path(fd)
 
     @property
     def table_now(self) -> float:
-        """The current time of the stick table."""
+        """The current time by the stick table's clock."""
         return self.reactor.now + self.table_ahead_s
 
     def use_clock(self, *, table_ahead_s: float) -> None:
@@ -200,7 +217,10 @@ class ListenerContext:
         *,
         with_id: bool = False,
     ) -> KnownSession | None:
-        """Let further requests of a session follow `decision`; see `Decisions.remember`."""
+        """Cache `decision`, so that further requests of the session can reuse it.
+
+        For the arguments and the result, see `Decisions.remember`.
+        """
         return self.cache.decisions.remember(
             key,
             pool,
@@ -215,9 +235,13 @@ class ListenerContext:
         """Bring `listener_counters` and `counters` up to date."""
         self.recorder.sum_up(self.cache.decisions)
 
-    def may_leave_to_c(self, asked_at: float) -> bool:
-        """Return whether C may own a client: no drain, upgrade or access recheck affects it."""
-        return asked_at > self.gate.judged_at and not (
+    def may_leave_to_c(self, started_at: float) -> bool:
+        """Return whether the C fast path may take over a client.
+
+        It may not during a drain or an upgrade, or if the access rules have changed since the
+        client's request began, at `started_at`.
+        """
+        return started_at > self.gate.judged_at and not (
             self.clients.draining or self.clients.parking
         )
 
@@ -225,8 +249,8 @@ class ListenerContext:
 
     def tunnel_idle_s(self, pool: Pool | None) -> float:
         """Return a tunnel's idle time-out. For a WebSocket, pass its `pool`; otherwise None."""
-        of_pool = None if pool is None else pool.settings.stream_timeout_s
-        return max(self.settings.timeouts.tunnel_idle_s, of_pool or 0.0)
+        pool_timeout_s = None if pool is None else pool.settings.stream_timeout_s
+        return max(self.settings.timeouts.tunnel_idle_s, pool_timeout_s or 0.0)
 
     def tunnel(
         self,
@@ -249,15 +273,16 @@ class ListenerContext:
 
         Args:
             credentials: what the client has presented, for rechecking the access rules.
-            asked_at: when the client asked for the tunnel.
-            pool, route: where its outcome is counted.
-            has_sent: the backend has already got bytes of the client.
-            has_answered: the client has already got bytes of the backend, with the 101.
-            carrier: see `Tunnels.carriers`.
-            line: the tunnel's line in the access log so far; None: there is no log.
+            asked_at: when the request or connection began that becomes the tunnel.
+            pool, route: the labels under which the tunnel's outcome is counted.
+            has_sent: the backend has already received bytes from the client.
+            has_answered: the client has already received bytes from the backend, after the 101.
+            carrier: the client's connection, if the tunnel is in an HTTP/2 stream.
+            line: the tunnel's line in the access log so far; None if there is no log.
         """
-        is_forward = self.settings.protocol == "forward"
-        if is_forward and isinstance(backend.address, ResolvedAddress):
+        is_forward_proxy = self.settings.protocol == "forward"
+        if is_forward_proxy and isinstance(backend.address, ResolvedAddress):
+            # The access rules of a forward proxy also check the destination's IP address.
             credentials = credentials._replace(target=backend.address.ip)
         tunnel = self.clients.tunnels.start(
             client,
@@ -267,8 +292,9 @@ class ListenerContext:
             idle_s=self.tunnel_idle_s(pool if is_websocket else None),
             is_websocket=is_websocket,
             host=self.clients,
+            # These bit flags say which sides have sent bytes.
             seen=CLIENT_SENT * has_sent | BACKEND_SENT * has_answered,
-            labels="" if is_forward and not is_websocket else labels_of(pool, backend, route),
+            labels="" if is_forward_proxy and not is_websocket else labels_of(pool, backend, route),
             credentials=credentials,
             tally=None if line is None else TunnelTally(line, self.recorder.connections.write),
             needs_object=carrier is not None or not self.may_leave_to_c(asked_at),
@@ -276,6 +302,7 @@ class ListenerContext:
         if tunnel is None:  # The C fast path owns the tunnel.
             self.clients.forget(client)
             return
+
         if carrier is not None and not tunnel.closed:
             self.clients.tunnels.carriers[tunnel] = carrier
         self.clients.tunnel_began()
@@ -295,19 +322,26 @@ class ListenerContext:
     ) -> None:
         """Take over a tunnel from another process. `params.host` must be `self.clients`.
 
-        That process may have had other access rules. There are no `credentials` if the tunnel comes
-        from a release up to 0.2.0.dev0, which did not record it.
+        That process may have had other access rules, so the client is checked again.
+
+        Args:
+            credentials: what the client has presented. Releases up to 0.2.0.dev0 did not record it,
+                so it may be None.
+            packed_tally: the tunnel's record for the access log, if that process had one.
         """
         self.clients.tunnel_began()
+        # The tunnel counts towards `max_connections`, so C has to ask before it accepts more.
         self.clients.accept_credit = 0
-        log = self.recorder.connections
+
+        connection_log = self.recorder.connections
         tally = None
         if packed_tally is not None:
-            tally = TunnelTally.unpack(packed_tally, log.write)
-        elif log.is_on and credentials is not None:
+            tally = TunnelTally.unpack(packed_tally, connection_log.write)
+        elif connection_log.is_on and credentials is not None:
             tally = self._late_tally(params, key, credentials)
+
         tunnel = self.clients.tunnels.adopt(params, key, downstream, upstream, credentials, tally)
-        if leads_to(tunnel, params.backend.cut_off_at):
+        if leads_to(tunnel, params.backend.cut_off_at):  # A failover has cut this backend off.
             tunnel.abort()
             return
         self.gate.access_policy.review_tunnel(tunnel)
@@ -329,20 +363,21 @@ class ListenerContext:
         client = credentials.client.decode()
         backend = params.backend.name
         line = ConnectionLine("TCP", client, backend=backend, key=key, is_partial=True)
-        if credentials.head:
+        if credentials.head:  # The tunnel began with an HTTP request.
             method, target, _ = credentials.head.split(b" ", 2)
             protocol = protocol_after(method, is_websocket=params.is_websocket)
             line = line._replace(protocol=protocol, request=opening_request(b"", method, target))
-            if self.settings.protocol != "forward":
+            if self.settings.protocol != "forward":  # Then `target` is the name of the pool.
                 line = line._replace(pool=credentials.target or None)
             with suppress(DownstreamError):  # A reload may have lowered the limits of heads.
                 request = self.heads.parser.parse(credentials.head)
-                facts = self.forwarding.facts(
+                client_facts = self.forwarding.facts(
                     credentials.client, request, secure=credentials.secure
                 )
                 line = line._replace(
-                    client=facts.address.decode(), host=host_of(request.host).decode("latin-1")
+                    client=client_facts.address.decode(),
+                    host=host_of(request.host).decode("latin-1"),
                 )
-        else:
+        else:  # With TLS passthrough, `target` is the SNI name.
             line = line._replace(host=credentials.target)
         return TunnelTally(line, self.recorder.connections.write)

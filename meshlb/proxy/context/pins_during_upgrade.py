@@ -1,11 +1,14 @@
 """Keeps the stick table usable while the node is upgraded to a new process.
 
 Suppose a login is in progress when the old process leaves the cluster and closes its stick table.
-The session in the response still has to be pinned. So pools use this wrapper, which normally just
-calls the real table. While *paused*, it queues each claim and look-up as a `PinQuery`. The new
-process answers these (see `meshlb.workers.upgrade.control_channel`), or this process does after
-rejoining, if the upgrade fails. An unanswered query is asked again, which is safe: a second
-claim of a key finds the pin of the first.
+The session in the response still needs a pin, that is, an entry in the table, which it gets by a
+claim that the cluster agrees on. So pools use this wrapper, which normally just calls the real
+table.
+
+While the wrapper is paused, it queues each claim and look-up as a `PinQuery`. The new process
+answers these (see `meshlb.workers.upgrade.control_channel`). If the upgrade fails, this process
+answers them after it has rejoined the cluster. An unanswered query is submitted again, which is
+safe: a second claim of a key finds the pin of the first.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -63,28 +66,32 @@ class _UnknownKeyError(Exception):
 
 
 class PinsDuringUpgrade:
-    """Implements `StickTable`, see the module's docstring.
+    """A `StickTable` that forwards calls to the real table, or queues them while it is paused.
 
     Attributes:
-        is_paused: whether the table of the membership is closed.
+        is_paused: whether the real table is closed, because an upgrade is in progress.
     """
 
     def __init__(self, table: StickTable, now: Callable[[], float]) -> None:
         """Pass everything on to `table`, whose clock is `now`."""
         self._table: StickTable | None = table
+        """The real table; None while paused."""
         self._now = now
         self._was_strict = self.is_paused = self._is_unheard = False
         self._numbers = itertools.count()
         self._waiting: dict[int, tuple[PinQuery, Callable[[Any], None]]] = {}
+        """The unanswered queries with their callbacks, by query id."""
         self._unsent: list[int] = []
+        """The ids of the queries that `take_queries` has yet to return."""
         self._has_unsent = trio.Event()
         self._fetched: dict[SessionKey, Pin | None] | None = None
+        """The results of look-ups for the current call of `decide`; None outside that call."""
 
     def now(self) -> float:
-        """Return the table time in seconds."""
+        """Return the time by the stick table's clock, in seconds."""
         return self._now()
 
-    # The verbs of `StickTable`
+    # The methods of `StickTable`
 
     @property
     def is_strict(self) -> bool:
@@ -101,6 +108,7 @@ class PinsDuringUpgrade:
         if self._fetched is None:
             return None
         if key not in self._fetched:
+            # `decide` catches this, fetches the pin, and starts over.
             raise _UnknownKeyError(key)
         pin = self._fetched[key]
         # The pin may have expired while the decision waited for another key.
@@ -118,7 +126,8 @@ class PinsDuringUpgrade:
         if self._table is not None:
             return self._table.create_unclaimed(proposal, epoch=epoch)
         self.ask(PinQuery(PinVerb.CREATE, proposal.key, proposal, epoch), lambda answer: None)
-        # The other table decides who made the pin and its rank; here it is only used for routing.
+        # The real table will set the pin's rank (who has agreed on it), stamp and claimer. This
+        # stand-in is only used for routing.
         return new_pin(
             proposal,
             epoch=epoch or 0,
@@ -136,18 +145,18 @@ class PinsDuringUpgrade:
         if self._table is not None:
             self._table.touch_unseen(key, ttl_s)
 
-    async def decide(self, route: Callable[[float], T]) -> T:
-        """Call `route` and return its result, fetching the pins that it looks up while paused.
+    async def decide(self, make_decision: Callable[[float], T]) -> T:
+        """Return the result of `make_decision`, fetching the pins that it looks up while paused.
 
-        `route` is interrupted at each key that has to be fetched, and is called again. So it must
-        change nothing before its last look-up. Its argument is the table time of each call, because
-        a pin may expire during a fetch.
+        `make_decision` is interrupted at each key that has to be fetched, and is called again. So
+        it must change nothing before its last look-up. Its argument is the stick table's time at
+        each call, because a pin may expire during a fetch.
         """
         fetched: dict[SessionKey, Pin | None] = {}
         while True:
             self._fetched = fetched
             try:
-                return route(self._now())
+                return make_decision(self._now())
             except _UnknownKeyError as error:
                 key = error.key
             finally:
@@ -159,24 +168,28 @@ class PinsDuringUpgrade:
 
     def ask(self, query: PinQuery, on_answer: Callable[[Any], None]) -> None:
         """Call `on_answer` once with a `PinAnswer`, perhaps before this method returns."""
-        number = next(self._numbers)
-        self._waiting[number] = query, on_answer
-        self._pass_on(number, query)
+        query_id = next(self._numbers)
+        self._waiting[query_id] = query, on_answer
+        self._pass_on(query_id, query)
 
     def _pass_on(self, number: int, query: PinQuery) -> None:
-        table, (verb, key, proposal, epoch) = self._table, query
+        table = self._table
+        verb, key, proposal, epoch = query
         if table is None:
             self._hold(number, verb)
-        elif proposal is None:
+        elif proposal is None:  # Only a look-up has no proposal.
             self.note_answer(number, table.look_up(key, self._now()))
         elif verb is PinVerb.CLAIM:
             table.claim_soon(proposal, partial(self.note_answer, number))
-        elif epoch is None and table.is_strict:  # The previous process had another mode.
+        elif epoch is None and table.is_strict:
+            # A table in strict mode pins no newly generated key without a claim. The previous
+            # process asks for that because it had another mode.
             self.note_answer(number, None)
         else:
             self.note_answer(number, table.create_unclaimed(proposal, epoch=epoch))
 
     def _hold(self, number: int, verb: PinVerb) -> None:
+        """Queue a query for the new process; refuse it if nobody answers or too many wait."""
         if not self._is_unheard and len(self._waiting) <= QUERIES_MAX:
             self._unsent.append(number)
             self._has_unsent.set()
@@ -187,25 +200,31 @@ class PinsDuringUpgrade:
             self.note_answer(number, None)
 
     def note_answer(self, number: int, answer: PinAnswer) -> None:
-        """Deliver the answer to query `number`, unless it has been answered already."""
-        if (waiting := self._waiting.pop(number, None)) is not None:
-            waiting[1](answer)
+        """Pass `answer` to the callback of a query, unless the query has been answered already."""
+        pending = self._waiting.pop(number, None)
+        if pending is not None:
+            _, on_answer = pending
+            on_answer(answer)
 
     async def take_queries(self) -> dict[int, PinQuery]:
-        """Wait for queries that nobody has taken yet, and return them by their numbers."""
+        """Wait for queries that have not been sent to the new process, and return them by id."""
         await self._has_unsent.wait()
-        unsent, self._unsent, self._has_unsent = self._unsent, [], trio.Event()
-        return {number: self._waiting[number][0] for number in unsent if number in self._waiting}
+        unsent = self._unsent
+        self._unsent = []
+        self._has_unsent = trio.Event()
+        return {
+            query_id: self._waiting[query_id][0] for query_id in unsent if query_id in self._waiting
+        }
 
     def ask_again(self, *, is_unheard: bool = False) -> None:
-        """Repeat all unanswered queries, because a new process or table answers from now on.
+        """Submit all unanswered queries again, because a new process or table answers from now on.
 
-        With `is_unheard`, nobody answers: claims are refused, and look-ups find nothing.
+        With `is_unheard`, claims are refused instead, and look-ups find nothing.
         """
         self._is_unheard = is_unheard
         self._unsent = []
-        for number, (query, _) in list(self._waiting.items()):
-            self._pass_on(number, query)
+        for query_id, (query, _) in list(self._waiting.items()):
+            self._pass_on(query_id, query)
 
     # Switching the real table
 

@@ -1,6 +1,8 @@
 """Counts and logs a listener's finished requests, whether Python or the C fast path served them.
 
 The fast path only increments numbers in arrays; `sum_up` adds these to the listener's counters.
+Some responses come from the proxy itself and not from a backend, such as redirects and refusals.
+The fast path repeats these from a cache, and counts them in a `Tally`.
 """
 
 import math
@@ -31,14 +33,18 @@ from meshlb.upstream.pool import Pool
 
 
 def reason_of_answer(route: Route, status: int) -> Reason:
-    """Return the outcome of a request that this node answers itself, as `route` says."""
+    """Return the outcome, for the metrics, of a request that `route` answers without a backend."""
     if status < reasons.ERRORS_FROM or route.pools or route.files is not None:
         return reasons.of_own_status(status)
-    if route.settings is None and status == 404:
+    if route.settings is None and status == 404:  # No configured route has matched.
         return Reason.NO_ROUTE
+
+    # The route has neither pools nor files, so its purpose is to answer with this error.
     if status >= 500:
         return Reason.CONFIGURED
-    return reasons.of_own_status(status) if status in (401, 413, 429) else Reason.DENIED
+    if status in (401, 413, 429):  # These have more specific outcomes.
+        return reasons.of_own_status(status)
+    return Reason.DENIED
 
 
 @c_struct
@@ -46,13 +52,15 @@ class RequestRecorder:
     """The counts, the access log and the tracer of one listener's requests.
 
     Attributes:
-        access_log, access_line: the log, if there is one, and the function that formats its lines.
-        connections: the same log, for connections, flows and tunnels that end.
-        logs_from_status, logs_beyond_s: see `LogFilterSettings`.
+        access_log: the listener's access log; None if it has none.
+        access_line: the function that formats the lines of that log.
+        connections: writes to the same log when connections, UDP flows and tunnels end.
+        logs_from_status, logs_beyond_s: a request is logged if its status is at least the former,
+            or if it takes longer than the latter; see `LogFilterSettings`.
         tracer: None if the listener does not trace.
-        served, switched, resumed: how many requests Python has begun since `sum_up`, how many of
-            them became tunnels of a kind that the C code does not know, and how many it has taken
-            over from the C code.
+        served: how many requests Python has begun since `sum_up`.
+        switched: how many of those became tunnels of a kind that the C code does not handle.
+        resumed: how many requests Python has taken over from the C code since `sum_up`.
     """
 
     requests: RequestCounts
@@ -92,7 +100,7 @@ class RequestRecorder:
         access_logs: AccessLogs,
         tracers: Tracers,
     ) -> None:
-        """Call `apply` next, which chooses among `access_logs` and `tracers`."""
+        """Store the dependencies. Call `apply` next, which chooses the log and the tracer."""
         self._reactor = reactor
         self._failure_log = failure_log
         self._counters = counters
@@ -103,17 +111,21 @@ class RequestRecorder:
         self.connections = ConnectionLog()
         self.served = self.switched = self.resumed = 0
         self._tallies: dict[tuple[int, int, int], Tally] = {}
+        """The counts of the proxy's own responses, by (`id(route)`, status, size of the body)."""
 
     def apply(self, settings: ListenerSettings, pools: Mapping[PoolName, Pool]) -> None:
-        """Apply new log and tracing settings. `sum_up` drops the counts of all but `pools`."""
+        """Apply new log and tracing settings. `sum_up` will keep only the counts of `pools`."""
         self._pools = pools
         self._protocol = settings.protocol
         self.access_log = self._access_logs.at(settings.access_log)
         self.access_line = FORMS[settings.access_log_format]
-        only = settings.access_log_only
-        self.connections.apply(settings.name, self.access_log, settings.access_log_format, only)
-        self.logs_from_status = 0 if only is None else only.status_from
-        self.logs_beyond_s = (only and only.slower_than_s) or math.inf
+        log_filter = settings.access_log_only
+        self.connections.apply(
+            settings.name, self.access_log, settings.access_log_format, log_filter
+        )
+        self.logs_from_status = 0 if log_filter is None else log_filter.status_from
+        slower_than_s = log_filter and log_filter.slower_than_s
+        self.logs_beyond_s = slower_than_s or math.inf
         self.tracer = self._tracers.of(settings.tracing)
 
     @property
@@ -127,7 +139,10 @@ class RequestRecorder:
         self.connections.refused(protocol, client, reason, self._reactor.now)
 
     def log_handshake(self, client: str, reason: Reason, ended_by: EndedBy) -> None:
-        """Log a failed TLS handshake, if every connection of this listener gets a line."""
+        """Log a failed TLS handshake, if this is a TCP listener with an access log.
+
+        Such a listener logs a line for every connection.
+        """
         if self._protocol == "tcp" and self.connections.is_on:
             causes = {EndedBy.CLIENT: Cause.CLIENT_CLOSED, EndedBy.TIMEOUT: Cause.CLIENT_TIMEOUT}
             error = causes.get(ended_by, Cause.BAD_REQUEST)
@@ -135,7 +150,7 @@ class RequestRecorder:
             self.connections.write(line)
 
     def note_refusal(self, refusal: OwnAnswer, route: Route, client: bytes) -> None:
-        """Count and log a request that `route` has refused."""
+        """Count and log a request that `route` has refused because of a limit, such as a rate."""
         self._listener_counters.beyond_limits[f"{refusal.limit} {route.name}"] += 1
         self._log_refusals(refusal, client, 1)
 
@@ -154,10 +169,14 @@ class RequestRecorder:
         refusal: OwnAnswer | None,
         client: bytes,
     ) -> memoryview:
-        """Return the counter that C increments for this response; log a `refusal` at once."""
+        """Return the counter that the C code increments each time it sends this response.
+
+        If the response is a `refusal` by a limit, this first one is logged at once.
+        """
         tally = self._tallies.setdefault((id(route), status, body_bytes), Tally(route, refusal))
         if refusal is not None:
             tally.client = client
+            # The C code counts this refusal too; it must not be logged a second time.
             tally.logged = tally.logged + 1
             self._log_refusals(refusal, client, 1)
         return tally.times
@@ -176,36 +195,48 @@ class RequestRecorder:
         self._tallies.clear()
 
     def _count_answers(self, decisions: Decisions) -> None:
+        """Count the proxy's own responses that the C code has sent since the last call."""
         for (_, status, body_bytes), tally in self._tallies.items():
-            times, tally.times[0], route = tally.times[0], 0, tally.route
+            times = tally.times[0]
+            tally.times[0] = 0
+            route = tally.route
             if not times:
                 continue
-            self.requests.add_answers(route.pool, status, body_bytes * self.measures_answers, times)
+
+            measured_bytes = body_bytes if self.measures_answers else 0
+            self.requests.add_answers(route.pool, status, measured_bytes, times)
             labels = labels_of(route.pool, None, route.name)
             self._listener_counters.count(reason_of_answer(route, status), labels, times)
             if tally.refusal is not None:
-                self._listener_counters.beyond_limits[f"{tally.refusal.limit} {route.name}"] += (
-                    times
-                )
+                limit_key = f"{tally.refusal.limit} {route.name}"
+                self._listener_counters.beyond_limits[limit_key] += times
                 if times > tally.logged:
                     self._log_refusals(tally.refusal, tally.client, times - tally.logged)
                 tally.logged = 0
-            elif route is decisions.nowhere:
+            elif route is decisions.nowhere:  # This route stands for "no route matches".
                 self._listener_counters.unrouted += times
 
     def _count_carried(self, decisions: Decisions) -> None:
-        """Count the fast path's use of pins, and the reasons why requests fell back to Python."""
+        """Count the fast path's use of the stick table, and why requests fell back to Python."""
         if not (self.served or self.resumed or self.switched or any(decisions.counts)):
             return
         counts = decisions.take_counts()
         self._counters.pins_hit += counts[Count.PINS_HIT]
         self._counters.pins_new += counts[Count.PINS_NEW]
-        reasons = {each.name.lower(): counts[each] for each in Count if each >= Count.OPTION}
+
+        # The members of `Count` from `OPTION` on are the reasons that the C code counts itself.
+        fallback_reasons = {
+            kind.name.lower(): counts[kind] for kind in Count if kind >= Count.OPTION
+        }
         if is_compiled():
-            reasons["upgrade"] = self.switched
-            reasons["interrupted"] = max(0, self.resumed - counts[Count.RESPONSE])
-            reasons["request"] = self.served + self.resumed - sum(reasons.values())
+            fallback_reasons["upgrade"] = self.switched
+            # C has already counted the requests that it gave up because of their response.
+            fallback_reasons["interrupted"] = max(0, self.resumed - counts[Count.RESPONSE])
+            # Whatever has no other reason is attributed to the request itself.
+            fallback_reasons["request"] = (
+                self.served + self.resumed - sum(fallback_reasons.values())
+            )
         else:
-            reasons["not_compiled"] = self.served
+            fallback_reasons["not_compiled"] = self.served
         self.served = self.switched = self.resumed = 0
-        self._listener_counters.by_python += Counter(reasons)
+        self._listener_counters.by_python += Counter(fallback_reasons)

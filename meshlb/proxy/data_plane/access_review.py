@@ -35,26 +35,31 @@ class AccessReview:
         self.on_expiry: Callable[[], None] = lambda: None
 
     def rules_in_force(self) -> dict[str, tuple[object, ...]]:
-        """Return the rules that decide who is admitted, by listener, to detect changes."""
+        """Return the access rules of each listener by its name, as a tuple that is only compared.
+
+        The tuple has the listener's settings, its TLS requirements for clients, the users of its
+        forward proxy, and the users of each route with a `users_file`.
+        """
         tls = self._resources.tls
         forward = self._resources.forward
         users = self._resources.users
         return {
-            each.name: (
-                each,
-                tls[each.name].guard if each.name in tls else None,
-                forward[each.name].users if each.name in forward else None,
-                *(users.get(route.users_file) for route in each.routes if route.users_file),
+            listener.name: (
+                listener,
+                tls[listener.name].guard if listener.name in tls else None,
+                forward[listener.name].users if listener.name in forward else None,
+                *(users.get(route.users_file) for route in listener.routes if route.users_file),
             )
-            for each in self._settings().listeners
+            for listener in self._settings().listeners
         }
 
     def review_changed(self, old_rules: Mapping[str, object], change: PreparedChange) -> None:
         """Recheck the connected clients of each listener whose access rules have changed."""
-        rules = self.rules_in_force()
+        new_rules = self.rules_in_force()
         # A listener that is missing from `old_rules` is new.
-        changed = {name for name in rules if old_rules.get(name) not in (None, rules[name])}
-        changed |= {name for name, each in change.answering.items() if each.has_new_access_rules}
+        changed = {name for name in new_rules if old_rules.get(name) not in (None, new_rules[name])}
+        # A changed Kubernetes site may have new access rules too; the tuples do not cover sites.
+        changed |= {name for name, pools in change.answering.items() if pools.has_new_access_rules}
         self.review_clients(changed)
 
     def review_expired(self, listener: str) -> None:
@@ -62,18 +67,22 @@ class AccessReview:
         self.review_clients([listener])
         self.on_expiry()
 
-    def review_clients(self, listeners: Collection[str]) -> None:
+    def review_clients(self, listener_names: Collection[str]) -> None:
         """Check the connected clients of these listeners against the current access rules."""
-        changed = {
+        to_review = {
+            # The type tells UDP listeners from the others.
             (each.name, type(each)): each
-            # A removed listener may still drain under the same name; the current one wins.
+            # A removed listener may still drain under the same name. The current one comes last in
+            # this order, and so wins.
             for each in reversed([*self._listeners])
-            if each.name in listeners
+            if each.name in listener_names
         }
         # The clients of a removed listener follow the rules of its successor.
         stream_listeners = [each for each in self._listeners if isinstance(each, StreamListener)]
         for each in stream_listeners:
-            if (successor := changed.get((each.name, type(each)), each)) is not each:
+            successor = to_review.get((each.name, type(each)), each)
+            if successor is not each:
                 each.context.gate.follow(successor.context.gate.access_policy)
-        for listener in changed.values():
+
+        for listener in to_review.values():
             listener.review(*self._clients.of_listener(listener.name))

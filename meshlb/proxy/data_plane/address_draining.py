@@ -1,11 +1,15 @@
-"""Drains the clients of some IP addresses before these move to another node.
+"""Drains the clients of floating (virtual) IP addresses before these move to another node.
 
-At first everything continues until no long download or upload is in progress. Then each response
-closes its connection while new clients are still served, so active clients leave on their own. Then
-the caller stops new clients from arriving. Idle connections are closed, WebSockets get a Close
-frame, and requests and new tunnels that are not idle get time to finish. In the end the rest is cut
-at both ends: without the address, no reset could reach a client, and a backend would keep its
-connection.
+The caller goes through these steps:
+
+1. `wait_for_long_requests`: everything continues until no long download or upload is in progress.
+2. `close_after_response`: each response closes its connection. New clients are still served, and
+   active clients leave on their own.
+3. The caller stops new clients from arriving.
+4. `drain_addresses`: idle connections are closed, and WebSockets get a Close frame. Requests, and
+   new tunnels that are not idle, get time to finish.
+5. `cut_addresses`: the remaining connections are closed towards both client and backend. Once the
+   address has gone, no reset could reach a client, and a backend would keep its connection.
 """
 
 from collections import Counter
@@ -26,30 +30,34 @@ ASK_S: Final = 0.3
 """Grace period for a request from a client that has just connected or received a response."""
 
 POLL_S: Final = 0.05
+"""How often a drain checks whether clients are left."""
 
 LONG_S: Final = 1.0
 """A request that has been in progress for less time is expected to end soon."""
 
 NEW_TUNNEL_S: Final = 2.5
-"""A younger tunnel may be a short exchange, like a request. An older one is not expected to end."""
+"""The age up to which a tunnel may be a short exchange, like a request, and so is waited for.
+
+An older tunnel is not expected to end.
+"""
 
 LONG_REQUESTS_POLL_S: Final = 0.25
-"""How often to look for long requests, which means looking at each client."""
+"""How often to check for long requests; each check has to visit every client."""
 
 
 async def wait_for_long_requests(
-    has_long: Callable[[float], Awaitable[bool]], *, timeout_s: float
+    has_request_older_than: Callable[[float], Awaitable[bool]], *, timeout_s: float
 ) -> None:
     """Return once no long request is in progress, or after `timeout_s`.
 
-    `has_long` returns whether a request has been in progress for the given number of seconds.
-    Requests that were in progress when this wait began count as long immediately.
+    `has_request_older_than` returns whether a request has been in progress for the given number of
+    seconds. Requests that were in progress when this wait began count as long immediately.
     """
     began_at = trio.current_time()
     with trio.move_on_after(timeout_s):
         while True:
-            so_long_s = min(LONG_S, trio.current_time() - began_at)
-            if not await has_long(so_long_s):
+            age_s = min(LONG_S, trio.current_time() - began_at)
+            if not await has_request_older_than(age_s):
                 return
             await trio.sleep(LONG_REQUESTS_POLL_S)
 
@@ -76,32 +84,35 @@ async def drain_addresses(plane: DataPlane, hosts: Collection[str], *, timeout_s
     with trio.move_on_after(timeout_s):
         async with trio.open_nursery() as nursery:
             tunnels = await plane.clients.tunnels_at(hosts)
-            websockets = [each for each in tunnels if each.params.is_websocket]
+            websockets = [tunnel for tunnel in tunnels if tunnel.params.is_websocket]
             nursery.start_soon(
                 run_once, "draining", close_websockets, plane.tunnels, timeout_s, websockets
             )
             if await plane.clients.connections_at(hosts):
                 await trio.sleep(ASK_S)
+
             while True:
                 has_connections = await plane.clients.drain_at(hosts)
-                if not has_connections and all(each.closed for each in websockets):
-                    new = await plane.clients.tunnels_at(hosts, since=new_since)
-                    if not await scan(new, _is_in_use):
+                if not has_connections and all(tunnel.closed for tunnel in websockets):
+                    new_tunnels = await plane.clients.tunnels_at(hosts, since=new_since)
+                    if not await scan(new_tunnels, _is_in_use):
                         break
-                    # These were still opening. `close_websockets` reads the list at each sweep.
-                    websockets += [each for each in new if each.params.is_websocket]
+                    # These WebSockets were still opening when the list was made. `close_websockets`
+                    # reads the list again at each sweep.
+                    websockets += [tunnel for tunnel in new_tunnels if tunnel.params.is_websocket]
                 await trio.sleep(POLL_S)
             nursery.cancel_scope.cancel()
 
 
 def _is_in_use(tunnel: Tunnel) -> bool:
-    """Return whether a new tunnel may be in an exchange, or has yet to get its Close frame."""
+    """Return whether a new tunnel may be amid a request, or has yet to get its Close frame."""
     if tunnel.closed:
         return False
     if tunnel.params.is_websocket or tunnel.awaits_answer():
         return True
-    if tunnel.carries_tls:  # Session tickets can follow a request, and look like its answer.
+    if tunnel.carries_tls:  # A TLS session ticket can follow a request, and look like its answer.
         return True
+    # Otherwise it is in use if either side has sent something a moment ago.
     return not all(
         end.is_silent_for(IDLE_IN_MOVE_S) for end in (tunnel.downstream, tunnel.upstream)
     )
@@ -115,14 +126,15 @@ async def cut_addresses(plane: DataPlane, hosts: Collection[str], *, delivery_s:
     clients = plane.clients
     with trio.move_on_after(delivery_s):
         tunnels = await clients.tunnels_at(hosts)
-        waiting = await clients.connections_at(hosts)
-        waiting += [each.downstream for each in tunnels if not each.closed]
+        undelivered = await clients.connections_at(hosts)
+        undelivered += [each.downstream for each in tunnels if not each.closed]
         while True:
-            waiting = await scan(waiting, lambda each: not each.closed and each.owed_bytes)
-            if not waiting:
+            # Keep the connections with bytes that the client has not acknowledged.
+            undelivered = await scan(undelivered, lambda each: not each.closed and each.owed_bytes)
+            if not undelivered:
                 break
             await trio.sleep(POLL_S)
-    # Tunnels come first, or one in an HTTP/2 stream would pass on an orderly end.
+    # Tunnels come first, or one in an HTTP/2 stream would pass on an orderly close.
     await clients.in_turns(await clients.tunnels_at(hosts), Tunnel.cut_client_first)
     await clients.in_turns(await clients.connections_at(hosts), _cut)
     # Some connections may have become tunnels meanwhile.
@@ -131,7 +143,8 @@ async def cut_addresses(plane: DataPlane, hosts: Collection[str], *, delivery_s:
 
 def _cut(client: ReactorStream) -> None:
     if not client.closed:
-        if client.owed_bytes:  # A FIN would wait behind them until the address has left.
+        # A FIN would queue behind the undelivered bytes until the address has left.
+        if client.owed_bytes:
             client.reset_on_close()
         client.cut()
 

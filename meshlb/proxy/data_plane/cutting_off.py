@@ -22,11 +22,14 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True)
 class CutOffServer:
-    """The server behind a backend; `in` also finds it in backends that a reload has replaced.
+    """Identifies an origin server whose connections have to be reset.
+
+    `backend in server` says whether a `Backend` leads to it. That also holds for `Backend` objects
+    that a reload has replaced, and that open connections still use.
 
     Attributes:
-        name: None if this process knows the server only by another name.
-        ips: see `Backend.cut_off_at`.
+        name: the backend's name; None if this process knows the server only by another name.
+        ips: the server's IP addresses that are cut off, or `ALL_ADDRESSES`.
     """
 
     pool: PoolName
@@ -40,13 +43,17 @@ class CutOffServer:
         return cls(backend.pool, backend.name, str(backend.address), backend.cut_off_at)
 
     def __contains__(self, backend: object) -> bool:
-        """Return whether `backend`, which may be an endpoint, leads to this server."""
+        """Return whether `backend` leads to this server.
+
+        It may be an `Endpoint`, that is, one IP address of a backend that has a host name.
+        """
         if not isinstance(backend, Backend):
             return False
         configured_backend = backend.configured_backend
-        if configured_backend.pool != self.pool or not (
-            configured_backend.is_retired or self.name in (None, configured_backend.name)
-        ):
+        if configured_backend.pool != self.pool:
+            return False
+        # A backend that a reload has removed is matched whatever its name.
+        if not (configured_backend.is_retired or self.name in (None, configured_backend.name)):
             return False
         if (
             isinstance(backend, Endpoint)
@@ -58,35 +65,45 @@ class CutOffServer:
 
 
 class CutOffs:
-    """Cuts one data plane off from backends.
+    """Resets the connections of one data plane to backends that must no longer be used.
 
     Attributes:
         on_cut_off: called when the connections to a server have to be reset.
     """
 
     def __init__(self, reactor: Reactor, clients: ClientRegister, *, decides: bool) -> None:
-        """Store the dependencies. Only the process that `decides` on failovers logs them."""
+        """Store the dependencies. Only the process that decides on failovers logs them."""
         self._reactor = reactor
         self._clients = clients
         self._decides = decides
         self.on_cut_off: Callable[[CutOffServer], None] = lambda server: None
 
     def cut_off(self, backend: Backend, ips: tuple[str, ...]) -> None:
-        """Reset and prevent connections to these `ips` of `backend`; see `Backend.cut_off_at`."""
+        """Reset the connections to these `ips` of `backend`, and allow no new ones.
+
+        `ALL_ADDRESSES` stands for the whole backend, and an empty tuple ends the cut-off.
+        """
         if ips == backend.cut_off_at:
             return
         backend.set_cut_off(ips)
         if not ips:  # The backend may be used again.
             return
+
         server = CutOffServer.of(backend)
-        in_use = backend.in_use
+        was_in_use = backend.in_use  # Read this before the resets change it.
         self.on_cut_off(server)
-        if any(each.is_exhausting and not each.healthy for each in probe_targets([backend])):
-            # This call comes from a failing request, whose handling has to finish first.
+        failed_by_requests = any(
+            target.is_exhausting and not target.healthy for target in probe_targets([backend])
+        )
+        if failed_by_requests:
+            # Consecutive failures have just reached `failure_threshold`. So this call comes from a
+            # failing request, whose handling has to finish first.
             self._reactor.call_after_batch(partial(self.reset_connections, server))
         else:
             self.reset_connections(server)
-        if in_use and self._decides:
+
+        if was_in_use and self._decides:
+            # A healthy backend that is cut off is a backup which is no longer needed.
             is_backup = backend.healthy and backend.is_cut_off and not backend.is_falling
             log.info(
                 "closing the connections to a backend",
@@ -99,7 +116,7 @@ class CutOffs:
         """Reset this process's tunnels, requests and UDP flows that lead to `server`."""
         self._reactor.update_time()
         tunnels = self._clients.tunnels
-        clients = self._clients.without_idle_in_c()
+        clients = self._clients.without_idle_in_c()  # Idle clients have no backend to reset.
         for tunnel in tunnels.where(lambda params: params.backend in server):
             try:
                 if leads_to(tunnel, server.ips):

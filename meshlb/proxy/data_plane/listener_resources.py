@@ -1,8 +1,8 @@
 """Holds what the listeners of a data plane have loaded: certificates, users and forward proxies.
 
 Loading may fail and takes time, so a reload does it in threads, without changing the attributes.
-The plane's `commit` then puts the results there. In a partial reload, `only` lists the Kubernetes
-sites and listeners that have changed; it is None in a full one.
+`DataPlane.commit` then assigns the results. In a partial reload, a `SitesChange` lists the
+Kubernetes sites (host names) and listeners that have changed; a full reload passes None instead.
 """
 
 from collections.abc import Mapping
@@ -41,46 +41,63 @@ class ListenerResources:
         self.users: Mapping[Path, Users] = users_of(settings.listeners, {}, settings.sites)
 
     async def load_tls_and_forward(
-        self, settings: Settings, only: SitesChange | None
+        self, settings: Settings, sites_change: SitesChange | None
     ) -> tuple[Mapping[str, ServerTls], Mapping[str, ForwardRoutes]]:
-        """Return `tls` and `forward` for new settings, and prepare the listeners' tracers."""
+        """Return the TLS contexts and forward proxies' routes for new settings, by listener name.
+
+        This also prepares the listeners' tracers.
+        """
         tls = self.tls
         forward = self.forward
-        if only is None:
-            # A thousand certificates take a second or two. The thread keeps clients served.
+        if sites_change is None:
+            # A thousand certificates take a second or two. A thread loads them, so that clients are
+            # still served.
             make_tls = partial(self._factory.tls, settings.listeners, tls, settings.sites)
             tls = await in_own_thread(make_tls)
             if any(each.tracing for each in settings.listeners):
                 await in_own_thread(self._factory.tracers.prepare, settings.listeners)
             make_forward = partial(self._factory.forward, settings, before=forward)
             forward = await in_own_thread(make_forward)
-        elif only.listeners:
-            added = filter(None, only.listeners.values())  # None stands for a removed listener.
-            tls = {name: each for name, each in tls.items() if name not in only.listeners}
+        elif (
+            sites_change.listeners
+        ):  # Kubernetes Gateways have added, changed or removed listeners.
+            added = filter(
+                None, sites_change.listeners.values()
+            )  # None stands for a removed listener.
+            tls = {name: each for name, each in tls.items() if name not in sites_change.listeners}
             tls |= await in_own_thread(self._factory.tls, added, {}, settings.sites)
         return tls, forward
 
-    def load_users(self, settings: Settings, only: SitesChange | None) -> Mapping[Path, Users]:
-        """Load each `users_file`. If `only` sites have changed, other routes keep their users."""
-        if only is None:
+    def load_users(
+        self, settings: Settings, sites_change: SitesChange | None
+    ) -> Mapping[Path, Users]:
+        """Load each `users_file`. A partial reload reads only the new files that sites name."""
+        if sites_change is None:
             return users_of(settings.listeners, self.users, settings.sites)
-        own_files = {route.users_file for each in settings.listeners for route in each.routes}
-        kept = {file: self.users[file] for file in own_files if file is not None}
-        return kept | users_of((), self.users, settings.sites)
+        listener_files = {
+            route.users_file for listener in settings.listeners for route in listener.routes
+        }
+        unchanged = {file: self.users[file] for file in listener_files if file is not None}
+        return unchanged | users_of((), self.users, settings.sites)
 
-    def use_sites_in_tls(self, change: PreparedChange, only: SitesChange) -> None:
+    def use_sites_in_tls(self, change: PreparedChange, sites_change: SitesChange) -> None:
         """Apply a partial reload: give each listener the certificates of its changed sites."""
         by_listener = {}
-        for each in (each for each in change.settings.listeners if each.tls is not None):
-            is_new = each.name in only.listeners
-            tls = by_listener[each.name] = (change.tls if is_new else self.tls)[each.name]
-            tls.use_sites(change.settings.sites.in_scope(each.scope), only.hosts_in(each.scope))
-            if is_new:
+        tls_listeners = (each for each in change.settings.listeners if each.tls is not None)
+        for listener in tls_listeners:
+            is_new = listener.name in sites_change.listeners
+            contexts = change.tls if is_new else self.tls
+            tls = by_listener[listener.name] = contexts[listener.name]
+            tls.use_sites(
+                change.settings.sites.in_scope(listener.scope),
+                sites_change.hosts_in(listener.scope),
+            )
+            if is_new:  # The secrets may have changed since the reload was prepared.
                 tls.use_secrets(self._factory.cookie_secrets)
         self.tls = by_listener
 
     def load_issued(self, settings: Settings) -> None:
-        """Renew `tls` for the listeners whose certificates the cluster obtains automatically."""
+        """Rebuild `tls` for the listeners whose certificates the cluster obtains by ACME."""
         for listener in settings.listeners:
             if listener.tls is not None and listener.tls.acme is not None:
                 try:

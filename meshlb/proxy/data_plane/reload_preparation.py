@@ -1,7 +1,7 @@
-"""Creates the parts of a data plane: pools, routes, TLS, and listeners at their sockets.
+"""Creates the parts of a data plane: pools, routes, TLS contexts and listeners.
 
 A reload must apply completely or not at all. So all work that can fail, such as binding a port or
-reading a certificate, first goes into a `PreparedChange`, which `start_reload_drain` then commits.
+reading a certificate, first goes into a `PreparedChange`, which `DataPlane.commit` then applies.
 `ProcessRole` says which part of the node's work this process does, such as accepting or probing.
 """
 
@@ -66,20 +66,20 @@ class PreparedChange:
     forward: Mapping[str, ForwardRoutes]
     """The routes of each forward proxy, by the name of its listener."""
     users: Mapping[Path, Users]
-    """The users whom routes admit, by the file that lists them."""
+    """The users whom routes admit, by the path of their `users_file`."""
     sockets: ListenerSockets
     issued: IssuedCertificates
-    """The certificates from the cluster with which `tls` and `answering` were made."""
+    """The certificates that the cluster had obtained by ACME when this change was prepared."""
     limits: LimitPlan
-    """The limits that routes and listeners set for clients."""
+    """The rate limits that routes and listeners set for clients."""
     answering: Mapping[str, ListenerPools]
-    """The pools and routes of each listener, by its name."""
+    """The pools and routes of each listener that the change affects, by the listener's name."""
     only: SitesChange | None
-    """The changed Kubernetes sites, if nothing else has changed; None: a full reload."""
+    """The changed Kubernetes sites (hosts), if nothing else has changed; None: a full reload."""
 
     @property
     def among(self) -> Among:
-        """The pools that may have changed."""
+        """The names of the pools that may have changed; None: all of them."""
         return None if self.only is None else self.only.pools
 
     def close(self) -> None:
@@ -112,36 +112,41 @@ def _all(connections: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class ProcessRole:
-    """The part of a node's work that one process does."""
+    """The part of a node's work that one process does.
+
+    The defaults are for a node without workers, whose only process does everything.
+    """
 
     accepts_max: int = ACCEPTS_PER_EVENT_MAX
     """How many clients a listener accepts at a time; 0: this process accepts none."""
     turn: AcceptTurn | None = None
     """Decides when to leave new clients to other processes; None: never."""
     part_of: Callable[[int], int] = _all
-    """Returns this process's share of the connections that a listener may have."""
+    """The function from a node-wide number of connections to this process's share of it."""
     buffer_usage: BufferUsage | None = None
     """The bytes that each process has buffered; None: there is only this one."""
     probing: Callable[[Iterable[Pool]], HealthSource] = _probe
-    """Creates the source of the backends' health."""
+    """The function that creates the source of the backends' health; by default, a prober."""
     make_backend: MakeBackend = _plain
     """Creates a backend of a pool."""
     bind: Callable[[ListenerSettings, bool, bool], socket.socket] = _bind
     """Returns a listener's socket, bound and non-blocking, or raises `ListenError`.
 
-    The flags say whether the machine may lack the IP address, and whether the port is shared with
-    an old socket that is about to close.
+    Its first flag says whether the machine may lack the IP address. The second says whether the
+    port is shared with an old socket that is about to close.
     """
 
     number: int = 0
-    """The process's number among those of its node that serve clients."""
+    """The index of this process among those of its node that serve clients."""
 
     is_first: bool = True
     """Whether this process validates new settings; if not, another one already uses them."""
     resolves: bool = True
     """Whether this process resolves backend names; if not, another one sends it the addresses."""
     identify: Callable[[Pool, UnknownBackend], None] | None = None
-    """Asks another process about an unknown backend in a pin; None: this process looks it up."""
+    """Asks another process about a backend that a stick-table entry names, and that is unknown
+    here. If None, this process looks the backend up itself.
+    """
 
     @property
     def serves_datagrams(self) -> bool:
@@ -149,6 +154,7 @@ class ProcessRole:
 
         Only one process does: datagrams that arrived at another one would count as another flow.
         """
+        # With workers, that is the main process, which accepts no connections.
         return self is ALONE or not self.accepts_max
 
 
@@ -162,9 +168,9 @@ class DataPlaneFactory(PoolContext):
 
     Attributes:
         on_failure: called with a backend that could not be connected to.
-        identify: called with a backend that a pin names and this node does not know.
-        side: describes the processes that share the backends.
-        issued: the certificates that the cluster has obtained automatically.
+        identify: called with a backend that a stick-table entry names and this node does not know.
+        side: returns how many processes share the backends' limits, and their fraction of these.
+        issued: the certificates that the cluster has obtained automatically, by ACME.
     """
 
     table: PinsDuringUpgrade
@@ -180,52 +186,70 @@ class DataPlaneFactory(PoolContext):
     flow_ports: FlowPorts = field(default_factory=FlowPorts)
 
     def table_ahead_s(self) -> float:
-        """Return how far the table's clock is ahead of trio's."""
+        """Return how many seconds the stick table's clock is ahead of trio's."""
         return self.table_now() - trio.current_time()
 
     async def pools(
         self, settings: Settings, *, before: Mapping[PoolName, Pool], among: Among
     ) -> dict[PoolName, Pool]:
-        """Return all pools, reusing backends of `before`. `among` limits which are rebuilt."""
-        made = {} if among is None else dict(before)
+        """Return all pools for `settings`; they share the backends that stay with the old pools.
+
+        Args:
+            before: the pools in force.
+            among: the names of the pools to rebuild or remove; None: all.
+        """
+        pools = {} if among is None else dict(before)
         for name in among or ():
             if name not in settings.pools:
-                made.pop(name, None)
+                pools.pop(name, None)
+
+        # Certificate files are read in a thread, so that clients are still served.
         names = settings.pools if among is None else among
-        with_tls = [(name, it) for name in names if (it := settings.pools.get(name)) and it.tls]
+        with_tls = [
+            (name, pool_settings)
+            for name in names
+            if (pool_settings := settings.pools.get(name)) and pool_settings.tls
+        ]
         tls: dict[PoolName, ClientTls | None] = {}
         if with_tls:
-            tls = await in_own_thread(lambda: {name: tls_of(name, it) for name, it in with_tls})
+            tls = await in_own_thread(
+                lambda: {name: tls_of(name, pool_settings) for name, pool_settings in with_tls}
+            )
+
         for pool in self._each_pool(settings, before, among, tls):
-            made[pool.name] = pool
+            pools[pool.name] = pool
             await trio.lowlevel.checkpoint()
-        return made
+        return pools
 
     def _each_pool(
         self,
         settings: Settings,
         before: Mapping[PoolName, Pool],
-        among: Among,
+        changed_names: Among,
         tls: Mapping[PoolName, ClientTls | None],
     ) -> Iterator[Pool]:
-        meets_tls = any(map(_may_see_tls, settings.listeners))
-        takes_connections = {
+        """Yield each pool that may have changed: the old one if it can stay, or else a new one."""
+        # Whether any client may use TLS. That affects the cookies which a pool sets.
+        may_see_tls = any(map(_may_see_tls, settings.listeners))
+        # The pools that get whole connections or UDP flows, as opposed to HTTP requests.
+        layer4_pools = {
             name for each in settings.listeners if each.protocol != "http" for name in each.pools
         }
-        takes_connections |= {
-            s.passthrough for s in settings.sites.special.values() if s.passthrough
+        layer4_pools |= {
+            site.passthrough for site in settings.sites.special.values() if site.passthrough
         }
         groups = settings.session_groups
-        for name in settings.pools if among is None else among:
-            if (wanted := settings.pools.get(name)) is None:
-                continue
+
+        for name in settings.pools if changed_names is None else changed_names:
+            if (pool_settings := settings.pools.get(name)) is None:
+                continue  # The pool has been removed.
             pool = before.get(name)
-            group = groups.get(name, ())
-            uses = {"meets_tls": meets_tls, "takes_connections": name in takes_connections}
-            if pool is None or pool.group != group or not pool.is_like(wanted, **uses):
+            group = groups.get(name, ())  # The pools that share their sessions with this one.
+            usage = {"meets_tls": may_see_tls, "takes_connections": name in layer4_pools}
+            if pool is None or pool.group != group or not pool.is_like(pool_settings, **usage):
                 pool = Pool(
                     name,
-                    wanted,
+                    pool_settings,
                     self,
                     on_failure=self.on_failure,
                     make_backend=self.role.make_backend,
@@ -233,9 +257,11 @@ class DataPlaneFactory(PoolContext):
                     group=group,
                     before=pool,
                     tls=tls.get(name),
-                    **uses,
+                    **usage,
                 )
                 if pool.has_rooms:
+                    # A room is a session that several clients share. Its name has to give the same
+                    # session key under all sticky rules of the group.
                     pool.name_rooms([settings.pools[each] for each in group], before.get(name))
                     pool.merge_names(merges=self.merges_names)
             pool.side = self.side
@@ -259,7 +285,7 @@ class DataPlaneFactory(PoolContext):
     def files(
         self, route: RouteSettings, pages: tuple[ErrorPages, ...], nursery: trio.Nursery
     ) -> Pool:
-        """Return a pool that stands for the files of `route`, with `pages` for its errors."""
+        """Return an internal pool that serves the static files of `route`; `pages` show errors."""
         from meshlb.proxy.content.static_files import (
             SETTINGS,
             FileConnector,
@@ -268,18 +294,20 @@ class DataPlaneFactory(PoolContext):
         )
 
         pool = self._unprobed_pool(FILES, SETTINGS)
-        pool.replace(None)
+        pool.replace(None)  # Activate it; there is no old pool to replace.
         connector = FileConnector(FILES, SETTINGS, self, chooser=pool.chooser, tls=None)
         connector.server = FileServer(FileFolder(route, pages), nursery)
         pool.connector = connector
         return pool
 
     def dashboard(self, admin: AdminSettings) -> Pool:
-        """Return a pool that stands for the node's admin API."""
-        own = BackendSettings.model_construct(name="dashboard", address=admin.bind, weight=1)
-        settings = PoolSettings().model_copy(update={"backends": (own,)})
+        """Return an internal pool whose only backend is the node's admin API."""
+        admin_backend = BackendSettings.model_construct(
+            name="dashboard", address=admin.bind, weight=1
+        )
+        settings = PoolSettings().model_copy(update={"backends": (admin_backend,)})
         pool = self._unprobed_pool(DASHBOARD, settings)
-        pool.replace(None)
+        pool.replace(None)  # Activate it; there is no old pool to replace.
         return pool
 
     def _unprobed_pool(self, name: PoolName, settings: PoolSettings) -> Pool:
@@ -288,7 +316,10 @@ class DataPlaneFactory(PoolContext):
 
     def first_pools(self, settings: Settings) -> dict[PoolName, Pool]:
         """Create and activate all pools when the process starts."""
-        pools = {pool.name: pool for pool in self._each_pool(settings, {}, None, {})}
+        pools = {
+            pool.name: pool
+            for pool in self._each_pool(settings, {}, None, {})  # There are no old pools.
+        }
         note_uses(settings, pools)
         for pool in pools.values():
             pool.replace(None)
@@ -297,7 +328,9 @@ class DataPlaneFactory(PoolContext):
     def tls(
         self, listeners: Iterable[ListenerSettings], before: Mapping[str, ServerTls], sites: Sites
     ) -> dict[str, ServerTls]:
-        """Return the TLS side of each of `listeners` that speaks TLS, by name, reusing `before`.
+        """Return the TLS contexts of those `listeners` that terminate TLS, by listener name.
+
+        The contexts in `before` are those in force; the new ones reuse parts of them.
 
         Raises:
             ConfigError: certificates cannot be used.
@@ -340,13 +373,13 @@ class DataPlaneFactory(PoolContext):
             table=self.table,
             table_ahead_s=self.table_ahead_s(),
             counters=self.counters,
-            # One process has all flows of a listener.
+            # One process has all flows of a UDP listener, so it also gets the whole limit.
             part_of=(ALONE if is_udp else self.role).part_of,
         )
         if is_udp:
-            serves = self.role.serves_datagrams
+            serves_datagrams = self.role.serves_datagrams
             return UdpListener(
-                settings, pools, sock, context, self.flow_ports, serves_datagrams=serves
+                settings, pools, sock, context, self.flow_ports, serves_datagrams=serves_datagrams
             )
         return StreamListener(
             settings,
@@ -365,43 +398,65 @@ def note_uses(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
 
     A reload keeps some running pools, so this must wait until the reload can no longer fail.
     """
-    by_tcp = {name for each in settings.listeners if each.protocol != "udp" for name in each.pools}
+    tcp_pools = {
+        name
+        for listener in settings.listeners
+        if listener.protocol != "udp"
+        for name in listener.pools
+    }
     for name, pool in pools.items():
-        pool.has_tcp_clients = name in by_tcp
+        pool.has_tcp_clients = name in tcp_pools
     _note_splits(settings, pools)
     _note_old_cookies(pools)
 
 
 def _note_splits(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
-    """Link each pool to the pools that share its sessions, and to the splits that it is in."""
-    splits: dict[PoolName, list[str]] = {}
-    versions: dict[PoolName, list[Pool]] = {}
-    for split, weights in settings.splits.items():
+    """Link each pool to the pools that share its sessions, and to the splits that it is in.
+
+    A split divides a route's new sessions between pools, such as stable and canary. These pools are
+    each other's `versions`. A pool's `partners` are those that share its sessions.
+    """
+    splits_by_pool: dict[PoolName, list[str]] = {}
+    versions_by_pool: dict[PoolName, list[Pool]] = {}
+    for split_name, weights in settings.splits.items():
         for name in weights.pools:
-            splits.setdefault(name, []).append(split)
-            versions.setdefault(name, []).extend(pools[other] for other in weights.pools)
-    unsplit = {name for each in settings.listeners if splits for name in each.unsplit_pools}
-    unsplit.update(*(site.unsplit_pools for site in settings.sites.hosts.values() if splits))
+            splits_by_pool.setdefault(name, []).append(split_name)
+            versions_by_pool.setdefault(name, []).extend(pools[other] for other in weights.pools)
+
+    # The pools that some route also uses directly. Without splits, the search is skipped.
+    directly_used = {
+        name for each in settings.listeners if splits_by_pool for name in each.unsplit_pools
+    }
+    directly_used.update(
+        *(site.unsplit_pools for site in settings.sites.hosts.values() if splits_by_pool)
+    )
+
     for name, pool in pools.items():
         pool.partners = [pools[each] for each in pool.group if each != name] or ()
         pool.chooser.balancer.partners = [each.chooser.balancer for each in pool.partners] or ()
-        pool.versions = versions.get(name, ())
-        issued_keys = pool.chooser.issued_keys
+        pool.versions = versions_by_pool.get(name, ())
+
+        issued_keys = pool.chooser.issued_keys  # Learns the session ids that backends issue.
         issued_keys.versions = [each.chooser.issued_keys for each in pool.versions] or ()
-        issued_keys.splits = splits.get(name, ())
-        pool.chooser.is_in_split = name in splits
-        pool.chooser.has_other_routes = name in unsplit or len(issued_keys.splits) > 1
+        issued_keys.splits = splits_by_pool.get(name, ())
+        pool.chooser.is_in_split = name in splits_by_pool
+        pool.chooser.has_other_routes = name in directly_used or len(issued_keys.splits) > 1
 
 
 def _note_old_cookies(pools: Mapping[PoolName, Pool]) -> None:
-    """Tell each pool which values of the `old_proxy` cookie belong to unrelated pools."""
-    cookies = {pool: old for pool in pools.values() if (old := pool.chooser.old_proxy.cookie)}
-    for pool, own in cookies.items():
-        own.of_other_pools = frozenset(
+    """Tell each pool which values of its `old_proxy` cookie belong to unrelated pools.
+
+    That is the sticky cookie of the proxy that meshlb replaces. Several pools may use its name.
+    """
+    cookies = {pool: cookie for pool in pools.values() if (cookie := pool.chooser.old_proxy.cookie)}
+    for pool, own_cookie in cookies.items():
+        own_cookie.of_other_pools = frozenset(
             value
-            for other, old in cookies.items()
-            if old.name == own.name and other is not pool and other not in pool.partners
-            for value in old.inserted
+            for other_pool, cookie in cookies.items()
+            if cookie.name == own_cookie.name
+            and other_pool is not pool
+            and other_pool not in pool.partners
+            for value in cookie.inserted
         )
 
 
@@ -413,6 +468,6 @@ def _protocols(listener: ListenerSettings) -> tuple[str, ...]:
 
 
 def _may_see_tls(settings: ListenerSettings) -> bool:
-    """Return whether clients may use TLS that ends here, or at a proxy that reports it."""
-    is_told = settings.proxy_protocol or bool(settings.trusted_proxies)
-    return settings.protocol == "http" and (settings.tls is not None or is_told)
+    """Return whether clients may use TLS, to this listener or to a proxy that reports it."""
+    is_behind_proxy = settings.proxy_protocol or bool(settings.trusted_proxies)
+    return settings.protocol == "http" and (settings.tls is not None or is_behind_proxy)

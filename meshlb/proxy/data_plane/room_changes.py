@@ -1,7 +1,11 @@
-"""Finds the rooms that a reload moves without changing their pins, and closes their `RoomGate`.
+"""Finds the rooms that a reload may move to another backend, and holds back their requests.
 
-A reload can give a backend another address, change the keys of rooms, or send a route to another
-pool. Only the settings are compared, because a node without connections of a room must wait too.
+A room is a session that several clients share, all of which must be at one backend. A reload can
+move it without changing its pin (its stick-table entry): it can give a backend another address,
+change how the keys of rooms are made, or send a route to another pool. The pool's `RoomGate` is
+then closed, which makes the room's requests wait for a moment while the nodes apply the change.
+
+Only the settings are compared, because a node without connections of the room must wait too.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,27 +18,35 @@ from meshlb.proxy.data_plane.reload_preparation import PreparedChange
 from meshlb.upstream.pool import Pool, pools_among
 
 _Ways: TypeAlias = Sequence[ListenerSettings | SniSettings | RouteSettings]
-"""The tables of one listener or site that may have a `pool` or a `split`."""
+"""The routing rules of one listener or Kubernetes site: all that may name a `pool` or `split`."""
 
 
 def close_gates(
-    old: Settings, before: Mapping[PoolName, Pool], change: PreparedChange, now: float
+    old_settings: Settings, before: Mapping[PoolName, Pool], change: PreparedChange, now: float
 ) -> bool:
-    """Make the rooms wait that `change` may move; return whether a route of rooms has changed."""
+    """Close the gates of the pools whose rooms `change` may move.
+
+    Return whether a routing rule that leads to rooms has changed. The first two arguments are the
+    settings and the pools that `change` replaces.
+    """
     for pool in pools_among(change.pools, change.among):
-        if pool.has_rooms and (former := before.get(pool.name, pool)) is not pool:
-            _compare_pools(former, pool, now)
+        if pool.has_rooms:
+            old_pool = before.get(pool.name, pool)
+            if old_pool is not pool:
+                _compare_pools(old_pool, pool, now)
+
     is_rerouted = False
-    for old_ways, new_ways in _changed_ways(old, change):
-        were = _to_rooms(old_ways, before)
-        are = _to_rooms(new_ways, change.pools)
-        if were and were != are:
+    for old_rules, new_rules in _changed_ways(old_settings, change):
+        old_room_routes = _to_rooms(old_rules, before)
+        new_room_routes = _to_rooms(new_rules, change.pools)
+        if old_room_routes and old_room_routes != new_room_routes:
             is_rerouted = True
-            sources = {name for _, names in were for name in names}
-            # The rooms of a removed route may go to any other one.
-            for _, names in [each for each in are if each not in were] or are:
-                for name in names:
-                    if sources != {name}:
+            old_pool_names = {name for _, pool_names in old_room_routes for name in pool_names}
+            added = [route for route in new_room_routes if route not in old_room_routes]
+            # If routes were only removed, their rooms may go to any remaining one.
+            for _, pool_names in added or new_room_routes:
+                for name in pool_names:
+                    if old_pool_names != {name}:  # Otherwise the rooms stay in the same pool.
                         change.pools[name].chooser.gate.close(now)
     return is_rerouted
 
@@ -42,32 +54,47 @@ def close_gates(
 def _compare_pools(former: Pool, pool: Pool, now: float) -> None:
     gate = pool.chooser.gate
     gate.inherit(former.chooser.gate, now)
-    if {rule.label for rule in former.rules} - {rule.label for rule in pool.rules}:
+    removed_rules = {rule.label for rule in former.rules} - {rule.label for rule in pool.rules}
+    if removed_rules:  # The rooms of such a sticky rule get other session keys.
         gate.close(now)
-    for name, backend in former.backends.items():
-        if pool.backends.get(name, backend).address != backend.address:
-            gate.close(now, name, backend.address)
+    for name, old_backend in former.backends.items():
+        if pool.backends.get(name, old_backend).address != old_backend.address:
+            # Only the rooms at this backend have to wait.
+            gate.close(now, name, old_backend.address)
 
 
-def _changed_ways(old: Settings, change: PreparedChange) -> Iterator[tuple[_Ways, _Ways]]:
-    new = change.settings
-    listeners = {each.name: each for each in old.listeners}
-    for each in new.listeners:
-        if (was := listeners.get(each.name, each)) is not each:
-            yield (*was.sni, *was.routes, was), (*each.sni, *each.routes, each)
-    for host in new.sites.hosts if change.only is None else change.only.hosts:
-        former = old.sites.hosts.get(host)
-        site = new.sites.hosts.get(host)
-        if former is not None and site is not None and former is not site:
-            yield (*former.plain, *former.secure), (*site.plain, *site.secure)
+def _changed_ways(old_settings: Settings, change: PreparedChange) -> Iterator[tuple[_Ways, _Ways]]:
+    """Yield the old and the new routing rules of each listener and site that may have changed."""
+    new_settings = change.settings
+    old_listeners = {listener.name: listener for listener in old_settings.listeners}
+    for listener in new_settings.listeners:
+        old_listener = old_listeners.get(listener.name, listener)
+        if old_listener is not listener:
+            # The listener itself is the last rule, since it names the default pool.
+            old_rules = (*old_listener.sni, *old_listener.routes, old_listener)
+            yield old_rules, (*listener.sni, *listener.routes, listener)
+
+    for host in new_settings.sites.hosts if change.only is None else change.only.hosts:
+        old_site = old_settings.sites.hosts.get(host)
+        site = new_settings.sites.hosts.get(host)
+        if old_site is not None and site is not None and old_site is not site:
+            yield (*old_site.plain, *old_site.secure), (*site.plain, *site.secure)
 
 
-def _to_rooms(ways: _Ways, pools: Mapping[PoolName, Pool]) -> list[tuple[object, set[PoolName]]]:
-    """Return the options, without weights, and the pools of each way that leads to rooms."""
+def _to_rooms(rules: _Ways, pools: Mapping[PoolName, Pool]) -> list[tuple[object, set[PoolName]]]:
+    """Return (options, pool names) for each routing rule that leads to pools with rooms.
+
+    The options are only compared. They leave out the weights of a split, and are None for a
+    listener's default pool.
+    """
     found: list[tuple[object, set[PoolName]]] = []
-    for way in ways:
-        named = (way.pool,) if way.split is None else way.split.pools
-        if names := {name for name in named if name and name in pools and pools[name].has_rooms}:
-            is_default = isinstance(way, ListenerSettings)
-            found.append((None if is_default else way.model_copy(update={"split": None}), names))
+    for rule in rules:
+        pool_names = (rule.pool,) if rule.split is None else rule.split.pools
+        room_pools = {
+            name for name in pool_names if name and name in pools and pools[name].has_rooms
+        }
+        if room_pools:
+            is_default = isinstance(rule, ListenerSettings)
+            options = None if is_default else rule.model_copy(update={"split": None})
+            found.append((options, room_pools))
     return found

@@ -1,6 +1,7 @@
 """Finds the connections of rooms in one process, and closes them when a room has to move.
 
-A *room* is a session key that several clients share, all of which must be at the same backend.
+A room is a session that several clients share, such as a document; a sticky rule with the option
+`shared` makes such sessions. All clients of a room must be at the same backend.
 """
 
 from collections.abc import Iterable
@@ -21,8 +22,8 @@ class RoomConnections:
     """The tunnels and event streams of a data plane that belong to rooms.
 
     Attributes:
-        census: finds the tunnels that are at another backend than their pin names, and registers
-            those of a rule that has become `shared`.
+        census: finds the tunnels whose backend differs from the one in the stick table, and
+            registers the tunnels of a sticky rule that has become `shared`.
     """
 
     def __init__(
@@ -39,6 +40,7 @@ class RoomConnections:
 
     def register_open(self) -> None:
         """Register open connections with their rooms, after a sticky rule has become `shared`."""
+        # The census registers the tunnels; the event streams are registered here, in batches.
         self.census.expedite()
         self._reactor.in_turns(self._clients.without_idle_in_c(), join_earlier_streams)
 
@@ -46,9 +48,10 @@ class RoomConnections:
         """End the tunnels and streams of these rooms and backends, so that clients reconnect."""
         rooms = self._clients.tunnels.rooms
 
-        def close(connection: Any) -> None:
+        def close_connection(connection: Any) -> None:
             if isinstance(connection, Exchange):
-                # The connection may have its next request by now.
+                # Check again, since the exchange may have been reused for the client's next
+                # request.
                 if rooms.backend_of.get(connection) in to_close:
                     end_stream(connection)
             elif (tunnel := tunnel_of(connection)) is not None:
@@ -56,7 +59,9 @@ class RoomConnections:
 
         to_close = set(room_backends)
         connections: list[Any] = [
-            each for room_backend in to_close for each in rooms.connections_at(room_backend)
+            connection_of_room
+            for room_backend in to_close
+            for connection_of_room in rooms.connections_at(room_backend)
         ]
         self._reactor.update_time()
-        self._reactor.in_turns(connections, close)
+        self._reactor.in_turns(connections, close_connection)

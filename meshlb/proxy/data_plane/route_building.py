@@ -28,7 +28,7 @@ from meshlb.upstream.pool import Pool
 
 
 class RouteBuilder:
-    """Creates the `ListenerPools` of a data plane's listeners.
+    """Creates the `ListenerPools` of a data plane's listeners: their routes and pools.
 
     Attributes:
         nursery: the nursery of the data plane, once that runs; file servers start tasks in it.
@@ -59,9 +59,12 @@ class RouteBuilder:
         pools: Mapping[PoolName, Pool],
         limits: LimitPlan | None = None,
     ) -> ListenerPools:
-        """Return the pools and routes of one listener, under the settings in force."""
+        """Return the pools and routes of one listener, under the settings in force.
+
+        The routes' rate limits are added to `limits`, or without it to the limits in force.
+        """
         settings = self._settings()
-        built = ListenerPools(
+        listener_pools = ListenerPools(
             listener,
             pools,
             own=self._resources.forward.get(listener.name),
@@ -74,8 +77,9 @@ class RouteBuilder:
             sites=settings.sites,
             identity_fields=identity_fields_of(settings),
         )
-        built.routes.secure = partial(self._routes_by_tls, listener.scope)
-        return built
+        # Redirects to HTTPS use this to find the listeners to which they may lead.
+        listener_pools.routes.secure = partial(self._routes_by_tls, listener.scope)
+        return listener_pools
 
     def for_change(
         self, change: PreparedChange, before: Mapping[str, ListenerPools], loop_thread: int
@@ -87,36 +91,41 @@ class RouteBuilder:
             loop_thread: the id of the thread that runs the event loop.
         """
 
-        def make_own(route: RouteSettings, pages: tuple[ErrorPages, ...]) -> Pool:
+        def make_internal_pool(route: RouteSettings, pages: tuple[ErrorPages, ...]) -> Pool:
+            # This pool has to be made in the thread of the event loop.
             if threading.get_ident() == loop_thread:  # No thread could be started.
                 return self._make_internal_pool(route, pages)
             return trio.from_thread.run_sync(self._make_internal_pool, route, pages)
 
-        only = change.only
+        sites_change = change.only
         identity_fields = identity_fields_of(change.settings)
         listeners = change.settings.listeners
-        if only is not None and identity_fields == identity_fields_of(self._settings()):
-            # Hundreds of Gateways must not make each change of a route slow.
-            scopes = {"", *(split_key(key)[0] for key in only.hosts)}
+        # The identity fields are the headers that tell backends about client certificates. If they
+        # have changed, even a partial reload affects every listener.
+        if sites_change is not None and identity_fields == identity_fields_of(self._settings()):
+            # Skip the unaffected listeners: hundreds of Kubernetes Gateways must not make each
+            # change of a route slow. A scope selects the sites of a Gateway; others have "".
+            changed_scopes = {"", *(split_key(key)[0] for key in sites_change.hosts)}
             listeners = tuple(
                 each
                 for each in listeners
-                if each.scope in scopes
-                or each.name in only.listeners
-                or before[each.name].every.keys() & only.pools.keys()
+                if each.scope in changed_scopes
+                or each.name in sites_change.listeners
+                or before[each.name].every.keys()
+                & sites_change.pools.keys()  # It uses a changed pool.
             )
-        built = {}
+        by_listener = {}
         for listener in listeners:
-            if only is None or listener.name in only.listeners:
+            if sites_change is None or listener.name in sites_change.listeners:
                 to_update = None  # All of its routes are built again.
             else:
-                to_update = before[listener.name], only
-            built[listener.name] = ListenerPools(
+                to_update = before[listener.name], sites_change
+            by_listener[listener.name] = ListenerPools(
                 listener,
                 change.pools,
                 own=change.forward.get(listener.name),
                 challenges=change.issued.answers,
-                make_own=make_own,
+                make_own=make_internal_pool,
                 limits=change.limits,
                 users=change.users,
                 admin=change.settings.admin,
@@ -126,12 +135,14 @@ class RouteBuilder:
                 identity_fields=identity_fields,
             )
         for listener in listeners:
-            built[listener.name].routes.secure = partial(self._routes_by_tls, listener.scope)
-        return built
+            # Redirects to HTTPS use this to find the listeners to which they may lead.
+            by_listener[listener.name].routes.secure = partial(self._routes_by_tls, listener.scope)
+        return by_listener
 
     def _routes_by_tls(self, scope: str) -> list[RouteTable]:
         """Return the routes to which redirects to HTTPS may lead, those at port 443 first."""
         found = [
+            # The first item is the sort key, and False sorts first.
             (listener.settings.bind.port != 443, listener.pools.routes)
             for listener in self._listeners.current
             if isinstance(listener, StreamListener)

@@ -1,15 +1,18 @@
-"""Runs the data plane of one process: pools, probes and listeners in one nursery.
+"""Runs the data plane of one process: its pools, health checks and listeners, in one nursery.
 
 A reload has two steps: `prepare` builds the new parts (see `reload_preparation`) and may fail;
-`commit` swaps them in at once and cannot fail. Below, a *site* is a host from Kubernetes objects,
-and a *room* is a session key that several clients share.
+`commit` swaps them in at once and cannot fail.
 
-Kubernetes changes sites often, so such a reload is partial: `only` lists the changed hosts, pools
-and listeners, and `among` names just those pools. Both are None in a full reload. A listener's
-`scope` selects the sites that it serves. Closing a pool's *gate* makes its rooms wait for a moment,
-so that a room is not at two backends while the nodes apply a change.
+Kubernetes often changes sites, that is, the routes and certificates of single host names. Such a
+reload is partial: a `SitesChange` lists the changed hosts, pools and listeners, and the other parts
+stay. In a full reload, the `SitesChange` and the set of changed pools are both None. A listener's
+`scope` selects the sites that it serves.
 
-The plane ends with `drain` when the node leaves. An upgrade calls `pause_table`, and then
+A room is a session whose key several clients share, such as a document. If a change may move rooms,
+their requests wait for a moment at the pool's `RoomGate`, so that no room is at two backends while
+the nodes apply the change.
+
+The plane ends with `drain` when the node leaves. A hot upgrade calls `pause_table`, and then
 `stand_down` if the new process takes over, or `use_table` if it fails.
 """
 
@@ -78,11 +81,14 @@ from meshlb.upstream.pool import Among, Pool, pools_among
 from meshlb.upstream.session_meter import SampleQueue
 
 ASK_FRACTION_MAX = 0.3
-"""The part of a short drain in which idle clients may send one more request."""
+"""The largest fraction of a drain's time-out in which idle clients may send one more request."""
 
 THREAD_TURN_S = 0.0005
-"""How long a thread that prepares a change may keep the event loop waiting. The loop waits for it
-after each system call, so Python's 5 ms would add up to a tenth of a second for one request."""
+"""Python's thread switch interval: how long a thread may keep the event loop waiting for the GIL.
+
+While a thread prepares a reload, the loop waits for it after each system call. Python's default of
+5 ms would add up to a tenth of a second for one request.
+"""
 
 log = structlog.get_logger()
 
@@ -91,18 +97,20 @@ class DataPlane:
     """Starts, reloads and drains all parts between the clients and the backends.
 
     Attributes:
-        accepting: set once clients are accepted.
-        table: the stick table, for all parts.
-        clients: all connections, flows and tunnels.
+        accepting: the event that is set once clients are accepted.
+        table: the stick table, which all parts share.
+        clients: all connections, UDP flows and tunnels.
         access_review: rechecks connected clients when access rules change.
         cut_offs: resets the connections to a backend after a failover.
         room_connections: finds and closes the connections of rooms.
         stats: the counters for the metrics.
         surplus: closes tunnels for a rebalance.
         backend_closing: closes the tunnels to a drained backend.
-        limits: count clients' requests for routes with a rate limit.
-        splits: the overrides and draw counts of the routes that split their sessions.
-        round_offset: the rank of this node's first process among all processes of the cluster; see
+        backend_watch: resolves the names of backends, and follows their health.
+        limits: the rate limits of routes and listeners, which count clients' requests.
+        splits: the state of the routes that divide new sessions between pools by weight: the
+            overrides of their weights, and the counts of their picks.
+        round_offset: the index of this node's first process among all processes of the cluster; see
             `core.upstream.balancing.RoundRobin`.
     """
 
@@ -123,10 +131,13 @@ class DataPlane:
 
         Args:
             reactor: the reactor of the whole node; the caller runs and closes it.
-            table_now: the table's clock, in seconds.
-            cookie_secrets: the first seals load-balancer cookies and TLS tickets, all open them.
+            table_now: returns the time by the stick table's clock, in seconds.
+            cookie_secrets: the secrets for load-balancer cookies and TLS tickets. The first one
+                encrypts; all of them decrypt.
+            key_secret: the secret with which session keys are hashed.
             sockets: bound sockets by the names of their listeners; the plane owns them from now on.
-            known_backends: what `BackendWatch.pack` has returned in the previous process.
+            known_backends: after an upgrade, the state of the backends in the previous process,
+                from `BackendWatch.pack`.
 
         Raises:
             ConfigError: certificates or an access log cannot be used.
@@ -186,7 +197,10 @@ class DataPlane:
         return self._access_logs
 
     def _try_files(self, settings: Settings, *, creates: bool = True) -> None:
-        """Raise `ConfigError` if logs or buffers are unwritable. Only one process checks this."""
+        """Raise `ConfigError` if an access log or the directory for buffers is not writable.
+
+        Only one process of the node checks this.
+        """
         if self._role.is_first:
             try_out(settings.listeners, settings.redis_clients, creates=creates)
             try_directory(settings.node.buffers)
@@ -242,13 +256,13 @@ class DataPlane:
 
     @property
     def is_settled(self) -> bool:
-        """Whether all listeners are at the addresses in the settings.
+        """Whether all listeners are bound to the addresses in the settings.
 
-        This is False while a listener cannot move, because an earlier process still has clients at
-        its old address.
+        This is False while a listener cannot move, because a process from before an upgrade still
+        has clients at its old address.
         """
         current = self.listeners.current
-        return all(is_bound(each.acceptor.address, each.settings) for each in current)
+        return all(is_bound(listener.acceptor.address, listener.settings) for listener in current)
 
     @property
     def sockets(self) -> dict[str, socket.socket]:
@@ -264,7 +278,7 @@ class DataPlane:
         may_listen: trio.Event,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve until cancelled; call `started` once all addresses are bound.
+        """Serve until cancelled; call `task_status.started` once all addresses are bound.
 
         Args:
             may_listen: clients are refused until it is set and every backend has been probed.
@@ -272,33 +286,39 @@ class DataPlane:
         Raises:
             ListenError: an address cannot be bound; nothing is left open.
         """
-        speed_up(self._reactor)
+        speed_up(self._reactor)  # Use the C fast path, if it is compiled.
         try:
             self._idle_reaper.watch()
             async with trio.open_nursery() as self._nursery:
                 self._routes.nursery = self._nursery
-                limits = self.limits.plan(contested(self._settings.listeners))
+                limit_plan = self.limits.plan(contested(self._settings.listeners))
                 for settings in self._settings.listeners:
-                    # The flags: the machine may lack the IP address; no old socket shares the port.
-                    sock = self._inherited_sockets.pop(settings.name, None) or self._role.bind(
-                        settings, True, False
-                    )
-                    pools = self._routes.for_listener(settings, self.pools, limits)
+                    sock = self._inherited_sockets.pop(settings.name, None)
+                    if not sock:
+                        may_lack_ip = True  # The machine need not have the IP address yet.
+                        shares_port = False  # At the start, no old socket holds the port.
+                        sock = self._role.bind(settings, may_lack_ip, shares_port)
+                    pools = self._routes.for_listener(settings, self.pools, limit_plan)
                     self.listeners.current.append(self._make_listener(settings, sock, pools))
-                limits.apply()
+                limit_plan.apply()
+
+                # The strings name the part in the report of a bug. `keep_running` restarts its task
+                # after one, `Contained` skips the rest of its block, and `call_until_done` retries.
                 self._nursery.start_soon(keep_running, "rebalancing", self.surplus.run)
                 self._nursery.start_soon(keep_running, "draining", self.backend_closing.run)
                 self._nursery.start_soon(keep_running, "rooms", self.room_connections.census.run)
-                resolved: Collection[PoolName] = ()
+                resolved_pools: Collection[PoolName] = ()
                 with Contained("upgrades"):
-                    resolved = self.backend_watch.inherit()
+                    # These pools take their addresses from the previous process.
+                    resolved_pools = self.backend_watch.inherit()
                 await self._nursery.start(keep_running, "health checks", self.backend_watch.run)
                 self._nursery.start_soon(keep_running, "access logs", self._access_logs.run)
                 task_status.started()
                 with Contained("health checks") as first_round:
-                    await self.backend_watch.wait_first_round(resolved=resolved)
+                    await self.backend_watch.wait_first_round(resolved=resolved_pools)
                 if first_round.has_failed:
                     call_until_done(self._nursery, "health checks", self.backend_watch.follow_pools)
+
                 await may_listen.wait()
                 call_until_done(self._nursery, "health checks", self.backend_watch.end_upgrade)
                 call_until_done(self._nursery, "failover", self._watch_failover)
@@ -317,25 +337,27 @@ class DataPlane:
         """Do everything for a change of settings that can fail or takes time. Nothing changes yet.
 
         New backends are probed once, so that they can serve immediately. The caller passes the
-        result to `commit`, or closes it. If only sites have changed, all other parts stay.
-        Without `tries_writing`, access logs and the folder of buffers are not checked.
+        result to `commit`, or closes it. If only Kubernetes sites have changed, all other parts
+        stay. Unless `tries_writing` is true, access logs and the directory for buffers are not
+        checked.
 
         Raises:
-            ConfigError: lists each address that cannot be bound, or certificates or an access log
-                cannot be used; nothing has changed.
+            ConfigError: an address cannot be bound (the error lists each), or certificates or an
+                access log cannot be used; nothing has changed.
         """
         assert self._nursery is not None, "`run` comes first"
         sys.setswitchinterval(THREAD_TURN_S)
-        issued = self._factory.issued
-        only = SitesChange.between(self._settings, settings)
+        issued_certificates = self._factory.issued
+        sites_change = SitesChange.between(self._settings, settings)
         if self._is_half_changed:
-            only = None  # Any part may be out of date, so all are renewed.
-        among = None if only is None else only.pools
-        tls, forward = await self._resources.load_tls_and_forward(settings, only)
-        if only is None and tries_writing:
+            sites_change = None  # Any part may be out of date, so all are renewed.
+        changed_pool_names = None if sites_change is None else sites_change.pools
+
+        tls, forward_routes = await self._resources.load_tls_and_forward(settings, sites_change)
+        if sites_change is None and tries_writing:
             await in_own_thread(partial(self._try_files, settings, creates=False))
-        users = await in_own_thread(self._resources.load_users, settings, only)
-        pools = await self._factory.pools(settings, before=self.pools, among=among)
+        users = await in_own_thread(self._resources.load_users, settings, sites_change)
+        pools = await self._factory.pools(settings, before=self.pools, among=changed_pool_names)
         sockets = find_sockets(
             settings.listeners,
             self.listeners.held_sockets,
@@ -344,40 +366,70 @@ class DataPlane:
             is_first=self._role.is_first,
             ending=self.listeners.ending_sockets,
         )
-        if sockets.unbound:  # The change applies without the listeners that have no socket.
-            bound = tuple(each for each in settings.listeners if each.name in sockets.by_name)
-            settings = settings.model_copy(update={"listeners": bound})
-            only = only and replace(
-                only, listeners={**only.listeners, **dict.fromkeys(sockets.unbound)}
+        if sockets.unbound:
+            # A Kubernetes Gateway whose port cannot be bound must not fail the whole reload. So the
+            # change applies without the listeners that have no socket.
+            bound_listeners = tuple(
+                listener for listener in settings.listeners if listener.name in sockets.by_name
             )
-        limits = self.limits.plan(contested(settings.listeners))
-        answering: dict[str, ListenerPools] = {}
+            settings = settings.model_copy(update={"listeners": bound_listeners})
+            # In a `SitesChange`, None marks a listener as removed.
+            sites_change = sites_change and replace(
+                sites_change, listeners={**sites_change.listeners, **dict.fromkeys(sockets.unbound)}
+            )
+
+        limit_plan = self.limits.plan(contested(settings.listeners))
+        listener_pools: dict[
+            str, ListenerPools
+        ] = {}  # It is built from `change`, and filled below.
         change = PreparedChange(
-            settings, pools, tls, forward, users, sockets, issued, limits, answering, only
+            settings,
+            pools,
+            tls,
+            forward_routes,
+            users,
+            sockets,
+            issued_certificates,
+            limit_plan,
+            listener_pools,
+            sites_change,
         )
         try:
-            # Thousands of routes take a while. The thread keeps clients served.
-            before = {each.name: each.pools for each in self.listeners.current}
-            answering |= await in_own_thread(
-                self._routes.for_change, change, before, threading.get_ident()
+            # Thousands of routes take a while. A thread builds them, so that clients are still
+            # served.
+            current_routes = {listener.name: listener.pools for listener in self.listeners.current}
+            listener_pools |= await in_own_thread(
+                self._routes.for_change, change, current_routes, threading.get_ident()
             )
-            await self.backend_watch.look_at_new(pools_among(pools, among), among)
+            await self.backend_watch.look_at_new(
+                pools_among(pools, changed_pool_names), changed_pool_names
+            )
         except BaseException:
             change.close()
             raise
         return change
 
-    def _bind(self, settings: Settings, listener: ListenerSettings, shares: bool) -> socket.socket:
-        """Return a socket for a new listener. A Gateway's may be inherited from an upgrade."""
+    def _bind(
+        self, settings: Settings, listener: ListenerSettings, shares_port: bool
+    ) -> socket.socket:
+        """Return a bound socket for a new listener.
+
+        A listener with a `scope` belongs to a Kubernetes Gateway. It may reuse a socket that was
+        inherited in an upgrade.
+
+        Args:
+            shares_port: the port is shared with an old socket that is about to close.
+        """
         for sock in self._inherited_sockets.values():
             if listener.scope and address_of(sock) == listener.bind:
                 return sock.dup()
-        is_known = may_be_absent(listener.bind, self._settings, settings)
-        return self._role.bind(listener, is_known, shares)
+        may_lack_ip = may_be_absent(listener.bind, self._settings, settings)
+        return self._role.bind(listener, may_lack_ip, shares_port)
 
     def _close_inherited_sockets(self) -> None:
         while self._inherited_sockets:
-            self._inherited_sockets.popitem()[1].close()
+            _, sock = self._inherited_sockets.popitem()
+            sock.close()
 
     def commit(self, change: PreparedChange) -> None:
         """Apply a prepared change in one step, which only a bug can interrupt.
@@ -390,54 +442,68 @@ class DataPlane:
         if self.draining:
             change.close()
             return
+
         if self._is_half_changed:
             # `()` differs from any real rules, so the clients of every listener are rechecked.
-            old_rules: Mapping[str, object] = dict.fromkeys(self.addresses, ())
+            old_access_rules: Mapping[str, object] = dict.fromkeys(self.addresses, ())
         else:
-            old_rules = self.access_review.rules_in_force()
+            old_access_rules = self.access_review.rules_in_force()
         self._reactor.update_time()
+
+        # Switch the sockets.
         self._is_half_changed = True
         change.sockets.begin()
-        # Requests that have arrived at removed listeners still find their backends.
+        # This precedes the switch of the pools, so that requests which have arrived at removed
+        # listeners still find their backends.
         self.listeners.release(change.settings.listeners, change.sockets)
-        if change.only is None:  # Changes of single sites are too frequent for this.
+
+        # Count the tunnels' bytes before the metrics of any backend are removed. Partial reloads
+        # are too frequent for this.
+        if change.only is None:
             with Contained("reloads"):
                 self.tunnels.count_bytes()
-        self.tunnels.forget_params()
+        self.tunnels.forget_params()  # Their caches would keep replaced backends in memory.
         with Contained("reloads"):
-            self.samples.unmade.run()
+            self.samples.unmade.run()  # Take the samples of sessions that were deferred.
+
+        # Switch the pools.
         note_uses(change.settings, change.pools)
-        before = self.pools
+        old_pools = self.pools
         self.pools = change.pools
-        changed = pools_among(self.pools, change.among)
+        changed_pools = pools_among(self.pools, change.among)
         try:
-            for pool in changed:
-                pool.replace(before.get(pool.name))
-            for pool in pools_among(before, change.among):
+            for pool in changed_pools:
+                pool.replace(old_pools.get(pool.name))
+            for pool in pools_among(old_pools, change.among):
                 if pool.name not in self.pools:
                     pool.retire()
         finally:  # Discovery must forget a removed pool, or it stays empty when it returns.
-            follow = partial(self.backend_watch.follow_pools, change.among)
-            call_until_done(self._nursery, "health checks", follow)
+            follow_pools = partial(self.backend_watch.follow_pools, change.among)
+            call_until_done(self._nursery, "health checks", follow_pools)
+
         old_settings = self._settings
         self._settings = change.settings
         change.limits.apply()
         self._factory.buffers.settings = change.settings.node.buffers
-        for pool in changed:
+        for pool in changed_pools:
             pool.merge_names(merges=self._factory.merges_names)
         with Contained("rooms"):
-            if close_gates(old_settings, before, change, self.table.now()):
-                # The review finds the connections to move.
-                old_rules = dict.fromkeys(old_rules, ())
-        self._use_resources(change, changed)
+            if close_gates(old_settings, old_pools, change, self.table.now()):
+                # A route of rooms has changed. Have the clients of every listener rechecked, which
+                # finds the connections to move.
+                old_access_rules = dict.fromkeys(old_access_rules, ())
+
+        # Switch the listeners.
+        self._use_resources(change, changed_pools)
         self.listeners.unbound = change.sockets.unbound
         self.listeners.place(change.settings.listeners, partial(self._set_up_listener, change))
         self._is_half_changed = False
-        review = partial(self.access_review.review_changed, old_rules, change)
-        call_until_done(self._nursery, "access rules", review)
-        call_until_done(self._nursery, "reloads", partial(self._follow_commit, change, before))
 
-    def _use_resources(self, change: PreparedChange, changed: Iterable[Pool]) -> None:
+        review = partial(self.access_review.review_changed, old_access_rules, change)
+        call_until_done(self._nursery, "access rules", review)
+        call_until_done(self._nursery, "reloads", partial(self._follow_commit, change, old_pools))
+
+    def _use_resources(self, change: PreparedChange, changed_pools: Iterable[Pool]) -> None:
         """Switch to the certificates, forward proxies and users that `change` has loaded."""
         # The secrets may have changed since the preparation, so the new parts get them again.
         factory = self._factory
@@ -447,7 +513,7 @@ class DataPlane:
             self._resources.forward = change.forward
             self.use_secrets(cookie_secrets=factory.cookie_secrets, key_secret=factory.key_secret)
         else:
-            for pool in changed:
+            for pool in changed_pools:
                 pool.use_secrets(
                     cookie_secrets=factory.cookie_secrets, key_secret=factory.key_secret
                 )
@@ -456,36 +522,43 @@ class DataPlane:
 
     def _follow_commit(self, change: PreparedChange, before: Mapping[PoolName, Pool]) -> None:
         """Do the follow-up work of a change that is in force. It is safe to repeat after a bug."""
+        # The cluster may have obtained certificates since the change was prepared.
         if change.issued is not self._factory.issued:
             self.use_issued(self._factory.issued)
         self.splits.keep_only(self._settings.splits)
         self.tracers.keep_only(self._settings.listeners)
-        changed = pools_among(self.pools, change.among)
-        if any(p.has_rooms and p.rules != before.get(p.name, p).rules for p in changed):
+
+        changed_pools = pools_among(self.pools, change.among)
+        # If the sticky rules of a pool have changed, open connections may now belong to rooms.
+        if any(
+            pool.has_rooms and pool.rules != before.get(pool.name, pool).rules
+            for pool in changed_pools
+        ):
             self.room_connections.register_open()
         if self.accepting.is_set():
             self._watch_failover(change.among)
 
-    def _watch_failover(self, among: Among = None) -> None:
-        if self._role.resolves:  # Any other process is told which backends are cut off.
-            for pool in pools_among(self.pools, among):
+    def _watch_failover(self, pool_names: Among = None) -> None:
+        """Have connections reset when a backend fails over, in the named pools (None: all)."""
+        if self._role.resolves:  # This process decides, and tells the others what to reset.
+            for pool in pools_among(self.pools, pool_names):
                 watch_failover(pool, self.cut_offs.cut_off, self._reactor.call_after_batch)
 
     def _end_streams(self, backend: Backend, is_leaving: IsLeaving) -> None:
         """End the event streams and UDP flows to `backend` that `is_leaving` selects."""
-        # In a worker from before an upgrade, only `connections` is up to date.
+        # In a worker from before an upgrade, `in_use` is out of date, and `connections` is not.
         if backend.connections or backend.in_use:
             end_event_streams(self.clients.busy_connections(), backend, is_leaving)
             for listener in self.listeners:
                 if not isinstance(listener, StreamListener):
-                    listener.leave_drained(backend, is_leaving)
+                    listener.leave_drained(backend, is_leaving)  # This is a UDP listener.
 
     def _set_up_listener(
         self, change: PreparedChange, settings: ListenerSettings, listener: Listener | None
     ) -> Listener:
         """Return the listener for `settings` after `change`: `listener`, or else a new one."""
         if listener is not None and settings.name not in change.answering:
-            return listener
+            return listener  # A partial reload has not affected it.
         sock = change.sockets.by_name[settings.name]
         pools = change.answering[settings.name]
         if listener is None:
@@ -510,6 +583,7 @@ class DataPlane:
             nursery=self._nursery,
         )
         if isinstance(listener, StreamListener):
+            # When a client certificate expires, the listener's connected clients are rechecked.
             review = partial(self.access_review.review_expired, settings.name)
             listener.context.expiries.review = partial(
                 call_until_done, self._nursery, "access rules", review
@@ -525,11 +599,15 @@ class DataPlane:
         self.backend_watch.follow_backends({name})
 
     def _identify(self, pool: Pool, unknown: UnknownBackend) -> None:
-        """Find out whether a backend named by a pin exists. An upgrade leaves that undecided."""
+        """Find out whether a backend exists that a pin names, but that this process does not know.
+
+        During an upgrade, the question is left undecided.
+        """
         if self.table.is_paused:
             pool.unknown.decide(unknown.name, gone_before=None)
         else:
-            (self._role.identify or self.backend_watch.discoverer.identify)(pool, unknown)
+            identify = self._role.identify or self.backend_watch.discoverer.identify
+            identify(pool, unknown)
 
     def date_cookies(self, ahead_s: float) -> None:
         """Timestamp cookies by a clock that is `ahead_s` ahead of the stick table's clock."""
@@ -541,12 +619,13 @@ class DataPlane:
                 listener.context.cache.clear()
 
     def use_secrets(self, *, cookie_secrets: tuple[bytes, ...], key_secret: bytes) -> None:
-        """Seal, open and hash with other secrets from now on; see `__init__`."""
-        changes_keys = key_secret != self._factory.key_secret and self.accepting.is_set()
+        """Encrypt, decrypt and hash with other secrets from now on; see `__init__`."""
+        keys_change = key_secret != self._factory.key_secret and self.accepting.is_set()
         self._factory.cookie_secrets = cookie_secrets
         self._factory.key_secret = key_secret
         for pool in self.pools.values():
-            if changes_keys:
+            if keys_change:
+                # Rooms get other session keys, and so may move.
                 pool.chooser.gate.close(self.table.now())
             pool.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
         for listener in self.stream_listeners:
@@ -556,12 +635,16 @@ class DataPlane:
         self._resources.forget_destinations()
 
     def merge_names(self, *, merges: bool) -> None:
-        """Begin or cease to merge the names of rooms; see `core.affinity.room_names`."""
+        """Choose whether equal names under different sticky rules are the same room.
+
+        For example, `/ws?pad=a` and `/p/a/txt` may share one pin; see `core.affinity.room_names`.
+        """
         self._factory.merges_names = merges
         for pool in self.pools.values():
-            rules = pool.rules
+            old_rules = pool.rules
             pool.merge_names(merges=merges)
-            if pool.rules != rules and (merges or self.accepting.is_set()):
+            if pool.rules != old_rules and (merges or self.accepting.is_set()):
+                # The session keys of the pool's rooms have changed, so the rooms may move.
                 pool.chooser.gate.close(self.table.now())
         for listener in self.stream_listeners:
             listener.context.cache.clear()
@@ -570,12 +653,17 @@ class DataPlane:
     def route_splits(self) -> dict[PoolWeights, Split[Pool]]:
         """The splits of all current listeners, by their weights in the settings."""
         current = self.listeners.current
-        return {weights: split for each in current for weights, split in each.pools.splits.items()}
+        return {
+            weights: split
+            for listener in current
+            for weights, split in listener.pools.splits.items()
+        }
 
     def override_splits(self, overrides: Mapping[str, SplitOverride]) -> None:
         """Use these weights, by the names of splits, in place of those in the settings."""
         for listener in self.stream_listeners:
             for split in listener.pools.splits.values():
+                # Undo the picks that were made in advance, by the old weights.
                 split.take_back_picks()
             if any(override.moves_sessions for override in overrides.values()):
                 listener.context.cache.clear()
@@ -587,18 +675,21 @@ class DataPlane:
         If another certificate of a listener cannot be read at the moment, the listener keeps all of
         its old certificates, and the log says so.
         """
-        answers_change = issued.answers != self._factory.issued.answers
+        # These are the responses to ACME challenges, which the listeners' routes serve.
+        challenges_changed = issued.answers != self._factory.issued.answers
         self._factory.issued = issued
         self._resources.load_issued(self._settings)
         for listener in self.listeners.current:
             tls = self._resources.tls.get(listener.name)
-            if isinstance(listener, StreamListener) and (answers_change or tls is not listener.tls):
+            if isinstance(listener, StreamListener) and (
+                challenges_changed or tls is not listener.tls
+            ):
                 pools = self._routes.for_listener(listener.settings, self.pools)
                 listener.apply(listener.settings, pools, tls=tls)
 
     @property
     def samples(self) -> SampleQueue:
-        """The sampled exchanges of sticky pools that have not been analysed yet."""
+        """The exchanges that were sampled to monitor stickiness, and have yet to be analysed."""
         return self._factory.samples
 
     def choose_by_hash(self, proposal: Proposal) -> BackendName:
@@ -614,22 +705,26 @@ class DataPlane:
 
     @property
     def stream_listeners(self) -> list[StreamListener]:
-        """The `listeners` whose clients have connections."""
+        """The `listeners` whose clients have connections, that is, all but the UDP listeners."""
         return [listener for listener in self.listeners if isinstance(listener, StreamListener)]
 
     def use_table(self, table: StickTable, table_now: Callable[[], float]) -> None:
-        """Use another stick table from now on, also for the claims that wait."""
+        """Use another stick table from now on, also for the claims of pins that are waiting."""
         self.table.use(table, table_now)
         self.tunnels.rooms.start_over()
         self._clear_decisions_and_pass_clock()
 
     def pause_table(self) -> None:
-        """Leave claims and look-ups to another process until `use_table` (`PinsDuringUpgrade`)."""
+        """Stop using the stick table until `use_table`, because an upgrade closes it.
+
+        Meanwhile the new process answers claims and look-ups of pins; see `PinsDuringUpgrade`.
+        """
         self.table.pause()
         self.tunnels.rooms.start_over()
         self._clear_decisions_and_pass_clock()
 
     def _clear_decisions_and_pass_clock(self) -> None:
+        """Give each listener the stick table's clock, which also clears its cached decisions."""
         for listener in self.listeners:
             listener.context.use_clock(table_ahead_s=self._factory.table_ahead_s())
 
@@ -637,7 +732,7 @@ class DataPlane:
         """Stop all work except serving open TCP connections: a new process has taken over."""
         self.backend_watch.stop()
         self.room_connections.census.expedite()
-        self.listeners.end_latecomers()
+        self.listeners.end_latecomers()  # Close the sockets that a reload has replaced.
         for listener in self.listeners:
             listener.acceptor.stop_accepting()
             if not isinstance(listener, StreamListener):
@@ -652,12 +747,13 @@ class DataPlane:
         Idle clients are disconnected after a moment in which they may send one more request.
         """
         self.draining = True
-        self.listeners.end_latecomers()
+        self.listeners.end_latecomers()  # Close the sockets that a reload has replaced.
         for listener in self.listeners.current:
             if isinstance(listener, StreamListener):
                 listener.drain(ask_s=min(ASK_S, timeout_s * ASK_FRACTION_MAX))
             else:
                 listener.drain()
+
         with trio.move_on_after(timeout_s) as scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(run_once, "draining", close_websockets, self.tunnels, timeout_s)
@@ -666,7 +762,9 @@ class DataPlane:
         if scope.cancelled_caught:
             log.warning(
                 "drain timed out; closing the remaining connections",
-                clients=sum(c.connections for c in self.stats.counters.listeners.values()),
+                clients=sum(
+                    counters.connections for counters in self.stats.counters.listeners.values()
+                ),
                 tunnels=len(self.tunnels),
             )
             self._stop_accepting()
@@ -682,6 +780,7 @@ class DataPlane:
         self.clients.cut()
 
     def _backends(self) -> Iterator[Backend]:
+        """Yield the backends of all pools, and the next hops of the forward proxies."""
         for pool in self.pools.values():
             yield from pool.backends.values()
         for routes in self._resources.forward.values():

@@ -1,4 +1,4 @@
-"""Brings the counters of a data plane up to date, and drops those of parts that are gone."""
+"""Brings the counters of a data plane up to date, and drops those of removed routes and pools."""
 
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -18,7 +18,8 @@ class PlaneStats:
     """The counters of one data plane.
 
     Attributes:
-        raw_counters: the `counters` without the latest requests, which take time to sum up.
+        raw_counters: the `counters` as they were last summed up. They may lack the latest requests,
+            but are cheap to read.
     """
 
     def __init__(
@@ -41,13 +42,18 @@ class PlaneStats:
         """The counters for the metrics, brought up to date."""
         pools = self._pools()
         self._tunnels.native.sum_up()
-        for each in self._listeners:
-            each.clients.sum_up()
-            (each.context if isinstance(each, StreamListener) else each).sum_up()
-        if self._accepting.is_set():
+        for listener in self._listeners:
+            listener.clients.sum_up()
+            # A UDP listener does its own counting.
+            counter_owner = listener.context if isinstance(listener, StreamListener) else listener
+            counter_owner.sum_up()
+        if self._accepting.is_set():  # Until then, Kubernetes routes may still be missing.
             self._forget_removed_routes(self.raw_counters)
+
         self.raw_counters.queues = {
-            name: counted for pool in pools.values() for name, counted in pool.queues().items()
+            name: queue_counts
+            for pool in pools.values()
+            for name, queue_counts in pool.queues().items()
         }
         self.raw_counters.sessions = Counter(
             {
@@ -59,22 +65,28 @@ class PlaneStats:
         )
         return self.raw_counters
 
-    def forget_removed(self, counted: ProxyCounters) -> None:
-        """Drop what other processes have counted at listeners, pools and backends that are gone."""
+    def forget_removed(self, counters: ProxyCounters) -> None:
+        """Drop removed listeners, pools and backends from the counters of another process."""
         if not self._accepting.is_set():  # The pools of Ingress objects may still be missing.
             return
         pools = self._pools()
-        names = {listener.name for listener in self._listeners}
-        counted.listeners = {name: c for name, c in counted.listeners.items() if name in names}
-        counted.queues = still_there(counted.queues, pools)
-        for key in [key for key in counted.sessions if key.split("/")[0] not in pools]:
-            del counted.sessions[key]
-        for listener in counted.listeners.values():
+        listener_names = {listener.name for listener in self._listeners}
+        counters.listeners = {
+            name: listener_counters
+            for name, listener_counters in counters.listeners.items()
+            if name in listener_names
+        }
+        counters.queues = still_there(counters.queues, pools)
+        # A key begins with `pool/`.
+        removed_keys = [key for key in counters.sessions if key.split("/")[0] not in pools]
+        for key in removed_keys:
+            del counters.sessions[key]
+        for listener in counters.listeners.values():
             listener.requests = still_there(listener.requests, pools)
             forget_outcomes(listener, pools)
-        self._forget_removed_routes(counted)
+        self._forget_removed_routes(counters)
 
-    def _forget_removed_routes(self, counted: ProxyCounters) -> None:
-        for each in self._listeners.current:
-            if each.name in counted.listeners:
-                each.pools.forget_removed_routes(counted.listeners[each.name])
+    def _forget_removed_routes(self, counters: ProxyCounters) -> None:
+        for listener in self._listeners.current:
+            if listener.name in counters.listeners:
+                listener.pools.forget_removed_routes(counters.listeners[listener.name])

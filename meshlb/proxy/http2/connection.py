@@ -1,17 +1,17 @@
 """Serves a client's HTTP/2 connection: many requests at a time, each with an exchange of its own.
 
 This module handles the socket and its send buffer; the `Http2Session` handles frames and windows.
-Each request is an `Http2Stream`, except on the fast path, where the session only counts it until
-Python takes it over. After a TLS handshake in C there is only a session, and the `Http2Connection`
-is created on demand.
+Each request that Python serves is an `Http2Stream`. A request that the C fast path serves has no
+such object until Python takes it over; the session only counts it, in `lent_streams`. After a TLS
+handshake in C there is only a session, and the `Http2Connection` is created on demand.
 
-A request that is cancelled in the same read in which it arrived is not even begun. Requests that a
-client cancels later, and frames without effect, are limited by an `Allowance`.
+Reading: `receive_frames` feeds the session, whose new streams queue their requests, and
+`_begin_exchanges` then starts these. So a request that is cancelled in the same read in which it
+arrived is not even begun. Requests that a client cancels later, and frames without effect, are
+limited by an `Allowance`.
 
-`receive_frames` feeds the session, whose new streams add their requests to `asking`, and
-`_begin_exchanges` starts these. A stream with output joins `_writers`. After each batch of reactor
-events, `_write` collects their frames, up to a limit (one *turn*), and sends them in one write. The
-session's `lent_streams` counts the requests that the fast path, which is C code, serves.
+Writing: a stream with output joins `_writers`. After each batch of reactor events, `_write`
+collects their frames, up to `TURN_BYTES_MAX`, and sends them in one write.
 """
 
 import math
@@ -53,7 +53,7 @@ from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.reuse import close_proxy_header_upstreams
 
 STREAMS_MAX: Final = 128
-"""The most requests of one client at a time; any other is refused, and the client may retry."""
+"""The most concurrent requests of one client; any other is refused, and the client may retry."""
 
 WINDOW_BYTES: Final = 64 << 10
 """How much of a new body a client may send before the backend has taken it.
@@ -83,7 +83,7 @@ GOAWAY_BYTES: Final = 17
 """The size of a GOAWAY frame. No connection stays open merely to deliver one."""
 
 UNREAD_BYTES_MAX: Final = 1 << 20
-"""The most frame bytes that a client has yet to take; beyond that, its requests are not read."""
+"""The most bytes that may be queued for a client; beyond that, its requests are not read."""
 
 
 def new_session(context: ListenerContext) -> Http2Session:
@@ -106,10 +106,11 @@ class Http2Connection(ReactorStream):
     """One client that speaks HTTP/2.
 
     Attributes:
-        proxy_header_upstreams: idle backend connections whose PROXY header names this client, for
-            all streams.
-        asking: requests that have arrived and have not been begun, with their streams.
-        address_pair: the addresses that a PROXY header gave; None: those of this connection.
+        proxy_header_upstreams: idle backend connections whose PROXY header names this client. All
+            of its streams share them.
+        asking: the requests that have arrived and have not been begun, with their streams.
+        client: the client's IP address.
+        address_pair: the source and destination from a PROXY header; None if there was none.
         secure: the client speaks TLS, with this node or with the proxy in front of it.
         takes_requests: False once this process, replaced by an upgrade, refuses new requests.
     """
@@ -151,7 +152,12 @@ class Http2Connection(ReactorStream):
         received: bytes = b"",
         session: Http2Session | None = None,
     ) -> None:
-        """Own `sock`. `received` has the bytes read so far; `session` is one that C started."""
+        """Take ownership of `sock`, and begin to serve it.
+
+        Args:
+            received: the bytes that have been read from the client so far.
+            session: the session that the C code has begun for this client, if any.
+        """
         super().__init__(context.reactor, sock)
         self.context = context
         self.client = identify_client(sock, client) if context.has_tls else client.encode()
@@ -160,19 +166,22 @@ class Http2Connection(ReactorStream):
         self.takes_requests = True
         self.secure = context.has_tls or (address_pair is not None and address_pair.secure)
         self.session = session or new_session(context)
-        self.session.accept = self._new_stream
+        self.session.accept = self._new_stream  # The session calls this for each new request.
         self.asking: list[tuple[Http2Stream, RequestHead]] = []
         self._completed = -1
-        """The value of `Http2Session.completed` when `_head_due_at` was set."""
+        """The session's count of completed reads when the head's deadline was last set."""
         self._allowance = Allowance(self.progress_at)
         self._head_due_at = math.inf
-        """The deadline for the rest of a head or frame; see `Http2Session.is_amid_head`."""
+        """The deadline for the rest of a partly received header block or frame; inf if none."""
         self._departure = GracefulClose()
         self._heads: dict[int, tuple[list[Field], bool, RequestParser, RequestHead]] = {}
         """The cache of `request_of`: (fields, has_body, parser, request) by `id(fields)`."""
         self._spare: list[Http2Stream] = []
+        """Finished stream objects, which further requests reuse."""
         self._writers = []
+        """The streams that have something to send."""
         self._will_begin = self._will_write = self._is_lingering = False
+
         self.check_at(self.progress_at + context.recheck_s)
         self.open()
         if received:
@@ -183,7 +192,7 @@ class Http2Connection(ReactorStream):
     # Events from the reactor
 
     def on_drained(self) -> None:
-        """Continue with the streams, because the client has taken everything."""
+        """Resume reading and writing, because the socket has accepted all queued bytes."""
         self.watch_reading(True)
         self._write()
 
@@ -194,14 +203,20 @@ class Http2Connection(ReactorStream):
         self.abort()
 
     def check_deadline(self, now: float) -> float | None:
-        """Act on the time-outs of each request, and of a client without one."""
+        """Enforce the time-outs of each request, and of a client that has none in progress.
+
+        This schedules its own next check, and so always returns None.
+        """
         self.cancel_check()
-        exchanges_at = math.inf
+        fast_path_deadline = math.inf
         if self.session.lent_streams:
-            exchanges_at = self._reactor.check_fast_path(self.fd, now)
+            fast_path_deadline = self._reactor.check_fast_path(self.fd, now)
         self._look_at_download()
         if now >= self._idle_at and not self.closed and self.owed_bytes:
-            self.abort()  # After a plain close, the kernel would keep the undelivered bytes.
+            # The client has stopped reading. After a plain close, the kernel would keep the
+            # undelivered bytes.
+            self.abort()
+
         for stream in self._python_streams:
             keep_up(stream.exchange, now)
             if not stream.closed and now >= stream.due_at():
@@ -212,8 +227,9 @@ class Http2Connection(ReactorStream):
         if self._is_lingering:
             self._linger()
             return None
-        if self.session.completed != self._completed:  # The fast path has read the rest.
-            self._head_due_at = math.inf
+
+        if self.session.completed != self._completed:
+            self._head_due_at = math.inf  # The fast path has read the rest of the head or frame.
         if now >= self._head_due_at:
             self.session.send_goaway()
             self._end("a head took too long", status=408)
@@ -221,9 +237,10 @@ class Http2Connection(ReactorStream):
         if now >= self._idle_at and self.session.is_idle:
             self.drain()
         self._departure.go_on(self, now)
-        due = [self._idle_at, self._head_due_at, exchanges_at]
-        due += [stream.due_at() for stream in self._python_streams]
-        self.check_by(min([now + self.context.recheck_s, *(at for at in due if at > now)]))
+
+        deadlines = [self._idle_at, self._head_due_at, fast_path_deadline]
+        deadlines += [stream.due_at() for stream in self._python_streams]
+        self.check_by(min([now + self.context.recheck_s, *(at for at in deadlines if at > now)]))
         return None
 
     @property
@@ -231,18 +248,25 @@ class Http2Connection(ReactorStream):
         return self.progress_at + self.context.settings.timeouts.idle_s
 
     def _look_at_download(self) -> None:
-        """Count what the client has read as progress, also of streams that wait for their turn."""
+        """Count it as progress if the client has read queued bytes, so that it does not time out.
+
+        That also holds for streams that are only waiting behind others to be written.
+        """
         if self.closed or not self.owed_bytes:
             return
         read_at = self.latest_delivery()
         self.progress_at = max(self.progress_at, read_at)
         for stream in self._writers:
+            # A stream that is blocked by flow control gets no credit.
             if self.session.room(stream):
                 stream.progress_at = max(stream.progress_at, read_at)
 
     @property
     def streams(self) -> list[Http2Stream]:
-        """The current streams, as a copy, because some may end during an iteration."""
+        """The open streams, as a copy, because some may end during an iteration.
+
+        Reading this takes all requests back from the fast path.
+        """
         self._leave_fast_path()
         return self._python_streams
 
@@ -253,7 +277,7 @@ class Http2Connection(ReactorStream):
     # The fast path
 
     def continue_from(self, began_at: float, progress_at: float, check_at: float) -> None:
-        """Take over the times of a connection that the C code has served so far."""
+        """Take over the timestamps of a connection that the C code has served so far."""
         self._allowance = Allowance(began_at)
         self.progress_at = progress_at
         self.check_by(max(check_at, self._reactor.now - TICK_S))
@@ -288,8 +312,8 @@ class Http2Connection(ReactorStream):
     # Reading from the client
 
     def received(self, chunk: bytes) -> None:
-        """Process received bytes. The end of the client's stream also ends its requests."""
-        if self._is_lingering:
+        """Process received bytes. An empty `chunk` is the client's EOF, and ends its requests."""
+        if self._is_lingering:  # The input is discarded.
             if not chunk:
                 self.close()
             return
@@ -306,13 +330,14 @@ class Http2Connection(ReactorStream):
         if self._is_lingering:
             return
         session = self.session
-        wasted = session.useless_frames, session.resets
+        old_flood_counts = session.useless_frames, session.resets
         try:
             session.receive_data(chunk)
         except SessionError as error:
             self.context.listener_counters.malformed += 1
             self._end(str(error))
             return
+
         if session.is_amid_head:
             self._time_head()
         else:
@@ -321,8 +346,10 @@ class Http2Connection(ReactorStream):
             self._begin_exchanges()
         if self.closed:
             return
-        has_wasted = wasted != (session.useless_frames, session.resets)
-        if has_wasted and (flood := self._allowance.flood_of(session, self._reactor.now)):
+
+        flood_counts_changed = old_flood_counts != (session.useless_frames, session.resets)
+        flood = self._allowance.flood_of(session, self._reactor.now) if flood_counts_changed else ""
+        if flood:
             self.context.listener_counters.floods += 1
             session.send_goaway(ErrorCode.ENHANCE_YOUR_CALM)
             self._end(f"a flood of {flood}")
@@ -339,20 +366,24 @@ class Http2Connection(ReactorStream):
     def _time_head(self) -> None:
         """Give the client `timeouts.head` to complete a head or frame that it has begun."""
         completed = self.session.completed
+        # Further bytes of the same head or frame do not extend its deadline.
         if completed != self._completed or self._head_due_at == math.inf:
             self._completed = completed
             self._head_due_at = self._reactor.now + self.context.settings.timeouts.head_s
             self.check_by(self._head_due_at)
 
     def _begin_exchanges(self) -> None:
-        """Begin the requests that were not cancelled; parts of their bodies may already be here."""
-        asking = self.asking
+        """Begin the queued requests that were not cancelled; parts of their bodies may be here.
+
+        Those that do not fit into `TURN_S_MAX` are begun later, through the scheduler.
+        """
+        pending = self.asking
         self.asking = []
-        until = monotonic() + TURN_S_MAX
-        for stream, request in asking:
+        slice_ends_at = monotonic() + TURN_S_MAX
+        for stream, request in pending:
             if stream.closed:
                 continue
-            if monotonic() < until:
+            if monotonic() < slice_ends_at:
                 stream.exchange.serve(request)
             else:
                 self.asking.append((stream, request))
@@ -367,7 +398,7 @@ class Http2Connection(ReactorStream):
         )
 
     def _end(self, reason: str, *, status: int = 400) -> None:
-        """Send the session's last frames, and close the connection."""
+        """Log the client's violation, send the session's last frames, and close the connection."""
         self.log_violation(reason, status=status)
         self.send(self.session.data_to_send())
         self.close()
@@ -380,6 +411,7 @@ class Http2Connection(ReactorStream):
         self._spare.append(stream)
 
     def _drop_spare(self) -> None:
+        """Close the spare stream objects, and the idle backend connections of this client."""
         spare = self._spare
         self._spare = []
         for stream in spare:
@@ -410,24 +442,29 @@ class Http2Connection(ReactorStream):
         self.write_soon()
 
     def _write(self) -> None:
+        """Send the frames of the session and of the waiting streams; close if that was the last."""
         if self._is_lingering:
             self._linger()
             return
+
+        # Collect more of the responses only if the socket has accepted all earlier bytes.
         if self._writers and not self.backlog:
-            left_bytes = TURN_BYTES_MAX
-            talking = self._writers
+            budget_bytes = TURN_BYTES_MAX
+            writers = self._writers
             self._writers = []
-            for index, stream in enumerate(talking):
-                if left_bytes <= 0:  # The others are first in the next turn.
-                    self._writers = talking[index:] + self._writers
+            for index, stream in enumerate(writers):
+                if budget_bytes <= 0:  # The remaining streams are first in the next batch.
+                    self._writers = writers[index:] + self._writers
                     break
-                left_bytes -= stream.write(left_bytes)
+                budget_bytes -= stream.write(budget_bytes)
                 stream.is_writing = bool(stream.backlog) and not stream.closed
-                if stream.is_writing:  # Its windows are full, or it has too much for one turn.
+                if stream.is_writing:  # Its windows are full, or it has too much for one batch.
                     self._writers.append(stream)
-            if left_bytes <= 0:
+            if budget_bytes <= 0:
                 self.write_soon()
+
         frames = self.session.data_to_send()
+        # Whether the client has all responses, so that there is no reason to linger.
         is_only_goaway = (
             self.session.has_sent_goaway
             and len(frames) == GOAWAY_BYTES
@@ -435,6 +472,7 @@ class Http2Connection(ReactorStream):
         )
         if frames and self.send(frames):
             self.progress_at = self._reactor.now
+
         if self.session.is_idle and not (self.closed or self.backlog):
             if is_only_goaway:
                 self.close()
@@ -448,21 +486,24 @@ class Http2Connection(ReactorStream):
     def request_of(self, fields: list[Field], *, has_body: bool) -> RequestHead:
         """Return the request for `fields`, which is parsed from the equivalent HTTP/1.1 head.
 
-        A client that repeats a request sends the same block, for which the decoder returns the same
-        list. The list's identity is therefore the key; it stays unique while the list is held here.
-        A reload replaces the parser, whose settings affect the result.
+        The result is cached. A client that repeats a request sends the same HPACK block, for which
+        the decoder returns the same list. The list's identity is therefore the cache key; it stays
+        unique while the cache holds the list. An entry also names its parser, because a reload
+        replaces the parser, whose settings affect the result.
 
         Raises:
             MalformedMessageError, DownstreamError: see `request_head` and `RequestParser.parse`.
         """
         parser = self.context.heads.http2_parser
-        known = self._heads.get(id(fields))
-        if known is not None and known[1] is has_body and known[2] is parser:
-            return known[3]
-        key = b64encode(os.urandom(16)) if OPENS_WEBSOCKET in fields else b""
-        head = request_head(fields, has_body=has_body, websocket_key=key)
+        cached = self._heads.get(id(fields))  # (fields, has_body, parser, request)
+        if cached is not None and cached[1] is has_body and cached[2] is parser:
+            return cached[3]
+
+        # An HTTP/2 WebSocket has no Sec-WebSocket-Key, but the HTTP/1.1 handshake needs a new one.
+        websocket_key = b64encode(os.urandom(16)) if OPENS_WEBSOCKET in fields else b""
+        head = request_head(fields, has_body=has_body, websocket_key=websocket_key)
         request = parser.parse(head)
-        if not key and len(head) <= MEMO_KEY_BYTES_MAX:
+        if not websocket_key and len(head) <= MEMO_KEY_BYTES_MAX:
             cache(self._heads, id(fields), (fields, has_body, parser, request), HEADS_MAX)
         return request
 
@@ -479,15 +520,16 @@ class Http2Connection(ReactorStream):
             for stream in self.streams:
                 stream.review(access_policy)
             return
+
         self.session.is_closing = True
         self.session.send_goaway()
         self.write_soon()
         for stream in self.streams:
             stream.end_tunnel()
-        Farewell(self._reactor, self.cut)
+        Farewell(self._reactor, self.cut)  # This calls `cut` after a grace period.
 
     def credentials(self, state: RequestState | None = None) -> ClientCredentials:
-        """Return the facts about the client, and a stream's request, that access rules check."""
+        """Return what the client has presented, with the request in `state`, for access rules."""
         return credentials_of(
             self.context, self.client, self._sock, secure=self.secure, state=state
         )
@@ -507,6 +549,7 @@ class Http2Connection(ReactorStream):
         """Return whether a request that arrived before `at`, or its response, is in progress."""
         if any(stream.exchange.state.asked_before(at) for stream in self.streams):
             return True
+        # A request may be over while the client has yet to receive all of its response.
         return self.progress_at <= at and not self.closed and self.owed_bytes > 0
 
     def drain(self) -> None:
@@ -535,7 +578,7 @@ class Http2Connection(ReactorStream):
         if self.takes_requests:
             self._departure.on_request(self)
         else:
-            # gRPC repeats a call that is beyond the GOAWAY, but not one that is merely reset.
+            # gRPC retries a call above the GOAWAY's last stream id, but not one that is just reset.
             self.session.send_goaway(before=stream_id)
         return self.takes_requests
 

@@ -2,9 +2,10 @@
 
 A client that cancels its requests immediately could have any number of them in progress at the
 backends, whatever its stream limit (CVE-2023-44487). But browsers also cancel everything that they
-have requested when somebody leaves a page or pans a map. The rate is therefore limited: there is an
-allowance for some pages, which refills with time and with each response, and a client that uses it
-up is disconnected. Frames without effect have an allowance as well.
+have requested when somebody leaves a page or pans a map. So the rate is limited as by a token
+bucket: a client has an allowance for several pages' worth of cancellations, which refills with time
+and with each response. A client that uses it up is disconnected. Frames without effect have an
+allowance as well.
 
 A request whose response has begun is not counted: cancelling is how a gRPC client ends a stream.
 A request that this node resets because of an invalid frame always counts, as a client could
@@ -36,7 +37,7 @@ Processing them takes some hundredths of a second. Beyond the limit, the connect
 
 
 class Allowance:
-    """The allowance of one connection."""
+    """The refill of one connection's allowances; its `Http2Session` counts what has been used."""
 
     __slots__ = ("_forgiven_at",)
 
@@ -48,10 +49,14 @@ class Allowance:
         """Return what the client has sent too much of; empty if it is within its limits."""
         if session.useless_frames <= USELESS_FRAMES_MAX and session.resets <= GIVEN_UP_MAX:
             return ""
-        passed_s = now - self._forgiven_at
+
+        # The allowances are refilled lazily, only when one of them seems to be exceeded.
+        elapsed_s = now - self._forgiven_at
         self._forgiven_at = now
-        session.useless_frames = max(0, session.useless_frames - int(passed_s * USELESS_FRAMES_MAX))
-        session.resets = max(0, session.resets - int(passed_s * GIVEN_UP_PER_S))
+        session.useless_frames = max(
+            0, session.useless_frames - int(elapsed_s * USELESS_FRAMES_MAX)
+        )
+        session.resets = max(0, session.resets - int(elapsed_s * GIVEN_UP_PER_S))
         if session.useless_frames > USELESS_FRAMES_MAX:
             return "useless frames"
         return "requests that are reset immediately" if session.resets > GIVEN_UP_MAX else ""

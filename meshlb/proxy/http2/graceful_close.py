@@ -4,13 +4,14 @@ Requests that arrive before the GOAWAY are answered. The GOAWAY is the last fram
 RFC 9113 allows more frames after it, but `h2`, on which Python's HTTP/2 clients are built, treats
 them as errors and fails the current request. So a connection ends once no request is in progress:
 
-    quiet       for `QUIET_S`: the node sends GOAWAY, and closes
-    busy        for `LEAVE_S`: it does so at the next moment without a request
-    still busy  with new requests: it asks the client to go, as section 6.8 describes, with a GOAWAY
-                that refuses nothing yet, and a PING to learn that the client has received it
+- If the client has been quiet for `QUIET_S`, the node sends GOAWAY, and closes.
+- If it has not fallen quiet within `LEAVE_S`, the node does so at the next moment without a
+  request.
+- If the client is still busy with new requests then, the node announces the GOAWAY as section 6.8
+  describes: it sends one that refuses nothing yet, and a PING to learn that it has been received.
 
-In an upgrade the node asks at the first new request, and after `LEAVE_S` in any case. Streams that
-are open then go on for as long as they like.
+In an upgrade the node announces the GOAWAY at the first new request, and after `LEAVE_S` in any
+case. Streams that are open by then may go on without a limit.
 """
 
 import math
@@ -19,7 +20,9 @@ from typing import Final, Protocol
 from meshlb.core.protocols.http2.session import Http2Session
 
 QUIET_S: Final = 0.5
-"""How long a client must be quiet; a request in flight arrives by then, even on a slow link."""
+"""How long a client must be quiet before the GOAWAY. A request in flight arrives within this time,
+even on a slow link.
+"""
 
 LEAVE_S: Final = 5.0
 """How long the node waits for a client to fall quiet, and then for its answer to the PING.
@@ -45,11 +48,12 @@ class Departing(Protocol):
 
 
 class GracefulClose:
-    """The end of one connection.
+    """The state of the orderly close of one connection.
 
     Attributes:
         is_announced: the client has been asked to send no further requests.
-        is_urgent: do not wait for the client to fall quiet, because another process takes requests.
+        is_urgent: the close does not wait for the client to fall quiet, because another process
+            takes its requests.
     """
 
     __slots__ = ("_leave_by", "is_announced", "is_urgent")
@@ -80,22 +84,28 @@ class GracefulClose:
         connection.check_by(self._leave_by)
 
     def go_on(self, connection: Departing, now: float) -> None:
-        """Do what is due by now. Call this also whenever the last request has ended."""
+        """Take the next step of the close, if it is due.
+
+        Call this at the times given to `check_by`, and whenever the last request has ended.
+        """
         session = connection.session
         if not session.is_closing or session.has_sent_goaway:
             return
-        if session.is_idle:
+
+        if session.is_idle:  # No request is in progress.
             quiet_at = connection.progress_at + QUIET_S
             if now < min(quiet_at, self._leave_by) and not self.is_urgent:
-                connection.check_by(quiet_at)
+                connection.check_by(quiet_at)  # A request may be in flight.
                 return
             session.send_goaway()
         elif now < self._leave_by:
             connection.check_by(self._leave_by)
             return
-        elif self.is_announced:
+        elif self.is_announced:  # The client has had its time to answer the PING.
             session.send_goaway()
         elif self.is_urgent or connection.has_asked_since(self._leave_by - LEAVE_S):
+            # The close is urgent, or new requests have arrived during the wait. Requests from
+            # before the wait are simply allowed to finish.
             self.is_announced = True
             session.announce_goaway()
             self._wait(connection, now)

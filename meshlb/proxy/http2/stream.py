@@ -3,8 +3,9 @@
 A request is translated into an HTTP/1.1 head (see `core.protocols.http2.translation`), which the
 stream's `Exchange` then routes and forwards like any other.
 
-No body is buffered completely. A client's bytes count against its window until the backend has
-taken them, and a backend's bytes wait for the client's window, while the backend is not read.
+No body is buffered completely. A client's bytes count against its flow-control window until the
+backend has taken them. While a backend's bytes wait for the client's window, reading from the
+backend is paused.
 
 The `Http2Session` calls the `on_…` methods as frames arrive. The exchange calls `write_head`,
 `send` and `end_response`, which only queue the response. The connection later calls `write`, which
@@ -70,7 +71,7 @@ class StreamOwner(Protocol):
         """Write the session's frames once all events of this batch have been handled."""
 
     def write_of(self, stream: "Http2Stream") -> None:
-        """Call `write` of `stream` in the connection's next turn."""
+        """Call `write` of `stream` the next time that the connection collects frames."""
 
     def send_away(self) -> None:
         """Ask the client to use a new connection for further requests."""
@@ -82,10 +83,10 @@ class StreamOwner(Protocol):
         """Check the time-outs of all streams by `at`."""
 
     def credentials(self, state: RequestState) -> ClientCredentials:
-        """Return the facts about the client and a request that access rules check."""
+        """Return what the client has presented, with the request in `state`, for access rules."""
 
     def note_late_request(self, stream_id: int) -> bool:
-        """Note a request while the listener drains or is parked; return whether to serve it."""
+        """Handle a request that arrives in a drain or an upgrade; return whether to serve it."""
 
     def log_violation(self, reason: str) -> None:
         """Log that the client violates the protocol."""
@@ -95,8 +96,10 @@ class Http2Stream(RequestStream, ClientConnection):
     """One request and its response. The object is reused, which is cheaper than a new one.
 
     Attributes:
+        backlog: the bytes of the response's body that the session has yet to take.
         closed: nothing more is done for this request.
         is_writing: the stream is on the connection's list of those with something to send.
+        uploading: the request has a body, which has not been passed on completely.
     """
 
     __slots__ = (
@@ -148,8 +151,10 @@ class Http2Stream(RequestStream, ClientConnection):
         """The HPACK blocks of the response's head and of its trailers, until they are written."""
         self._websocket_id = -1
         """The id of the latest WebSocket stream, since this object is reused for other streams."""
-        self._is_answered = self._is_complete = False
-        """The response is *complete* once it is all queued, and *answered* once it is written."""
+        self._is_answered = False
+        """Whether the whole response has been passed to the session."""
+        self._is_complete = False
+        """Whether the exchange has queued the whole response here; flow control may delay it."""
         self._pipe = None
         """The link to the tunnel, if this stream carries a WebSocket."""
         self._expect_body()
@@ -158,20 +163,27 @@ class Http2Stream(RequestStream, ClientConnection):
     def _expect_body(self) -> None:
         """Forget the body of an earlier request."""
         self._held_soap: tuple[RequestHead, BodyScanner, float] | None = None
-        """A request with its deadline, until the SOAP Header in its body is complete."""
+        """The (request, scanner, deadline) while the SOAP Header in the body is awaited."""
         self._leftover: UnreadBodyLimits | None = None
         """The limits on discarding the rest of the body; None while the body is wanted."""
         self._flowing = False
-        """Whether the exchange takes more of the body now; otherwise it collects in `_held`."""
+        """Whether the exchange accepts more of the body now; otherwise it collects in `_held`."""
         self._held: list[bytes] = []
         self._held_bytes = 0
+        """How much of the client's window the pieces in `_held` take up."""
         self._is_chunked = False
+        """Whether the body has no stated length, and so is passed on in chunked encoding."""
         self._trailers = b""
 
     # The request
 
     def on_request(self, fields: list[Field] | None, *, ended: bool) -> None:
-        """Handle the request's header list; None: it was too long."""
+        """Check a new request, and queue it at the connection.
+
+        Args:
+            fields: the request's header list; None if it was too long.
+            ended: the stream has ended with the head (END_STREAM), so no body follows.
+        """
         connection = self._connection
         context = connection.context
         self.progress_at = connection.progress_at
@@ -180,10 +192,12 @@ class Http2Stream(RequestStream, ClientConnection):
         self._trailers = b""
         if not ended:
             self._expect_body()
+
         is_late = context.clients.draining or context.clients.parking
         if is_late and not connection.note_late_request(self.stream_id):
             self._reset(ErrorCode.REFUSED_STREAM)  # The client may send it again elsewhere.
             return
+
         try:
             if fields is None:
                 raise DownstreamError(431, "HTTP/2: the header list is too long")
@@ -200,19 +214,24 @@ class Http2Stream(RequestStream, ClientConnection):
         except DownstreamError as refusal:
             self.exchange.reject_head(refusal)
             return
+
         if request.upgrade:
             self._websocket_id = self.stream_id
         if not ended:
             self.uploading = request.body.kind is not NONE
             self._is_chunked = request.body.kind is CHUNKED
             if not self._is_chunked and not request.upgrade:
+                # The session checks the DATA frames against this length.
                 self.stated_bytes = request.body.length
             if context.heads.reads_soap and self._waits_for_soap_header(request):
-                return
+                return  # `_scan_body` queues the request later.
         connection.asking.append((self, request))
 
     def _waits_for_soap_header(self, request: RequestHead) -> bool:
-        """Read the SOAP Header first if it may have the session key; return whether it may."""
+        """Begin to wait for the SOAP Header in the body, if that may hold the session key.
+
+        Return whether the request now waits.
+        """
         scanner = soap_header.needed_scanner(self.exchange.state, request)
         if scanner is None:
             return False
@@ -221,11 +240,12 @@ class Http2Stream(RequestStream, ClientConnection):
         self._held_soap = request, scanner, deadline
         connection.check_by(deadline)
         if request.expect_continue:
+            # The client sends no body before this, and no backend has been chosen to ask for it.
             connection.session.send_fields(self, encode([(b":status", b"100")]), ended=False)
         return True
 
     def _scan_body(self, piece: bytes, *, ended: bool = False) -> None:
-        """Read a piece of the held body, and begin once the SOAP Header is complete."""
+        """Scan a piece of the body, and queue the request once its SOAP Header is complete."""
         assert self._held_soap is not None
         request, scanner, _ = self._held_soap
         if ended:
@@ -233,14 +253,14 @@ class Http2Stream(RequestStream, ClientConnection):
         if ended or scanner.feed(piece):
             self._held_soap = None
             self._connection.asking.append((self, with_soap_header(request, scanner.found)))
-        else:  # The rest of the Header may not fit into the window.
+        else:  # Reopen the window, since the rest of the SOAP Header may not fit into it.
             size_bytes = self._held_bytes
             self._held_bytes = 0
             self.acknowledge(size_bytes)
 
     def resume(self, handoff: FastPathExchange) -> None:
         """Take over a request from the fast path; the session has opened this stream for it."""
-        self.exchange.unreleased = handoff.upstream
+        self.exchange.unreleased = handoff.upstream  # First, so that `close` releases it.
         self._is_answered = self._is_complete = False
         self._expect_body()
         self._flowing = True
@@ -258,12 +278,15 @@ class Http2Stream(RequestStream, ClientConnection):
         if self._pipe is not None:
             self._pipe.forward(content, size_bytes)
         elif self._leftover is not None:
+            # The body is no longer wanted, so discard it. Beyond the limits, reset the stream, but
+            # not before the response has been written.
             if self._leftover.receive(size_bytes, self.progress_at):
                 self.acknowledge(size_bytes)
             elif self._is_answered:
                 self._reset(ErrorCode.NO_ERROR)
         else:
             if self._is_chunked:
+                # An empty chunk would end the body.
                 content = b"%x\r\n%b\r\n" % (len(content), content) if content else b""
             if content:
                 self._held.append(content)
@@ -279,6 +302,7 @@ class Http2Stream(RequestStream, ClientConnection):
             try:
                 self._trailers = trailer_lines(fields)
             except MalformedMessageError:
+                # A reset for an invalid frame counts as a cancellation; see `flood_limits`.
                 self._connection.session.resets += 1
                 client_left(self.exchange)
                 self._reset(ErrorCode.PROTOCOL_ERROR)
@@ -295,11 +319,14 @@ class Http2Stream(RequestStream, ClientConnection):
             self.exchange.on_request_end()
 
     def on_reset(self, code: int, fault: str = "") -> None:
-        """End the request, because the client has cancelled it or violated the protocol."""
+        """End the request, because the client has cancelled it or violated the protocol.
+
+        `fault` describes the violation; it is empty for a cancellation.
+        """
         if fault:
             self._connection.log_violation(fault)
         elif not self.closed and self.exchange.is_answering():
-            # The client has waited for its backend, so this is not a flood; see `flood_limits`.
+            # The response has begun, so this cancellation does not count; see `flood_limits`.
             session = self._connection.session
             session.resets = max(0, session.resets - 1)
         if not self.closed:
@@ -307,7 +334,7 @@ class Http2Stream(RequestStream, ClientConnection):
             self.close()
 
     def read_body(self) -> None:
-        """Pass the body on as it arrives, because a backend has the head."""
+        """Pass on the body that is held, and more as it arrives, because a backend has the head."""
         self._flowing = True
         if not self.uploading:
             return
@@ -317,13 +344,13 @@ class Http2Stream(RequestStream, ClientConnection):
         self._held_bytes = 0
         self.uploading = not self.has_received_end
         if self._is_chunked and not self.uploading and self._leftover is None:
-            content += b"0\r\n%b\r\n" % self._passed_trailers()
+            content += b"0\r\n%b\r\n" % self._passed_trailers()  # This is the last chunk.
         if content and self.exchange.accepts_body(len(content)):
             self._flowing = self.exchange.on_request_body(content)
         self.acknowledge(size_bytes)
 
     def trailers_after_length(self) -> bytes | None:
-        """Return the trailers behind a body with a stated length; None until the request ends."""
+        """Return the trailers after a body with Content-Length; None until the request ends."""
         if not self.has_received_end:
             return None
         return self._trailers and self._passed_trailers()
@@ -342,7 +369,7 @@ class Http2Stream(RequestStream, ClientConnection):
             connection.write_soon()
 
     def owes_body(self) -> bool:
-        """Return whether the client owes more of the body."""
+        """Return whether more of the request's body has yet to arrive from the client."""
         return self.uploading and not self.has_received_end
 
     def watch_reading(self, wanted: bool) -> None:
@@ -361,7 +388,7 @@ class Http2Stream(RequestStream, ClientConnection):
     # The response
 
     def write_interim(self, response: ResponseHead) -> None:
-        """Forward a 1xx response, unless the client has yet to take earlier frames."""
+        """Forward a 1xx response; drop it if earlier frames are still queued for the client."""
         connection = self._connection
         if connection.backlog:
             return
@@ -371,11 +398,17 @@ class Http2Stream(RequestStream, ClientConnection):
         connection.write_soon()
 
     def _would_look_open(self, status: int) -> bool:
-        """Return whether the client would take `status` for an open WebSocket (RFC 8441 5)."""
+        """Return whether the client would take `status` to mean that its WebSocket is open.
+
+        In HTTP/2 any 2xx means that (RFC 8441 5), while only a 101 does in HTTP/1.1.
+        """
         return self._websocket_id == self.stream_id and 200 <= status < 300
 
     def write_head(self, response: ResponseHead, added: bytes, body: bytes) -> bool:
-        """Begin the response, with `added` fields and the first part of its body; see `send`."""
+        """Begin the response, with the `added` fields and the first part of its body.
+
+        Return False to pause the backend, like `send`.
+        """
         if self._would_look_open(response.status):
             self._block = encode([(b":status", b"502"), *field_list(response.forward)])
         else:
@@ -385,7 +418,7 @@ class Http2Stream(RequestStream, ClientConnection):
         return self.send(body)
 
     def send(self, chunk: bytes) -> bool:
-        """Queue a piece of the body for the next turn. Return False to pause the backend."""
+        """Queue a piece of the response's body. Return False to pause the backend."""
         if self.closed:
             return False
         if not self.is_writing:
@@ -401,7 +434,7 @@ class Http2Stream(RequestStream, ClientConnection):
         self._last_block = encode(field_list(lines))
 
     def end_response(self) -> None:
-        """Finish the response, which is complete."""
+        """Note that the whole response has been queued, and discard any rest of the request."""
         self._is_complete = True
         self.progress_at = self._connection.context.reactor.now
         if self.uploading:
@@ -409,63 +442,75 @@ class Http2Stream(RequestStream, ClientConnection):
         if not self.is_writing:
             self._connection.write_of(self)
 
-    def write_answer(self, status: int, say: RenderAnswer, *, goes_on: bool) -> None:
-        """Send a complete response of this node's own."""
-        head, _, body = say(close=False).partition(b"\r\n\r\n")
-        lines = head.partition(b"\r\n")[2] + b"\r\n"
+    def write_answer(self, status: int, render: RenderAnswer, *, goes_on: bool) -> None:
+        """Send a complete response that this node has made itself, such as an error page.
+
+        `render` renders it as an HTTP/1.1 message. The keep-alive flag has no meaning in HTTP/2.
+        """
+        head, _, body = render(close=False).partition(b"\r\n\r\n")
+        field_lines = head.partition(b"\r\n")[2] + b"\r\n"  # Drop the status line.
         status = 502 if self._would_look_open(status) else status
-        self._block = encode([(b":status", b"%d" % status), *field_list(lines)])
+        self._block = encode([(b":status", b"%d" % status), *field_list(field_lines)])
         self.send(body)
         self.end_response()
 
     def write(self, size_bytes: int) -> int:
-        """Pass the session what the windows allow, up to `size_bytes`. Return how much that was.
+        """Pass the queued response to the session, and return how many bytes that were.
 
-        The head counts towards it, but is sent in any case.
+        The flow-control windows and `size_bytes` limit the body. The head counts towards the
+        result, but is sent in any case.
         """
         if self._is_answered or self.closed:
             return 0
         session = self._connection.session
         backlog = self.backlog or bytearray()
-        size = min(len(backlog), size_bytes, session.room(self)) if backlog else 0
-        written = size + len(self._block)
+        body_bytes = min(len(backlog), size_bytes, session.room(self)) if backlog else 0
+        written_bytes = body_bytes + len(self._block)
         # Without trailers, the last frame of the body or head ends the stream.
-        has_last = self._is_complete and not self._last_block
-        if size:
+        ends_stream = self._is_complete and not self._last_block
+        if body_bytes:
             self.progress_at = self._connection.context.reactor.now
+
+        # The head.
         if self._block:
             block = self._block
             self._block = b""
-            if has_last and size == len(backlog):
+            if ends_stream and body_bytes == len(
+                backlog
+            ):  # The whole response can be sent at once.
                 session.send_message(self, block, backlog)
                 self.backlog = None
                 self._finish()
-                return written
+                return written_bytes
             session.send_fields(self, block, ended=False)
-        if size < len(backlog):
-            if size:
-                session.send_data(self, backlog[:size], ended=False)
-                del backlog[:size]
-            return written
-        if backlog or has_last:
-            session.send_data(self, backlog, ended=has_last)
+
+        # The body.
+        if body_bytes < len(backlog):  # Only a part fits.
+            if body_bytes:
+                session.send_data(self, backlog[:body_bytes], ended=False)
+                del backlog[:body_bytes]
+            return written_bytes
+        if backlog or ends_stream:  # An empty DATA frame may be needed to end the stream.
+            session.send_data(self, backlog, ended=ends_stream)
             self.backlog = None
+
+        # The backlog is empty: end the response, or ask its source for more.
         if self._is_complete:
             if self._last_block:
                 session.send_fields(self, self._last_block, ended=True)
                 self._last_block = b""
             self._finish()
-        elif size and self._pipe is not None:
+        elif body_bytes and self._pipe is not None:
             self._pipe.watch_reading(True)
-        elif size:
+        elif body_bytes:
             self.exchange.on_client_drained()
-        return written
+        return written_bytes
 
     def _finish(self) -> None:
         """Finish the stream, because the session has the whole response.
 
-        Some clients lose it if the stream is reset while they still send (RFC 9113 8.1), so the
-        rest of their body is read for a while.
+        Some clients lose the response if the stream is reset while they still send (RFC 9113 8.1),
+        so the rest of their body is read for a while.
         """
         self._is_answered = True
         if not self.has_received_end:
@@ -475,6 +520,7 @@ class Http2Stream(RequestStream, ClientConnection):
             self._pipe = None  # It closes itself once the tunnel has taken the rest.
             self.close()
         elif self._pipe is not None or self.exchange.state.phase in DECIDING:
+            # A WebSocket's stream is not reused, nor one whose request is still being routed.
             self.close()
         else:
             self._connection.recycle(self)
@@ -489,13 +535,15 @@ class Http2Stream(RequestStream, ClientConnection):
             return self._leftover.due_at(self.progress_at)
         if self._is_complete:  # The exchange is over, but the client has not taken all of it.
             return self.progress_at + self._connection.context.settings.timeouts.idle_s
-        return due_at(self.exchange) if self._held_soap is None else self._held_soap[2]
+        if self._held_soap is None:
+            return due_at(self.exchange)
+        return self._held_soap[2]  # This is the deadline for the SOAP Header.
 
     def time_out(self) -> None:
         """End the request, because the time from `due_at` has come."""
-        if self._is_answered:
+        if self._is_answered:  # Only the unwanted rest of the request's body was missing.
             self._reset(ErrorCode.NO_ERROR)
-        elif self._is_complete:
+        elif self._is_complete:  # The client has stopped reading the response.
             self.abort()
         elif self._held_soap is not None:
             self.exchange.reject_head(DownstreamError(408, "the SOAP Header took too long"))
@@ -511,7 +559,11 @@ class Http2Stream(RequestStream, ClientConnection):
     def switch_protocols(
         self, response: ResponseHead, added: bytes, protocol: bytes, early: bytes
     ) -> bytes:
-        """Tell the client that its WebSocket is open (RFC 8441 5)."""
+        """Tell the client that its WebSocket is open, by a 200 in place of the 101 (RFC 8441 5).
+
+        `early` has the bytes that the backend sent after its 101. They are queued here, so the
+        result, the bytes that remain to be sent, is empty.
+        """
         fields = [(b":status", b"200"), *field_list(response.forward + added)]
         self._block = encode([field for field in fields if field[0] != b"sec-websocket-accept"])
         self.send(early)
@@ -523,9 +575,9 @@ class Http2Stream(RequestStream, ClientConnection):
         """Let a tunnel carry the bytes, and connect this stream to it by a pipe."""
         context = self._connection.context
         state = self.exchange.state
-        self._pipe, end = pipe_to_tunnel(context.reactor, self)
+        self._pipe, tunnel_end = pipe_to_tunnel(context.reactor, self)
         context.tunnel(
-            end,
+            tunnel_end,
             upstream,
             upstream.backend,
             decision,
@@ -544,10 +596,11 @@ class Http2Stream(RequestStream, ClientConnection):
     def review(self, access_policy: AccessPolicy) -> None:
         """Limit the time of a request in progress that `access_policy` would refuse."""
         state = self.exchange.state
-        if self._pipe is None:  # Tunnels are judged separately.
+        if self._pipe is None:  # Tunnels are checked separately.
             credentials = self._connection.credentials(state)
             access_policy.review_request(credentials, state, self.cut)
             if self.exchange.is_in_room:
+                # Its session is shared with other clients, and may now belong to another pool.
                 follow_route(self.exchange, access_policy.pools_for(credentials))
 
     def end_tunnel(self) -> None:
@@ -558,7 +611,7 @@ class Http2Stream(RequestStream, ClientConnection):
     # The end of the stream
 
     def reset(self, code: int) -> bool:
-        """Reset the stream with the backend's error code."""
+        """Reset the stream with the backend's error code; return True, since HTTP/2 can do that."""
         self._write_backlog()
         self._reset(ErrorCode(code))
         return True
@@ -578,12 +631,16 @@ class Http2Stream(RequestStream, ClientConnection):
         self._reset(ErrorCode.INTERNAL_ERROR)
 
     def cut(self) -> None:
-        """Reset the stream as the node stops or revokes access; count an unanswered request."""
+        """Reset the stream, because the node stops or has revoked the client's access.
+
+        A request that has no response yet is counted and logged as failed.
+        """
         exchange = self.exchange
-        # An answer of this node's own can leave the request in the phase in which it has waited.
+        # After one of this node's own responses, the request's phase may not say that it is over.
         is_counted = self.closed or self._is_complete or exchange.state.is_over
         if not (is_counted or exchange.is_answering()):
             exchange.withdraw()
+            # The status is 502 if a backend may have processed the request.
             reporting.finish_at_once(
                 exchange.state, 502 if exchange.state.may_have_been_seen else 503
             )

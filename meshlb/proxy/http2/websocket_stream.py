@@ -29,10 +29,10 @@ class TunnelledStream(Protocol):
 
 def pipe_to_tunnel(reactor: Reactor, stream: TunnelledStream) -> "tuple[StreamPipe, ReactorStream]":
     """Open a loopback connection; return its end for `stream` and its end for the tunnel."""
-    near, far = connected_pair()
-    end = ReactorStream(reactor, far)
-    end.open(0)  # The tunnel reads it.
-    return StreamPipe(reactor, near, stream), end
+    stream_socket, tunnel_socket = connected_pair()
+    tunnel_end = ReactorStream(reactor, tunnel_socket)
+    tunnel_end.open(0)  # Ask for no events yet, since the tunnel will read it.
+    return StreamPipe(reactor, stream_socket, stream), tunnel_end
 
 
 class StreamPipe(ReactorStream):
@@ -46,21 +46,25 @@ class StreamPipe(ReactorStream):
         """Own `sock`, whose other end belongs to the tunnel."""
         super().__init__(reactor, sock)
         self._ends = False
+        """Whether the client has ended its side of the stream (END_STREAM)."""
         self._has_tunnel_ended = False
         self._stream = stream
         self._unacknowledged_bytes = 0
+        """How much of the client's window the bytes take up that the tunnel has yet to accept."""
         self.open()
 
     def on_event(self, event: int) -> None:
-        """Write the backlog, then read once.
+        """Handle an epoll event: write the backlog, then read once.
 
-        While the client is too slow to take more, the end of the tunnel has to wait, too.
+        While reading is paused because the client is slow, the tunnel's hang-up has to wait too.
         """
         if event & BROKEN and not event & READ and not self._interest & READ:
+            # Stop the events until reading resumes; unread bytes may precede the hang-up.
             self.mute()
             if self._has_tunnel_ended:
                 self.on_broken()
         else:
+            # Treat a hang-up as readable, so that the bytes before it are still forwarded.
             super().on_event(event | READ if event & BROKEN else event)
 
     def _read(self) -> None:
@@ -74,7 +78,7 @@ class StreamPipe(ReactorStream):
             self.received(chunk)
 
     def received(self, chunk: bytes) -> None:
-        """Forward bytes from the tunnel to the stream."""
+        """Forward bytes from the tunnel to the stream; an empty `chunk` means its end."""
         if not chunk:
             self.watch_reading(False)
             self._has_tunnel_ended = True
@@ -119,7 +123,10 @@ class StreamPipe(ReactorStream):
             self._end_input()
 
     def _end_input(self) -> None:
-        """Send the FIN. If the tunnel has already ended, also close: the stream no longer will."""
+        """Send a FIN to the tunnel.
+
+        If the tunnel has already ended, also close this pipe, which the stream no longer will.
+        """
         self.shutdown_writing()
         if self._has_tunnel_ended:
             self.close()

@@ -1,1 +1,1 @@
-"""A data plane in an upgrade: connections that move, those that stay, and their pins."""
+"""Moves a data plane's connections to the new process in an upgrade, or keeps serving them."""

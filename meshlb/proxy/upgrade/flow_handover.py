@@ -1,8 +1,8 @@
-"""Moves UDP flows to the next process, each with its socket towards the backend.
+"""Moves UDP flows to the new process in a hot upgrade, each with its socket towards the backend.
 
 The backend thus sees the same source port, and replies in flight still arrive. Unlike connections,
-flows move before the new process serves, or it would open a second flow for a client's next
-datagram.
+flows move before the new process begins to serve, or it would open a second flow for a client's
+next datagram.
 """
 
 from collections.abc import Iterable, Iterator
@@ -13,7 +13,7 @@ from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.listeners.udp import UdpListener
 
 FLOWS_PER_MESSAGE: Final = 1_000
-"""This keeps a message far below its limits of bytes and descriptors."""
+"""How many flows a message carries. This keeps it far below its limits of bytes and descriptors."""
 
 
 def _listeners(plane: DataPlane) -> Iterator[UdpListener]:
@@ -24,17 +24,18 @@ def release_flows(plane: DataPlane) -> list[FdMessage]:
     """Take all flows out of `plane`, which is paused. The caller owns their sockets."""
     messages = []
     for listener in _listeners(plane):
-        released = [flow.release() for flow in listener.flows]
-        # A listener without flows has a message too, for its count of drops.
+        released = [flow.release() for flow in listener.flows]  # These are (state, socket) pairs.
+        # A listener without flows gets a message too, for its count of dropped datagrams.
         for start in range(0, max(len(released), 1), FLOWS_PER_MESSAGE):
-            some = released[start : start + FLOWS_PER_MESSAGE]
+            batch = released[start : start + FLOWS_PER_MESSAGE]
             payload = {
                 "address": str(listener.address),
-                "flows": [state for state, _ in some],
+                "flows": [state for state, _ in batch],
+                # The kernel's count of dropped datagrams, as far as it is in the metrics.
                 "unread": listener.counted_drops,
             }
             messages.append(
-                FdMessage("flows", payload, [sock for _, sock in some if sock is not None])
+                FdMessage("flows", payload, [sock for _, sock in batch if sock is not None])
             )
     return messages
 
@@ -44,6 +45,7 @@ def adopt_flows(plane: DataPlane, messages: Iterable[FdMessage]) -> None:
     by_address = {str(listener.address): listener for listener in _listeners(plane)}
     for message in messages:
         if (listener := by_address.get(message.payload["address"])) is None:
+            # The listener has been removed. Count the datagrams that were queued in its flows.
             message.close()
             if lost := sum(len(state["waiting"]) for state in message.payload["flows"]):
                 plane.stats.counters.datagrams_dropped["waiting"] += lost
@@ -52,4 +54,6 @@ def adopt_flows(plane: DataPlane, messages: Iterable[FdMessage]) -> None:
             listener.count_drops_after(message.payload["unread"])
         sockets = iter(message.sockets)
         for state in message.payload["flows"]:
-            listener.arriving.append((state, next(sockets) if state["backend"] else None))
+            # Only a flow that has a backend comes with a socket.
+            sock = next(sockets) if state["backend"] else None
+            listener.arriving.append((state, sock))

@@ -1,24 +1,25 @@
-"""Moves idle clients and tunnels from the old process to the new one in an upgrade.
+"""Moves idle clients and tunnels from the old process to the new one in a hot upgrade.
 
 A connection is taken out of the reactor, sent, and released once the new process confirms it;
 without that confirmation, it continues here. A client moves between two requests, with the bytes
-received of the next one. A tunnel moves with the bytes read and not yet forwarded, so none is lost
-or reordered. TLS connections stay, since their keys are in this process; see `staying_connections`.
+that have arrived of the next one. A tunnel moves with the bytes read and not yet forwarded, so none
+is lost or reordered. TLS connections stay, since their keys are in this process; see
+`staying_connections`.
 
-The old process (giver) and the new one (taker) exchange these messages over an `FdChannel`:
+The old process calls `pause` and `send_connections`, and `resume` if the upgrade fails. The new
+process calls `receive_connections`. They exchange these messages (`FdMessage`) over an `FdChannel`:
 
-    giver   keep              the sockmaps that tunnels of releases up to 0.5.0 are in
-            load, load …      some connections; each once the one before has been taken
-    taker   taken, taken …
-    giver   done
+    old process   keep             the BPF sockmaps that tunnels of releases up to 0.5.0 are in
+    old process   load, load …     a batch of connections; each after the last has been confirmed
+    new process   taken, taken …   the confirmation of a batch
+    old process   done
 
-Each giver may have channels to several takers, and each taker from several givers. If a channel
-breaks, nothing is lost: the unconfirmed connections continue in the giver, and move over another
-channel. The code that exchanges these messages must not depend on the content of a load.
+A batch has the connections' sockets, and for each connection a dict with the state that is needed
+to continue it. The code that exchanges the messages must not depend on the content of a batch.
 
-The giver calls `pause` and `send_connections`, and `resume` if the upgrade fails. The taker calls
-`receive_connections`. Each message is an `FdMessage`. A *load* is a batch of connections: their
-sockets, and for each connection a dict with the state that is needed to continue it.
+With workers, an old process may have channels to several new ones, and a new process from several
+old ones. If a channel breaks, nothing is lost: the unconfirmed connections continue in the old
+process, and move over another channel.
 """
 
 import contextlib
@@ -56,7 +57,8 @@ Each has up to two descriptors, and the kernel sends at most 253 at a time.
 """
 
 MOVE_S_MAX: Final = 2.0
-"""The longest wait for busy connections to become movable, if the old process could also keep them.
+"""The longest wait for busy connections to become movable, if the old process can keep them.
+
 No client is delayed by this wait.
 """
 
@@ -64,53 +66,63 @@ PackedState: TypeAlias = dict[str, Any]
 
 
 def pause(plane: DataPlane) -> None:
-    """Accept no clients, and stop using the stick table; nothing is waited for.
+    """Stop accepting clients and using the stick table, without waiting for anything.
 
-    Requests and tunnels in progress continue, and so do connections that cannot move. Requests that
-    only wait for a backend go back to their connections, and move with these.
+    Requests and tunnels in progress continue, and so do connections that cannot move. A request
+    that is only waiting for a backend is returned to its connection's input buffer, and moves with
+    it.
     """
     for listener in plane.stream_listeners:
+        # TLS connections cannot move, so they close after their next response instead.
         if listener.tls is not None:
             listener.clients.announce_upgrade()
     plane.pause_table()
-    for each in plane.listeners:
-        each.park()
+    for any_listener in plane.listeners:
+        any_listener.park()
     for client in plane.clients.connections:
         if isinstance(client, Http1Connection):
             client.give_back_request()
 
 
 def _packed_sockmaps(sockmaps: Mapping[str, Sockmap]) -> FdMessage:
-    """Return the message `keep`; `is_shared` stops releases up to 0.5.0 from redirecting."""
+    """Return the message `keep`, which passes on the sockmaps of the kernel relay.
+
+    Releases up to 0.5.0 relayed tunnels through BPF sockmaps, which have to stay open until their
+    last tunnel ends. `is_shared` stops those releases from redirecting through them.
+    """
     payload = [
         {
             "name": name_to_send(name),
-            "pairs_max": each.pairs_max,
+            "pairs_max": sockmap.pairs_max,
             "is_shared": True,
-            "files": len(each.files),
+            "files": len(sockmap.files),
         }
-        for name, each in sockmaps.items()
+        for name, sockmap in sockmaps.items()
     ]
     return FdMessage(
-        "keep", payload, [], [file for each in sockmaps.values() for file in each.files]
+        "keep", payload, [], [file for sockmap in sockmaps.values() for file in sockmap.files]
     )
 
 
 def _packed_slot(slot: SockmapSlot | None) -> SockmapSlot | None:
+    """Return a socket's position in a sockmap, with the map's name as it is sent; or None."""
     return slot and slot._replace(sockmap=name_to_send(slot.sockmap))
 
 
 def _adopt_sockmaps(plane: DataPlane, message: FdMessage) -> list[Sockmap]:
-    """Return the sockmaps of the message `keep`; hold them until their tunnels have arrived."""
-    left = iter(message.files)
+    """Take over the sockmaps of the message `keep`, and return them.
+
+    The caller has to hold on to them until their tunnels have arrived.
+    """
+    remaining_files = iter(message.files)
     adopted = []
     try:
         for state in message.payload:
-            sockmap = Sockmap(state["pairs_max"], list(islice(left, state["files"])))
+            sockmap = Sockmap(state["pairs_max"], list(islice(remaining_files, state["files"])))
             # Several workers may each send the same one.
             adopted.append(plane.tunnels.sockmaps.setdefault(original_name(state["name"]), sockmap))
     except OSError as error:
-        for file in left:
+        for file in remaining_files:
             file.close()
         raise HandOverError(f"cannot take over a sockmap: {error.strerror}") from error
     return adopted
@@ -124,7 +136,10 @@ def resume(plane: DataPlane) -> None:
 
 @dataclass(slots=True)
 class HandoverLoad:
-    """The connections in one message. They stay out of the reactor until `left` or `put_back`."""
+    """The connections in one message.
+
+    They stay out of the reactor until `HandoverLoad.left` or `put_back` is called.
+    """
 
     states: list[PackedState] = field(default_factory=list)
     sockets: list[socket] = field(default_factory=list)
@@ -135,24 +150,29 @@ class HandoverLoad:
 
     def left(self) -> None:
         """Release the connections, which the other process has taken."""
-        for moving in self._moving:
-            moving.abandon()
+        for connection in self._moving:
+            connection.abandon()
 
     def put_back(self) -> None:
         """Continue with the connections here, because the other process has taken none."""
-        for moving in self._moving:
-            moving.attach()
+        for connection in self._moving:
+            connection.attach()
 
     def add_client(
         self, client: Http1Connection, listener: str, *, expects_proxy_header: bool
     ) -> None:
-        """Add a client that is between two requests; for the flag, see `ClientCredentials`."""
+        """Add a client that is between two requests.
+
+        `expects_proxy_header` is the listener's `proxy_protocol` setting, which the new process
+        compares with its own.
+        """
         client.detach()
+        # Other releases read these keys, so they cannot be renamed.
         self.states.append(
             {
                 "listener": listener,
                 "client": client.client.decode(),
-                "ends": _packed(client.address_pair),
+                "ends": _packed(client.address_pair),  # The addresses from the PROXY header.
                 "secure": client.secure,
                 "begun": client.partial_request,
                 "is_announced": expects_proxy_header,
@@ -168,7 +188,7 @@ class HandoverLoad:
         credentials = (
             tunnel.credentials if isinstance(tunnel.credentials, ClientCredentials) else None
         )
-        ends = tunnel.downstream.state_to_move(), tunnel.upstream.state_to_move()
+        both_ends = tunnel.downstream.state_to_move(), tunnel.upstream.state_to_move()
         self.states.append(
             {
                 "listener": params.host.name,
@@ -185,30 +205,30 @@ class HandoverLoad:
                 "tally": None if tunnel.tally is None else tunnel.tally.pack(),
                 "tunnel": [
                     [end.backlog, end.ended, end.shut, end.silent_s, _packed_slot(end.slot)]
-                    for end in ends
+                    for end in both_ends
                 ],
             }
         )
-        self.sockets += [end.sock for end in ends]
+        self.sockets += [end.sock for end in both_ends]
         self._moving.append(tunnel)
 
 
 def next_load(plane: DataPlane, size: int = MOVES_PER_MESSAGE_MAX) -> HandoverLoad:
     """Take up to `size` connections that can move now out of the reactor."""
-    load = HandoverLoad()
+    batch = HandoverLoad()
     for listener in plane.stream_listeners:
         for client in listener.clients:
-            if len(load.states) == size:
-                return load
+            if len(batch.states) == size:
+                return batch
             if isinstance(client, Http1Connection) and client.may_move:
                 expects_proxy_header = listener.settings.proxy_protocol
-                load.add_client(client, listener.name, expects_proxy_header=expects_proxy_header)
+                batch.add_client(client, listener.name, expects_proxy_header=expects_proxy_header)
     for tunnel in plane.tunnels:
-        if len(load.states) == size:
+        if len(batch.states) == size:
             break
         if tunnel.may_move:
-            load.add_tunnel(tunnel, tunnel.params.backend.pool)
-    return load
+            batch.add_tunnel(tunnel, tunnel.params.backend.pool)
+    return batch
 
 
 def close_unmovable(plane: DataPlane) -> None:
@@ -223,8 +243,9 @@ def close_unmovable(plane: DataPlane) -> None:
 
 
 def _may_move_later(plane: DataPlane) -> bool:
-    """Return whether any remaining connection could move once it is idle."""
+    """Return whether a remaining connection could move once it is idle; those with TLS cannot."""
     return any(tunnel.is_plain for tunnel in plane.tunnels) or any(
+        # A client with a `login_backend` has authenticated its backend connection (NTLM).
         isinstance(client, Http1Connection) and client.is_plain and not client.login_backend
         for client in plane.clients.connections
     )
@@ -242,22 +263,23 @@ def count(plane: DataPlane) -> int:
 
 def unpack(plane: DataPlane, states: Sequence[PackedState], sockets: Sequence[socket]) -> None:
     """Continue with connections from another process, which has given up all of them."""
-    left = iter(sockets)
+    remaining_sockets = iter(sockets)
     for state in states:
         if "tunnel" in state:
-            _adopt_tunnel(plane, state, next(left), next(left))
+            # A tunnel has two sockets: the client's, and then the backend's.
+            _adopt_tunnel(plane, state, next(remaining_sockets), next(remaining_sockets))
         else:
-            _adopt_client(plane, state, next(left))
+            _adopt_client(plane, state, next(remaining_sockets))
 
 
 def _adopt_client(plane: DataPlane, state: PackedState, sock: socket) -> None:
     for listener in plane.stream_listeners:
         if listener.name == state["listener"] and listener.settings.speaks_http:
             address_pair = _unpacked(state["ends"], secure=state["secure"])
-            expected = listener.settings.proxy_protocol
+            expects_proxy_header = listener.settings.proxy_protocol
             # Drop the client if `proxy_protocol` has changed since it connected.
             # Releases up to 0.2.0.dev0 do not send `is_announced`.
-            if state.get("is_announced", expected) != expected:
+            if state.get("is_announced", expects_proxy_header) != expects_proxy_header:
                 break
             listener.protocol_choice.adopt(sock, state["client"], address_pair, state["begun"])
             return
@@ -267,18 +289,23 @@ def _adopt_client(plane: DataPlane, state: PackedState, sock: socket) -> None:
 def _adopt_tunnel(
     plane: DataPlane, state: PackedState, downstream: socket, upstream: socket
 ) -> None:
+    # In reverse, a current listener wins over a removed one of the same name. If the tunnel's
+    # listener is gone, any other one stands in for it.
     by_name = {listener.name: listener for listener in reversed(plane.stream_listeners)}
     listener = by_name.get(state["listener"]) or next(iter(by_name.values()), None)
-    down, up = map(_carried, (downstream, upstream), state["tunnel"])
+    downstream_state, upstream_state = map(_carried, (downstream, upstream), state["tunnel"])
+
     # Releases up to 0.5.0 may omit a sockmap that they got twice; its sockets would lose bytes.
-    slot = down.slot or up.slot
-    if lacks_sockmap := slot and slot.sockmap not in plane.tunnels.sockmaps:
+    slot = downstream_state.slot or upstream_state.slot
+    lacks_sockmap = slot and slot.sockmap not in plane.tunnels.sockmaps
+    if lacks_sockmap:
         log.warning("tunnel reset: it arrived without the kernel relay that it was in")
     if listener is None or lacks_sockmap:
         for sock in (downstream, upstream):  # A FIN would make the stream look complete.
             with sock, contextlib.suppress(OSError):
                 sock.setsockopt(SOL_SOCKET, SO_LINGER, RESET_ON_CLOSE)
         return
+
     params = TunnelParams(
         _backend(plane, state),
         ttl_s=state["ttl_s"],
@@ -289,23 +316,28 @@ def _adopt_tunnel(
         rule=state.get("rule", ""),  # Releases up to 0.5.1 do not record it.
     )
     key = None if state["key"] is None else SessionKey(state["key"])
-    shown = state.get("admission")  # Releases up to 0.2.0.dev0 do not record it.
+    packed_credentials = state.get("admission")  # Releases up to 0.2.0.dev0 do not record it.
     # If the tunnel's listener was removed, its stand-in's access rules must not apply to it.
-    credentials = (
-        ClientCredentials.unpack(shown) if shown and listener.name == state["listener"] else None
-    )
-    tally = None if credentials is None else state.get("tally")  # Releases up to 0.3.2 have none.
-    listener.context.adopt_tunnel(params, key, down, up, credentials, tally)
+    credentials = None
+    if packed_credentials and listener.name == state["listener"]:
+        credentials = ClientCredentials.unpack(packed_credentials)
+    # This is the tunnel's record for the access log. Releases up to 0.3.2 send none.
+    tally = None if credentials is None else state.get("tally")
+    listener.context.adopt_tunnel(params, key, downstream_state, upstream_state, credentials, tally)
 
 
 def _backend(plane: DataPlane, state: PackedState) -> Backend:
-    """Return the configured backend, or a retired one with its own counters if there is none."""
+    """Return the backend of a tunnel that has arrived.
+
+    If the configuration no longer has it at that address, return a new `Backend` that is already
+    retired (removed), and has counters of its own.
+    """
     pool = plane.pools.get(state["pool"])
-    known = None if pool is None else pool.backends.get(state["backend"])
+    configured = None if pool is None else pool.backends.get(state["backend"])
     host, port, *path = state["address"]
     address = UnixAddress(host, port, *path) if path else Address(host, port)
-    if known is not None and str(known.address) == str(address):
-        return known
+    if configured is not None and str(configured.address) == str(address):
+        return configured
     retired = Backend(
         BackendSettings.model_validate(
             {"name": BackendName(state["backend"]), "address": str(address)}
@@ -337,21 +369,23 @@ def _packed_address(address: Address) -> list[str | int]:
 def _packed(address_pair: AddressPair | None) -> list[list[Any]] | None:
     if address_pair is None:
         return None
-    return [[place.host, place.port] for place in (address_pair.source, address_pair.destination)]
+    return [
+        [address.host, address.port] for address in (address_pair.source, address_pair.destination)
+    ]
 
 
 def _unpacked(packed: Sequence[Sequence[Any]] | None, *, secure: bool) -> AddressPair | None:
     if packed is None:
         return None
-    source, destination = (Address(*place) for place in packed)
+    source, destination = (Address(*address) for address in packed)
     return AddressPair(source, destination, secure)
 
 
 TAKE_S_MAX: Final = 20.0
-"""How long the new process may take to confirm a load before its connections continue here."""
+"""How long the new process may take to confirm a batch before its connections continue here."""
 
 SWEEP_S: Final = 0.02
-"""How often the giver looks for connections that can move."""
+"""How often the old process checks for connections that can move."""
 
 log = structlog.get_logger()
 
@@ -362,43 +396,46 @@ async def send_connections(
     """Hand over every connection of `plane`, which is paused, as soon as it can move.
 
     Args:
-        plane: clients that are left in it at the end may be closed with it.
-        channels: lead to the takers, which get one load each in turn; closed at the end.
-        timeout_s: how long to wait for exchanges to end.
-        lingers: this process goes on serving the rest; otherwise WebSockets get a Close frame.
+        plane: the data plane. The caller may close it, with the clients that are left in it.
+        channels: lead to the new processes, which get batches round-robin; closed at the end.
+        timeout_s: how long to wait for requests in progress to end.
+        lingers: this process will go on serving the connections that cannot move. Otherwise those
+            that are idle are closed, and WebSockets get a Close frame.
 
     Raises:
         HandOverError: no channel is left; connections that have not moved are still here.
     """
-    giver = _Giver(plane, channels)
-    goodbye = WebSocketClosing(CloseCode.SERVICE_RESTART)
+    sender = _Giver(plane, channels)
+    websocket_closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
     deadline = trio.current_time() + (min(timeout_s, MOVE_S_MAX) if lingers else timeout_s)
     try:
-        await giver.prepare()
+        await sender.prepare()
         while True:
-            while load := next_load(plane, giver.load_size):
-                await giver.send(load)
+            while batch := next_load(plane, sender.load_size):
+                await sender.send(batch)
             if not lingers:
                 close_unmovable(plane)
-                goodbye.say([tunnel for tunnel in plane.tunnels if not tunnel.is_plain])
+                websocket_closing.say([tunnel for tunnel in plane.tunnels if not tunnel.is_plain])
             elif not _may_move_later(plane):
                 break
             if is_empty(plane) or trio.current_time() >= deadline:
                 break
             await trio.sleep(SWEEP_S)
-        await giver.finish()
+        await sender.finish()
     finally:
-        giver.close()
-        log.info("connections handed over", moved=giver.moved, left=count(plane))
+        sender.close()
+        log.info("connections handed over", moved=sender.moved, left=count(plane))
 
 
 class _Giver:
+    """Sends batches of connections from the old process, round-robin over its channels."""
+
     def __init__(self, plane: DataPlane, channels: Iterable[FdChannel]) -> None:
         self._plane = plane
         self._channels = deque(channels)
-        share = math.ceil(count(plane) / max(len(self._channels), 1))
-        self.load_size = min(max(share, 1), MOVES_PER_MESSAGE_MAX)
-        """The connections per message, few enough that every taker gets some."""
+        per_channel = math.ceil(count(plane) / max(len(self._channels), 1))
+        self.load_size = min(max(per_channel, 1), MOVES_PER_MESSAGE_MAX)
+        """The number of connections in a message, low enough that every new process gets some."""
         self.moved = 0
 
     async def prepare(self) -> None:
@@ -410,7 +447,7 @@ class _Giver:
                 self._drop(channel, error)
 
     async def send(self, load: HandoverLoad) -> None:
-        """Send `load` over the channel whose turn it is. Put it back if the channel fails."""
+        """Send `load` over the next channel. If that fails, its connections continue here."""
         channel = self._channels[0]
         try:
             with trio.fail_after(TAKE_S_MAX):
@@ -429,10 +466,11 @@ class _Giver:
 
     async def finish(self) -> None:
         for channel in self._channels:
-            with contextlib.suppress(HandOverError):  # The taker has everything that it was given.
+            with contextlib.suppress(HandOverError):  # All of its batches have been confirmed.
                 await channel.send(FdMessage("done"))
 
     def _drop(self, channel: FdChannel, error: Exception) -> None:
+        """Give up a channel that has failed; raise `HandOverError` if it was the last one."""
         reason = str(error) or "it took too long"
         log.warning("lost contact with a process that was taking over connections", reason=reason)
         channel.close()
@@ -449,7 +487,7 @@ class _Giver:
 
 async def receive_connections(plane: DataPlane, channel: FdChannel) -> None:
     """Continue in `plane` with all connections that arrive. Close the channel at the end."""
-    sockmaps: list[Sockmap] = []
+    sockmaps: list[Sockmap] = []  # This keeps them open until their tunnels have arrived.
     try:
         while (message := await channel.receive()).what != "done":
             if message.what == "keep":

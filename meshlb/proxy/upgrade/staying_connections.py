@@ -1,8 +1,9 @@
-"""Lets the old process keep serving the connections that could not move in an upgrade.
+"""Lets the old process keep serving the connections that could not move in a hot upgrade.
 
 A WebSocket over TLS, for example, may stay here for days. This module collects what the new process
-must know about such connections: how many there are, which backends and pins they use, and what
-their clients presented, so that it can check them against its access rules (`AccessPolicy`).
+must know about such connections: how many there are, which backends and stick-table entries (pins)
+they use, and what their clients presented, so that it can check them against its access rules
+(`AccessPolicy`).
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -29,10 +30,10 @@ from meshlb.proxy.routing.routes_from_settings import all_routes
 from meshlb.upstream.backend import Backend
 
 ARRIVING_S: Final = 0.5
-"""A client that has been silent for longer is not about to send a request."""
+"""How long a request may be in flight: a client that is silent for longer is not sending one."""
 
 QUERIES_MAX: Final = 256
-"""The most credentials, each with a request head, sent to the new process at a time."""
+"""The most credentials that are sent to the new process at a time; each has a request head."""
 
 
 class BackendRef(NamedTuple):
@@ -45,12 +46,16 @@ class BackendRef(NamedTuple):
     def find(self, plane: DataPlane) -> Backend | None:
         """Return this backend in `plane`; None if it is not there, or has another address."""
         pool = plane.pools.get(self.pool)
-        known = None if pool is None else pool.backends.get(self.name)
-        return known if known is not None and str(known.address) == self.address else None
+        backend = None if pool is None else pool.backends.get(self.name)
+        return backend if backend is not None and str(backend.address) == self.address else None
 
 
 class LoginTerms(NamedTuple):
-    """The settings and backend that must not change while an NTLM client keeps its connection."""
+    """The settings and the backend that must not change while an NTLM client keeps its connection.
+
+    NTLM and Negotiate authenticate the backend connection, so such a client stays in the old
+    process. `fingerprint` is a digest of its listener's settings; see `Fingerprints`.
+    """
 
     listener: str
     fingerprint: bytes
@@ -59,33 +64,42 @@ class LoginTerms(NamedTuple):
     def hold_in(self, plane: DataPlane, fingerprints: "Fingerprints") -> bool:
         """Return whether `plane` has the same listener settings, and can still use the backend."""
         backend = self.backend.find(plane)
+        # An empty fingerprint never matches.
         if backend is None or not backend.accepts_pinned or not self.fingerprint:
             return False
-        named = (each for each in plane.settings.listeners if each.name == self.listener)
-        return any(fingerprints.of(settings, plane) == self.fingerprint for settings in named)
+        same_name = (
+            listener for listener in plane.settings.listeners if listener.name == self.listener
+        )
+        return any(fingerprints.of(settings, plane) == self.fingerprint for settings in same_name)
 
 
 class Fingerprints:
-    """The fingerprints of listeners, computed when needed: thousands of routes take a while."""
+    """Digests of listeners' settings, by which two processes find out whether these are equal.
+
+    They are computed on demand and cached, because thousands of routes take a while.
+    """
 
     def __init__(self) -> None:
         self._known: dict[str, tuple[ListenerSettings, Sites, bytes]] = {}
+        """The (settings, Kubernetes sites, fingerprint) of the last call, by listener name."""
 
     def of(self, settings: ListenerSettings, plane: DataPlane) -> bytes:
         """Return the fingerprint of a listener with these settings."""
-        known = self._known.get(settings.name)
+        cached = self._known.get(settings.name)
         sites = plane.settings.sites
-        if known is None or known[0] is not settings or known[1] is not sites:
-            whole = settings.model_copy(update={"routes": all_routes(settings, sites)})
-            known = self._known[settings.name] = settings, sites, _fingerprint_of(whole)
-        return known[2]
+        if cached is None or cached[0] is not settings or cached[1] is not sites:
+            # Include the routes that Kubernetes sites add to the listener.
+            with_all_routes = settings.model_copy(update={"routes": all_routes(settings, sites)})
+            cached = self._known[settings.name] = settings, sites, _fingerprint_of(with_all_routes)
+        return cached[2]
 
 
 def _fingerprint_of(settings: ListenerSettings) -> bytes:
     """Return a digest of a listener's settings; empty for a forward proxy or a `users_file`."""
     if settings.protocol == "forward" or any(route.users_file for route in settings.routes):
         return b""
-    # Defaults are left out, as another release has other options. Credentials cover TLS.
+    # Defaults are left out, because another release has other options. TLS is left out, because the
+    # check of the client's credentials covers it.
     options = settings.model_dump(exclude_defaults=True, exclude={"tls"}, warnings=False)
     return hashlib.sha256(repr(options).encode()).digest()
 
@@ -93,11 +107,12 @@ def _fingerprint_of(settings: ListenerSettings) -> bytes:
 class DelegatedPolicy(AccessPolicy):
     """The old process's access checks, which it delegates to the new process and its rules.
 
-    A client is admitted until that process has judged it.
+    A client is admitted until that process has decided on it.
 
     Attributes:
-        queries: the credentials that have to be judged.
-        access_decisions: the result of `judge` for each client's credentials.
+        queries: the credentials on which the new process has yet to decide.
+        access_decisions: the new process's answer for each client's credentials, from `judge`:
+            (may connect, request is admitted, names of the client's pools).
     """
 
     def __init__(self, listener: StreamListener) -> None:
@@ -121,6 +136,7 @@ class DelegatedPolicy(AccessPolicy):
         return list(access_decision[2]) if len(access_decision) > 2 else ()
 
     def _access_decision(self, credentials: ClientCredentials) -> Sequence[Any]:
+        """Return the answer for `credentials`. If there is none yet, queue a query, and admit."""
         access_decision = self.access_decisions.get(credentials)
         if access_decision is None:
             self.queries.add(credentials)
@@ -130,18 +146,20 @@ class DelegatedPolicy(AccessPolicy):
 def judge(
     plane: DataPlane, listener: str, credentials: ClientCredentials, revoke: Callable[[], None]
 ) -> tuple[bool, bool, Sequence[str]]:
-    """Return the decision of `plane` for `DelegatedPolicy`; a removed listener refuses nobody.
+    """Decide, in the new process, on a client of the old one; see `DelegatedPolicy`.
 
-    `revoke` is called if the client's password later turns out to be wrong.
+    Return whether the client may connect, whether its request is admitted, and the names of the
+    pools that it would be sent to now. A removed listener refuses nobody. `revoke` is called if the
+    client's password later turns out to be wrong.
     """
-    for each in plane.stream_listeners:
-        if each.name == listener:
-            access_policy = each.access_policy
-            admits = (
+    for candidate in plane.stream_listeners:
+        if candidate.name == listener:
+            access_policy = candidate.access_policy
+            decisions = (
                 access_policy.admit_connection(credentials),
                 access_policy.admit_request(credentials, revoke),
             )
-            return *admits, access_policy.pools_for(credentials)
+            return *decisions, access_policy.pools_for(credentials)
     return True, True, ()
 
 
@@ -149,7 +167,7 @@ class StayingConnections:
     """The connections that are left in a paused data plane."""
 
     def __init__(self, plane: DataPlane) -> None:
-        """Change nothing yet, as the upgrade may still fail."""
+        """Record the plane's backends, but change nothing yet, as the upgrade may still fail."""
         self._plane = plane
         self._access_policies: dict[str, DelegatedPolicy] = {}
         self._fingerprints = Fingerprints()
@@ -173,7 +191,7 @@ class StayingConnections:
             listener.clients.unpark()
 
     def send_off(self) -> None:
-        """End each connection after its request, unless it is logged in at a backend.
+        """End each connection after its request, unless it has an NTLM-style login at a backend.
 
         A request is served if it has begun to arrive, or does so within `ARRIVING_S`.
         """
@@ -183,44 +201,64 @@ class StayingConnections:
                 continue
             is_silent = now >= client.progress_at + ARRIVING_S and is_receive_queue_empty(client.fd)
             if isinstance(client, Http1Connection):
-                may_ask = client.is_between_requests and (client.partial_request or not is_silent)
-                if not (may_ask or client.login_backend):
+                request_may_follow = client.is_between_requests and (
+                    client.partial_request or not is_silent
+                )
+                if not (request_may_follow or client.login_backend):
                     client.dismiss()
             elif isinstance(client, Http2Connection) and (client.has_asked or is_silent):
+                # A new HTTP/2 client that is not silent may still send its first request.
                 client.takes_requests = now < self._since + ARRIVING_S
                 client.dismiss()
 
     def connections(self) -> dict[str, tuple[int, int]]:
         """Return the numbers of clients and of tunnels, by listener."""
-        found: dict[str, tuple[int, int]] = {}
+        counts: dict[str, tuple[int, int]] = {}
         for listener in self._plane.stream_listeners:
-            own, (clients, tunnels) = listener.clients, found.get(listener.name, (0, 0))
-            if own.total:
-                found[listener.name] = clients + len(own), tunnels + own.tunnels_open
-        return found
+            # A removed listener may still have clients under the same name, so add them up.
+            listener_clients = listener.clients
+            clients, tunnels = counts.get(listener.name, (0, 0))
+            if listener_clients.total:
+                counts[listener.name] = (
+                    clients + len(listener_clients),
+                    tunnels + listener_clients.tunnels_open,
+                )
+        return counts
 
     def backends(self) -> list[tuple[BackendRef, int]]:
         """Return the number of exchanges and tunnels at each backend that has any."""
-        return [(at, each.connections) for each, at in self._refs.items() if each.connections]
+        return [
+            (ref, backend.connections) for backend, ref in self._refs.items() if backend.connections
+        ]
 
     def waiting(self) -> dict[str, int]:
         """Return the number of queued requests and tunnels, by `pool/backend`, if there are any."""
-        queues = (each for pool in self._plane.pools.values() for each in pool.queues().items())
-        return {at: queue.waiting for at, queue in queues if queue.waiting}
+        queues = (
+            named_queue
+            for pool in self._plane.pools.values()
+            for named_queue in pool.queues().items()
+        )
+        return {name: queue.waiting for name, queue in queues if queue.waiting}
 
     def sessions(self) -> dict[SessionKey, float]:
-        """Return the keys of the pins that are in use, with their idle lifetimes in seconds."""
-        found = {
-            each.key: each.params.ttl_s for each in self._plane.tunnels if each.key is not None
+        """Return the session keys that are in use, each with the idle lifetime of its pin."""
+        ttl_s_by_key = {
+            tunnel.key: tunnel.params.ttl_s
+            for tunnel in self._plane.tunnels
+            if tunnel.key is not None
         }
         for exchange in filter(None, self._exchanges()):
-            kept = exchange.kept
-            decision = exchange.state.decision or (None if kept is None else kept.decision)
+            # An idle NTLM client has its session in the backend connection that is kept for it.
+            private_connection = exchange.kept
+            decision = exchange.state.decision or (
+                None if private_connection is None else private_connection.decision
+            )
             if decision is not None and decision.rule is not None and decision.key is not None:
-                found[decision.key] = decision.rule.ttl_s
-        return found
+                ttl_s_by_key[decision.key] = decision.rule.ttl_s
+        return ttl_s_by_key
 
     def _exchanges(self) -> Iterator[Exchange | None]:
+        """Yield the exchanges of all HTTP clients; None for an HTTP/1 client that has none."""
         for client in self._plane.clients.connections:
             if isinstance(client, Http1Connection):
                 yield client.last_exchange
@@ -230,18 +268,18 @@ class StayingConnections:
     # Logins by NTLM and Negotiate
 
     def logins(self) -> dict[LoginTerms, list[Http1Connection]]:
-        """Return the clients with such a login, grouped by what must not change for them."""
-        found: dict[LoginTerms, list[Http1Connection]] = {}
-        gone = BackendRef(PoolName(""), BackendName(""), "")
+        """Return the clients with an NTLM-style login, grouped by what must not change for them."""
+        clients_by_terms: dict[LoginTerms, list[Http1Connection]] = {}
+        removed_backend = BackendRef(PoolName(""), BackendName(""), "")  # This matches no backend.
         for listener in self._plane.stream_listeners:
             for client in listener.clients:
                 if isinstance(client, Http1Connection) and (backend := client.login_backend):
-                    ref = self._refs.get(backend, gone)
+                    ref = self._refs.get(backend, removed_backend)
                     terms = LoginTerms(
                         listener.name, self._fingerprints.of(listener.settings, self._plane), ref
                     )
-                    found.setdefault(terms, []).append(client)
-        return found
+                    clients_by_terms.setdefault(terms, []).append(client)
+        return clients_by_terms
 
     # Access rules
 
@@ -252,20 +290,20 @@ class StayingConnections:
         self.review()
 
     def review(self) -> None:
-        """Disconnect the clients that are known to be refused, and note those not yet judged."""
+        """Disconnect the clients that are known to be refused; queue queries for the unknown."""
         self._plane.access_review.review_clients(self._access_policies)
 
     def take_queries(self) -> list[tuple[str, ClientCredentials]]:
-        """Return some credentials that have to be judged, with the names of their listeners."""
-        every = (
-            (name, each)
+        """Remove and return up to `QUERIES_MAX` queries, as (listener name, credentials)."""
+        all_queries = (
+            (name, queried)
             for name, access_policy in self._access_policies.items()
-            for each in access_policy.queries
+            for queried in access_policy.queries
         )
-        taken = list(islice(every, QUERIES_MAX))
-        for name, credentials in taken:
+        batch = list(islice(all_queries, QUERIES_MAX))
+        for name, credentials in batch:
             self._access_policies[name].queries.remove(credentials)
-        return taken
+        return batch
 
     def note_access_decision(
         self, listener: str, credentials: ClientCredentials, access_decision: Sequence[Any]
