@@ -1,8 +1,10 @@
 """One backend as this node sees it: its state, its load, its addresses, its idle connections.
 
 The state has two sources: health checks (`healthy`), and what an operator has set for the whole
-cluster (`admin_state`). `accepts_new` and `accepts_pinned` are recomputed when either changes, so a
-request only reads them. In this table, `is_ready` equals `accepts_new`:
+cluster (`admin_state`). They decide whether the backend accepts new sessions (`accepts_new`), and
+requests of sessions that the stick table already pins to it (`accepts_pinned`). Both flags are
+recomputed on each change, so a request only reads them. In this table, `is_ready` equals
+`accepts_new`:
 
 healthy | admin_state | and            | state       | accepts_pinned | accepts_new | is_in_service
 --------|-------------|----------------|-------------|----------------|-------------|--------------
@@ -20,8 +22,8 @@ For one that `is_cut_off`, `accepts_pinned` and `accepts_new` are false, but `is
 the first probe of a backend that is not retired. `is_full` depends only on the load.
 
 Each use of the backend by a request, tunnel or UDP flow begins with `enter` and
-ends with `leave`, which keeps connection counts and passive health checks in one place. Only the
-fast path counts on its own, and only uses whose outcome changes nothing else.
+ends with `leave`, which keeps connection counts and passive health checks in one place. The one
+exception is the C fast path: it updates the counts directly if the outcome changes nothing else.
 
 A host name may have several addresses, for instance that of a service with replicas. Each address
 is an `Endpoint`, with its own health and idle connections; together they are the backend that pins
@@ -51,6 +53,7 @@ from meshlb.upstream.outcome import UNUSED, BackendOutcome, HealthSignal
 from meshlb.upstream.queueing import Capacity, Queue
 
 NOT_PROBED: Final = "not probed yet"
+"""The value of `Backend.reason` before the first health check."""
 
 ASKS_FOR_DRAIN: Final = "its health check asks for a drain"
 
@@ -58,7 +61,7 @@ STARTING_S: Final = 120.0
 """How long a backend that is new, or back in service, may take to come up without an alarm."""
 
 ALL_ADDRESSES: Final = ("*",)
-"""The value of `Backend.cut_off_at` that stands for the whole backend."""
+"""The value of `Backend.cut_off_at` if the connections to all addresses have to be closed."""
 
 FAILURE_STATUS_MIN: Final = 500
 """The lowest status that counts as a failure of the backend, except for `UNSUPPORTED`."""
@@ -73,11 +76,15 @@ class DnsPresence(enum.Enum):
     """Whether the DNS name of a pool still leads to this backend."""
 
     ARRIVING = enum.auto()
-    """It is in DNS but not probed yet, so it takes only sessions that other nodes have begun."""
+    """The backend is in DNS but not probed yet, so it accepts only sessions that other nodes have
+    pinned to it.
+    """
     PRESENT = enum.auto()
-    """The name leads to it, or the configuration lists it."""
+    """The name leads to the backend, or the configuration lists the backend."""
     LEAVING = enum.auto()
-    """The name no longer leads to it: it takes no new sessions, and is removed once it is down."""
+    """The name no longer leads to the backend, which gets no new sessions, and is removed once it
+    is down.
+    """
 
 
 class Occupancy(Protocol):
@@ -85,8 +92,9 @@ class Occupancy(Protocol):
 
     Attributes:
         processes: how many processes serve clients.
-        own: one C int, the connections of this process. Two backends may add to it: a former one
-            whose last tunnels are still open, and the one that has its name now.
+        own: a view of one C int, which counts the connections of this process. Two `Backend`
+            objects may add to it: a replaced one whose last tunnels are still open, and its
+            successor of the same name.
     """
 
     processes: int
@@ -103,33 +111,37 @@ class Backend:
     """A backend, its state and its connections.
 
     Attributes from the configuration:
-        pool: the name of its pool; empty until that is in use.
-        is_sticky: whether sessions are pinned here.
-        precedence: the `backup` number, and whether the backend is in another zone than this node;
-            the backends with the lowest precedence take new sessions.
+        pool: the name of its pool; empty until the pool is in use.
+        is_sticky: whether sessions are pinned to this backend.
+        precedence: a pair of the `backup` number (0: not a backup), and whether the backend is in
+            another zone than this node. The backends with the lowest pair get the new sessions.
         proxy_protocol: the version of the PROXY header that names the client, for all endpoints;
             None if none is sent.
         health: the health check settings that differ from those of the pool.
 
     Attributes of its state:
-        accepts_new: whether a new pin, or a request without one, may be sent here.
-        accepts_pinned: whether a request that is pinned here may be sent here.
+        accepts_new: whether a new session, or a request without a session, may be sent here.
+        accepts_pinned: whether a request whose session is pinned here may be sent here.
         state_since: when `state` last changed, in seconds of the monotonic clock.
         reason: the fault that the last probe has found; empty if there was none.
-        asks_for_drain: whether the latest probe that it passed got the `drain_status`. This is not
-            an `admin_state`, since no operator has allowed its sessions to move.
-        stands_by: whether it passed the latest check for standbys; see `is_standby`.
-        starts_until: until when it may still be starting, in seconds of the monotonic clock.
-        drained_at: the wall-clock time at which an operator ordered its drain; else 0.
+        asks_for_drain: whether the backend answered its latest successful probe with the
+            configured `drain_status`. This is not an `admin_state`, since no operator has allowed
+            its sessions to move.
+        stands_by: whether the latest probe has found it to be a standby; see `is_standby`.
+        starts_until: the end of the grace period in which it may be down without an alarm, because
+            it may still be starting; in seconds of the monotonic clock.
+        drained_at: the wall-clock time at which an operator started its drain; else 0.
         presence: see `DnsPresence`; `set_presence` changes it.
-        is_falling: it has failed, and is marked down once all processes have disconnected.
-        cut_off_at: the IP addresses at which no connection may stay open; see `failover`.
+        is_falling: whether it has failed, but is not marked down yet, because the node's processes
+            are still closing their connections to it.
+        cut_off_at: the IP addresses to which all connections have to be closed, or
+            `ALL_ADDRESSES`; see `failover`.
 
     Attributes of its share of new sessions:
         weight: the weight in force: `weight_override` if there is one, else `configured_weight`.
         configured_weight: the weight from the configuration, or from discovery.
         weight_override: the weight that an operator has set for the whole cluster, or None.
-        warmth: the part of its full share of new sessions that it gets; see `slow_start`.
+        warmth: the fraction of its full share of new sessions that it gets; see `slow_start`.
 
     Attributes of its addresses:
         is_named: whether the address is a host name, so that connections belong to `endpoints`.
@@ -139,33 +151,33 @@ class Backend:
             itself. That may also be a discovered backend.
         has_many_endpoints: whether the name has ever had several addresses (IPv6 ones count only
             without IPv4), so that each session is pinned to one of them.
-        pick_count: counts requests without a session, which use the endpoints in turn; None before
-            the first one.
+        pick_count: the round-robin counter that spreads requests without a session over the
+            endpoints; None before the first such request.
 
     Attributes of its load:
-        connections: exchanges and tunnels of this process that use the backend now.
-        elsewhere: exchanges and tunnels of other nodes that use it, as far as they are known.
-        waiting_elsewhere: requests of other nodes that wait for it, as far as they are known.
+        connections: how many exchanges and tunnels of this process use the backend now.
+        elsewhere: how many exchanges and tunnels of other nodes use it, as far as is known.
+        waiting_elsewhere: how many requests are queued for it at other nodes, as far as is known.
         occupancy: the count shared by several processes of a node; None if there is one process.
         shared_count: `occupancy.own`, this process's counter, which `enter` and `leave` change.
-        capacity: the queue before the backend; None if connections are not limited.
+        capacity: its connection limit and request queue; None if connections are not limited.
 
     Attributes for the reuse of connections:
         idle: keep-alive connections that wait for a request; the most recently used one is last.
-        reserved: the HTTP/2 connections in use, by the client that may send more requests there.
+        reserved: the HTTP/2 connections in use, keyed by the client for which each is reserved.
 
     Attributes for passive health checks:
         failures: how many uses in a row have failed, not counting those with `HealthSignal.NONE`.
         failure_threshold: `on_failure` is called after this many failures in a row, and after each
             further multiple of it; 0: never.
-        outage: the time in which the backend refuses connections, for instance while it restarts.
-        udp_port: the replies and refusals that datagrams have got.
+        outage: tracks since when the backend refuses connections, for instance while it restarts.
+        udp_port: tracks the replies and refusals that datagrams to the backend have got.
 
     Callbacks, in addition to the `on_change` of the constructor:
         on_share: called when its share of new sessions has changed, or `accepts_new` or
             `has_many_endpoints`.
         on_update: called with this backend after each probe and each change of its state.
-        on_state: like `on_update`, for its pool.
+        on_state: called like `on_update`; it belongs to the pool, and `on_update` to slow start.
         on_failure: called with this backend, or one of its endpoints, when that has refused a
             connection, or has failed `failure_threshold` times in a row.
     """
@@ -315,11 +327,13 @@ class Backend:
 
     @property
     def is_standby(self) -> bool:
-        """Whether it is down only because of its role, as the replica of a database is."""
-        return not self._healthy and any(each.stands_by for each in self.endpoints or (self,))
+        """Whether the backend is down only because of its role, as a database's replica is."""
+        return not self._healthy and any(target.stands_by for target in self.endpoints or (self,))
 
     def set_healthy(self, healthy: bool) -> None:
         """Record whether the backend can serve, as the prober has found."""
+        # A discovered backend arrives with its first result, and is removed once it has left DNS
+        # and is down.
         if self.presence is DnsPresence.ARRIVING:
             self.presence = DnsPresence.PRESENT
         elif self.presence is DnsPresence.LEAVING and not healthy:
@@ -330,7 +344,7 @@ class Backend:
         self._derive()
 
     def set_presence(self, presence: DnsPresence) -> None:
-        """Record whether a DNS name still leads here."""
+        """Record whether the pool's DNS name still leads to this backend."""
         self.presence = presence
         self._derive()
 
@@ -343,21 +357,28 @@ class Backend:
         endpoints = self.endpoints
         # While an IPv4 address is healthy, IPv6 ones affect neither `reason` nor a drain.
         has_ipv4 = any(endpoint.healthy and ":" not in endpoint.ip for endpoint in endpoints)
-        faults = [e for e in endpoints if e.reason and not (has_ipv4 and ":" in e.ip)]
+        faulty_endpoints = [e for e in endpoints if e.reason and not (has_ipv4 and ":" in e.ip)]
         if len(endpoints) == 1:
             self.reason = endpoints[0].reason  # The reason includes its name.
         else:
-            self.reason = "; ".join(f"{fault.ip}: {fault.reason}" for fault in faults)
-        if serving := [e for e in endpoints if e.healthy and not (has_ipv4 and ":" in e.ip)]:
+            self.reason = "; ".join(f"{faulty.ip}: {faulty.reason}" for faulty in faulty_endpoints)
+
+        serving = [e for e in endpoints if e.healthy and not (has_ipv4 and ":" in e.ip)]
+        if serving:
             self.asks_for_drain = all(endpoint.asks_for_drain for endpoint in serving)
+
         has_unprobed = any(endpoint.reason == NOT_PROBED for endpoint in endpoints)
         self.set_healthy(
             any(endpoint.healthy for endpoint in endpoints) or (has_unprobed and self.healthy)
         )
 
     def set_admin_state(self, state: BackendState, ordered_at: float = 0.0) -> None:
-        """Apply the state that an operator has set: `UP`, `DRAINING` or `MAINTENANCE`."""
+        """Apply the state that an operator has set: `UP`, `DRAINING` or `MAINTENANCE`.
+
+        `ordered_at` is the wall-clock time of the operator's command.
+        """
         if state is not self._admin_state and not self._healthy:
+            # A backend that is put back into service may need time to come up.
             self.starts_until = time.monotonic() + STARTING_S
         self._admin_state = state
         self.drained_at = ordered_at if state is BackendState.DRAINING else 0.0
@@ -366,7 +387,10 @@ class Backend:
         self._derive()
 
     def apply_ranking(self, settings: BackendSettings, *, zone: str | None) -> None:
-        """Apply the settings that decide about new sessions, on a node in `zone`."""
+        """Apply the options that steer new sessions: `sticky`, `backup`, `zone` and `weight`.
+
+        The argument `zone` is the zone of this node.
+        """
         self.is_sticky = settings.sticky
         is_in_other_zone = zone is not None and settings.zone not in (None, zone)
         precedence = settings.backup, is_in_other_zone
@@ -382,14 +406,14 @@ class Backend:
         self._derive()
 
     def set_warmth(self, warmth: float) -> None:
-        """Give the backend this part of its full share of new sessions."""
+        """Give the backend this fraction of its full share of new sessions, for slow start."""
         if warmth != self.warmth:
             self.warmth = warmth
             self.on_share()
             self._on_change()
 
     def retire(self) -> None:
-        """Begin nothing new, as the backend is no longer configured; finish what is in progress."""
+        """Accept no more requests, as the backend has left its pool; running ones may finish."""
         self._retired = True
         for endpoint in self.endpoints:
             endpoint.retire()
@@ -399,11 +423,12 @@ class Backend:
         """Mark a failed backend whose connections are being closed before it is reported down."""
         self.is_falling = is_falling
         self._derive()
-        # A pool does not follow endpoints.
+        # If this is an endpoint, notify the pool through its backend: a pool sets no callbacks on
+        # endpoints.
         self.configured_backend.on_state(self.configured_backend)
 
     def set_cut_off(self, ips: tuple[str, ...]) -> None:
-        """Set the addresses at which no connection may stay open; the caller closes them."""
+        """Set the IP addresses to which no connection may stay open; the caller closes them."""
         self.cut_off_at = ips
         for endpoint in self.endpoints:
             endpoint.set_cut_off(ALL_ADDRESSES if endpoint.ip in ips else ())
@@ -411,17 +436,17 @@ class Backend:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether no connection may stay open here."""
+        """Whether failover forbids all connections to this backend or endpoint; see `failover`."""
         return ALL_ADDRESSES in (self.cut_off_at, self.configured_backend.cut_off_at)
 
     @property
     def is_ready(self) -> bool:
-        """Whether it takes new sessions, or would if `close_backups` did not cut it off."""
+        """Whether the backend accepts new sessions, or would if it were not cut off."""
         return self.is_in_service and not self.asks_for_drain
 
     @property
     def is_in_service(self) -> bool:
-        """Whether it `is_ready`, or would be if it did not ask for a drain."""
+        """Whether the backend `is_ready`, or would be if it did not ask for a drain."""
         return (
             self._healthy
             and self.admin_state is BackendState.UP
@@ -431,7 +456,7 @@ class Backend:
 
     @property
     def is_retired(self) -> bool:
-        """Whether nothing begins here any more, whatever the probes find."""
+        """Whether the backend has been removed: it gets no requests, whatever the probes find."""
         return self._retired
 
     @property
@@ -441,7 +466,7 @@ class Backend:
 
     @property
     def admin_state(self) -> BackendState:
-        """The state set by an operator; `DRAINING` also while the backend arrives or leaves."""
+        """The state set by an operator; `DRAINING` also while it enters or leaves DNS."""
         if self._admin_state is BackendState.UP and self.presence is not DnsPresence.PRESENT:
             return BackendState.DRAINING
         return self._admin_state
@@ -463,10 +488,12 @@ class Backend:
             self.state_since = time.monotonic()
         if not self.accepts_pinned:
             self.close_idle()
+
         if (self.accepts_new, self.accepts_pinned, self.weight) != before:
             self.on_share()
         self.on_update(self)
         if self.capacity is not None:
+            # Queued requests may have to go to another backend now, or may be admitted here.
             self.capacity.wake_next()
         self._on_change()
         self.on_state(self)
@@ -475,25 +502,35 @@ class Backend:
 
     def set_capacity(
         self,
-        most: int | None,
+        max_connections: int | None,
         *,
         wait_s: float,
         reactor: Reactor,
         side: Callable[[], LimitSharing],
         redispatchable: Queue,
     ) -> None:
-        """Limit the exchanges and tunnels at a time to `most`, see `Capacity`; None: no limit."""
+        """Limit the concurrent exchanges and tunnels; see `Capacity`.
+
+        Args:
+            max_connections: the limit, or None for no limit.
+            wait_s: how long a request may wait in the queue.
+            side: returns the processes of the cluster that share the limit.
+            redispatchable: the pool's queued requests that any of its backends may serve.
+        """
         capacity = self.capacity
-        if most is not None and capacity is None:
+        if max_connections is not None and capacity is None:
             capacity = self.capacity = Capacity(self, reactor, side)
         if capacity is not None:
-            capacity.limit(most or math.inf, wait_s=wait_s, redispatchable=redispatchable)
-        if most is None:
+            # If the limit is being removed, infinity releases the requests that are still queued.
+            capacity.limit(
+                max_connections or math.inf, wait_s=wait_s, redispatchable=redispatchable
+            )
+        if max_connections is None:
             self.capacity = None
 
     @property
     def is_full(self) -> bool:
-        """Whether new requests have to wait."""
+        """Whether the backend is at its connection limit, so that new requests have to queue."""
         capacity = self.configured_backend.capacity
         return capacity is not None and capacity.is_full
 
@@ -564,27 +601,32 @@ class Backend:
         )
 
     def close_idle(self, *, since: float = math.inf) -> None:
-        """Close the idle connections; with `since`, those without a byte since that time.
+        """Close the idle connections; with `since`, only those without traffic after that time.
 
-        They take no more requests from now on, but are closed in batches.
+        They leave the idle list at once, but their sockets are closed in batches.
         """
         for endpoint in self.endpoints:
             endpoint.close_idle(since=since)
         idle = self.idle
         self.idle = []
-        leaving: list[ReactorStream] = []
+        to_close: list[ReactorStream] = []
         for upstream in idle:
-            (self.idle if upstream.progress_at > since else leaving).append(upstream)
-        close_in_turns(leaving)
+            if upstream.progress_at > since:
+                self.idle.append(upstream)
+            else:
+                to_close.append(upstream)
+        close_in_turns(to_close)
 
 
 class Endpoint(Backend):
-    """One address of the host name of `configured_backend`, which counts its connections.
+    """One IP address of a backend that has a host name.
+
+    Its connections are counted at that backend, its `configured_backend`.
 
     Attributes:
-        since_ms: wall-clock time at which the name got this address; 0 if it had it at the first
-            look-up.
-        code: the short name of this endpoint in pins.
+        since_ms: the wall-clock time at which the name got this address; 0 if the name already had
+            it at the first look-up.
+        code: the short form of `ip` by which pins (stick-table entries) name this endpoint.
     """
 
     __slots__ = ("code", "ip", "since_ms")
@@ -603,6 +645,7 @@ class Endpoint(Backend):
         self.since_ms = since_ms
         self.code = code_of(ip)
         self.reason = NOT_PROBED
+        # Bypass the override below, which would also recompute the health of the whole backend.
         super().set_healthy(False)
         self.set_admin_state(configured_backend.admin_state)
 
@@ -613,12 +656,12 @@ class Endpoint(Backend):
 
 
 def is_endpoint(name: BackendName) -> bool:
-    """Return whether `name`, from a pin, is the name of an endpoint and not of a backend."""
+    """Return whether `name`, from a pin, is the `code` of an endpoint, not a backend's name."""
     return name.startswith("@")
 
 
 def probe_targets(backends: Iterable[Backend]) -> Iterator[Backend]:
-    """Yield all that has to be probed: each endpoint, and each backend without a host name."""
+    """Yield the targets of health checks: each endpoint, and each backend without a host name."""
     for backend in backends:
         if backend.is_named:
             yield from backend.endpoints
@@ -636,21 +679,23 @@ def set_addresses(backend: Backend, addresses: Sequence[tuple[str, int]]) -> Non
         backend: a backend with a host name.
         addresses: each IP address, and since when the name has had it, in wall-clock ms.
     """
-    known = {endpoint.ip: endpoint for endpoint in backend.endpoints}
-    before = backend.endpoints
-    after: dict[BackendName, Endpoint] = {}
+    endpoints_by_ip = {endpoint.ip: endpoint for endpoint in backend.endpoints}
+    old_endpoints = backend.endpoints
+    new_endpoints: dict[BackendName, Endpoint] = {}
     for ip, since_ms in addresses:
-        if (code := code_of(ip)) not in after:
-            after[code] = known.get(ip) or Endpoint(backend, ip, since_ms)
-    backend.endpoints = list(after.values())
+        if (code := code_of(ip)) not in new_endpoints:
+            new_endpoints[code] = endpoints_by_ip.get(ip) or Endpoint(backend, ip, since_ms)
+    backend.endpoints = list(new_endpoints.values())
+
     ipv6_count = sum(":" in endpoint.ip for endpoint in backend.endpoints)
-    ipv4_count = len(after) - ipv6_count
+    ipv4_count = len(new_endpoints) - ipv6_count
     # One IPv4 and one IPv6 address may be the same machine. So count the IPv4 addresses, and the
     # IPv6 ones only if there are no others.
     if not backend.has_many_endpoints and (ipv4_count or ipv6_count) > 1:
         backend.has_many_endpoints = True
         backend.on_share()
-    for endpoint in before:
+
+    for endpoint in old_endpoints:
         if endpoint not in backend.endpoints:
             endpoint.retire()
     if addresses:
@@ -664,6 +709,7 @@ class EndpointState(NamedTuple):
     since_ms: int
     healthy: bool
     is_new: bool
+    """Whether the endpoint has not been probed yet."""
     asks_for_drain: bool = False
 
 
@@ -680,7 +726,9 @@ def endpoint_states(backend: Backend) -> tuple[EndpointState, ...]:
 def use_endpoints(backend: Backend, states: Sequence[EndpointState]) -> None:
     """Give `backend` the endpoints that it has in the process that probes them."""
     set_addresses(backend, [(ip, since_ms) for ip, since_ms, *_ in states])
-    for endpoint, (_, _, healthy, is_new, asks) in zip(backend.endpoints, states, strict=True):
+    for endpoint, (_, _, healthy, is_new, asks_for_drain) in zip(
+        backend.endpoints, states, strict=True
+    ):
         endpoint.reason = NOT_PROBED if is_new else ""
-        endpoint.asks_for_drain = asks
+        endpoint.asks_for_drain = asks_for_drain
         endpoint.set_healthy(healthy)

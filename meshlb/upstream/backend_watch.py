@@ -1,8 +1,10 @@
 """Keeps the backends of one process up to date: which exist, their addresses, and their health.
 
-At the start and in a reload, new backends are first discovered and resolved, and then probed. In an
-upgrade, the new process inherits these results, so that clients need not wait for them again.
-The argument `among` names the pools that may have changed; None means all.
+At the start and in a reload, new backends are first discovered and resolved, and then probed. In a
+hot upgrade, the node's new process inherits these results from the old one, so that clients need
+not wait for them again.
+
+The argument `changed_pools` names the pools that may have changed; None means all pools.
 """
 
 import math
@@ -26,12 +28,12 @@ NEW_PROBES_S_MAX: Final = 0.1
 
 
 class BackendWatch:
-    """Watches the backends of the pools in use.
+    """Runs discovery, DNS resolution, health checks and slow start for the pools in use.
 
     Attributes:
         health: probes the backends, or gets the results from the process that does.
         resolver: resolves the host names of backends.
-        discoverer: resolves the service names of pools.
+        discoverer: resolves the service names of pools, to find their backends.
         slow_start: warms up backends that are new or have returned.
     """
 
@@ -44,12 +46,14 @@ class BackendWatch:
         resolves: bool,
         inherited: Mapping[str, Any] | None,
     ) -> None:
-        """Watch nothing before `run`.
+        """Create the parts, which do nothing until `run` is called.
 
         Args:
             pools: returns the pools in use.
-            resolves: False: another process resolves names, and sends the addresses.
-            inherited: what `pack` has returned in the node's previous process.
+            table_now: returns the time on the stick table's clock, in seconds.
+            resolves: whether this process resolves names itself. If not, another process does
+                that, and sends the addresses.
+            inherited: in an upgrade, the result of `pack` in the node's previous process.
         """
         self._pools = pools
         self._resolves = resolves
@@ -80,13 +84,16 @@ class BackendWatch:
         return await self.prober.probe_now(backend, pool)
 
     def await_processes_by(self, wait: Callable[[], Awaitable[None]]) -> None:
-        """Tell the prober how to wait until the other processes have applied its messages."""
+        """Set the function with which the prober waits until other processes apply its messages."""
         self.prober.await_processes = wait
 
     # Backends that are new
 
     async def wait_first_round(self, *, resolved: Collection[PoolName]) -> None:
-        """Return once all backends are found and probed. `resolved`: the result of `inherit`."""
+        """Return once all backends have been discovered, resolved and probed for the first time.
+
+        The pools in `resolved` need no look-up, because `inherit` has restored their addresses.
+        """
         if self._resolves:
             pools = self._pools()
             await self._resolve([pool for name, pool in pools.items() if name not in resolved])
@@ -94,44 +101,47 @@ class BackendWatch:
         with trio.move_on_after(self._first_probes_s):
             await self.health.wait_first_round()
 
-    async def look_at_new(self, pools: Collection[Pool], among: Among = None) -> None:
+    async def look_at_new(self, pools: Collection[Pool], changed_pools: Among = None) -> None:
         """Find and probe the new backends of `pools`, which are not in use yet."""
         if self._resolves:
-            await self._resolve(pools, among)
+            await self._resolve(pools, changed_pools)
         with trio.move_on_after(self._first_probes_s):
             await self.health.probe_new(pools)
 
-    async def _resolve(self, pools: Collection[Pool], among: Among = None) -> None:
+    async def _resolve(self, pools: Collection[Pool], changed_pools: Among = None) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.resolver.look_up_new, pools)
-            nursery.start_soon(self.discoverer.look_up_new, pools, among)
+            nursery.start_soon(self.discoverer.look_up_new, pools, changed_pools)
 
     @property
     def _first_probes_s(self) -> float:
-        """How long to wait for the first probes of backends; in an upgrade, clients wait too."""
+        """How long to wait for the first probes of backends.
+
+        The time is limited during an upgrade, because clients are waiting too.
+        """
         return math.inf if self._inherited is None else NEW_PROBES_S_MAX
 
-    # Changes
+    # Changes of pools and backends
 
-    def follow_pools(self, among: Among = None) -> None:
+    def follow_pools(self, changed_pools: Among = None) -> None:
         """Resolve the names of the current pools from now on, and probe their backends."""
         if self._resolves:
-            pools = pools_among(self._pools(), among)
-            self.resolver.follow(pools, among)
-            self.discoverer.follow(pools, among)
-        self.follow_backends(among)
+            pools = pools_among(self._pools(), changed_pools)
+            self.resolver.follow(pools, changed_pools)
+            self.discoverer.follow(pools, changed_pools)
+        self.follow_backends(changed_pools)
 
-    def _follow_found(self, among: Among) -> None:
-        """Follow pools whose discovered backends have changed; these may be host names."""
-        self.resolver.follow(pools_among(self._pools(), among), among)
-        self.follow_backends(among)
+    def _follow_found(self, changed_pools: Among) -> None:
+        """Handle a change of the discovered backends, which may have host names to resolve."""
+        self.resolver.follow(pools_among(self._pools(), changed_pools), changed_pools)
+        self.follow_backends(changed_pools)
 
-    def follow_backends(self, among: Among = None) -> None:
+    def follow_backends(self, changed_pools: Among = None) -> None:
         """Probe the current backends and addresses of the pools from now on."""
-        self.health.follow(pools_among(self._pools(), among), among)
-        self.slow_start.follow(among)
+        self.health.follow(pools_among(self._pools(), changed_pools), changed_pools)
+        self.slow_start.follow(changed_pools)
 
-    # An upgrade
+    # Hot upgrades
 
     def pack(self) -> dict[str, Any]:
         """Return the addresses and the health of the backends, for the node's next process."""
@@ -145,7 +155,7 @@ class BackendWatch:
         return restore_backends(self._pools().values(), self.prober, self._inherited)
 
     def end_upgrade(self) -> None:
-        """Stop waiting for the first probes, because clients are accepted from now on."""
+        """Stop waiting for first probes, and begin slow start, as clients are accepted now."""
         inherited = self._inherited
         self._inherited = None
         if inherited is not None:

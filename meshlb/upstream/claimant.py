@@ -1,4 +1,7 @@
-"""The interface of a request or a response that waits for a claim by callback, without a task."""
+"""The interface of a request or a response that waits for a claim by callback, without a task.
+
+A claim asks the cluster to agree on a session's pin, the stick-table entry that names its backend.
+"""
 
 from typing import Protocol
 
@@ -6,7 +9,7 @@ from meshlb.net.containment import Abortable
 
 
 class Claimant(Abortable, Protocol):
-    """Waits for a claim; it is aborted if its `claimed` raises."""
+    """The party that waits for a claim. It is aborted if its `claimed` raises."""
 
     def claimed(self) -> None:
-        """Continue, as the claim has been decided."""
+        """Continue with the request or response, now that the claim has been decided."""

@@ -1,8 +1,9 @@
 """The next hops of a forward proxy: the hosts that its clients name, or parent proxies.
 
-A host such as `example.com:443` gets a temporary pool with one backend. Each address of a
-destination is checked against the access rules before it becomes an endpoint, and connections go
-only to endpoints, which defeats DNS rebinding. `discovery.destination_affinity` picks the endpoint.
+A destination such as `example.com:443` gets a temporary pool with one backend. Each IP address of
+the destination is checked against the access rules before it becomes an `Endpoint` of that backend.
+Connections go only to endpoints, which defeats DNS rebinding. `discovery.destination_affinity`
+picks the endpoint, and pins the client to it in the stick table.
 """
 
 import math
@@ -50,10 +51,11 @@ PARENT_ANSWER_S: Final = 10.0
 """How long a parent may take to answer a CONNECT, if another one could be asked."""
 
 _other_characters = re.compile(r"[^A-Za-z0-9._-]")
+"""Matches the characters that a backend's name must not contain."""
 
 
 class PoolHop:
-    """A pool of the configuration, whose backends are parents."""
+    """A next hop that is a configured pool, whose backends are parent proxies."""
 
     def __init__(self, pool: Pool, parent: Parent, context: PoolContext) -> None:
         self.pool = pool
@@ -66,13 +68,13 @@ class PoolHop:
 
 
 class HostHop:
-    """A host and port to connect to.
+    """A next hop that is one host and port: the destination itself, or a parent proxy.
 
     Attributes:
         pool: a pool whose only backend is the host.
-        parent: None if the host is the destination.
+        parent: the parent proxy; None if the host is the destination.
         addresses: chooses among the addresses of the host.
-        used_at: trio's time of the latest request.
+        used_at: when the latest request came, on trio's clock.
     """
 
     def __init__(
@@ -83,16 +85,19 @@ class HostHop:
         timeout_s: float,
         claims: ClaimLimit,
     ) -> None:
-        """Begin without any address of the host.
+        """Create the pool for `address`, whose host name is not looked up yet.
 
         Args:
-            role: the addresses that a destination may have; a parent may have any.
+            role: for a destination, the IP addresses that it may have. For a parent proxy, that
+                `Parent`, which may have any address.
             timeout_s: how long the host may take to respond.
+            claims: limits how fast a client may add pins to the stick table.
         """
+        # Make a valid backend name, which has at most 63 characters.
         name = _other_characters.sub("-", address.host)[-63:]
-        host = BackendSettings.model_validate({"name": name, "address": str(address)})
+        backend_settings = BackendSettings.model_validate({"name": name, "address": str(address)})
         settings = PoolSettings().model_copy(
-            update={"backends": (host,), "response_timeout_s": timeout_s}
+            update={"backends": (backend_settings,), "response_timeout_s": timeout_s}
         )
         self.pool = Pool(FORWARD, settings, context, on_failure=lambda _: None)
         self.parent = role if isinstance(role, Parent) else None
@@ -114,18 +119,20 @@ class HostHop:
         self.used_at = trio.current_time()
         backend = self._backend
         secret = self._context.key_secret
-        if not backend.is_named:
+        if not backend.is_named:  # An IP address leaves nothing to choose, and needs no pin.
             return Decision(backend)
         key = client_key(secret, client, user, destination)
         if self.parent is None:
             return ClientDecision(backend, RULE, key, client=client, user=user)
-        at_parent = client_key(secret, client, user, destination, backend.address)
+        # Through a parent, the client has a second key, which is pinned to an address of that
+        # parent.
+        key_at_parent = client_key(secret, client, user, destination, backend.address)
         return ClientDecision(
-            backend, RULE, at_parent, other_keys=((RULE, key),), client=client, user=user
+            backend, RULE, key_at_parent, other_keys=((RULE, key),), client=client, user=user
         )
 
     async def look_up(self, decision: Decision[Backend]) -> Endpoint | None:
-        """Look the name up, and return the address that the client is pinned to, if any.
+        """Look the host name up, and return the endpoint that the client is pinned to, if any.
 
         Raises:
             DownstreamError: status 403, as the name resolves only to addresses that are not
@@ -137,24 +144,26 @@ class HostHop:
         try:
             self.addresses.note_answer(await self._resolve())
         except UpstreamError:
+            # An earlier DNS answer, or the client's pinned address, still serves if DNS fails.
             if not (self.addresses.has_answer or self.addresses.pinned(decision)):
                 raise
         return self.addresses.pinned(decision)
 
     async def _resolve(self) -> list[str]:
+        """Ask DNS for the host's addresses, and return those that the access rules allow."""
         host = self._backend.address.host
         self.addresses.note_question()
         try:
             with own_time.fail_after(LOOK_UP_S):
-                found = await look_up(self._backend.address)
+                resolved = await look_up(self._backend.address)
         except trio.TooSlowError as error:
             reason = f"`{host}` cannot be looked up: the name servers do not answer"
             raise UpstreamError(504, reason, outcome=Reason.CONNECT_TIMEOUT) from error
         except OSError as error:
             reason = f"`{host}` cannot be looked up: {describe(error)}"
             raise UpstreamError(502, reason, outcome=Reason.CONNECT_FAILED) from error
-        if answer := [ip for _, (ip, _) in found if self._is_allowed(ip)]:
-            return answer
+        if allowed_ips := [ip for _, (ip, _) in resolved if self._is_allowed(ip)]:
+            return allowed_ips
         raise DownstreamError(
             403, f"`{host}` resolves neither to a public address nor to one in `allow`"
         )
@@ -170,19 +179,21 @@ class Hops:
         """Apply `settings`; raise `ValueError` if a file of credentials cannot be used."""
         self._context = context
         self.pools: Mapping[PoolName, Pool] = {}
-        """The pools that `parents` name."""
+        """The configured pools that the option `parents` refers to, by name."""
         self._idle_s = settings.timeouts.idle_s
         self.claims = ClaimLimit(settings.name)
         self._direct = AllowList(settings.direct)
-        self._parents = [Parent(each, settings.name) for each in parents_of(settings)]
+        self._parents = [Parent(parent, settings.name) for parent in parents_of(settings)]
         self._known: OrderedDict[tuple[Address, AllowedAddresses], HostHop] = OrderedDict()
+        """The hops that go directly to a destination, least recently used first."""
         self._parent_hops: dict[tuple[Parent, bool, float], HostHop] = {}
+        """The hops to parent proxies, by parent, whether they are for tunnels, and time-out."""
 
     def parents_for(self, destination: Address) -> list[Parent]:
         """Return the parent proxies for `destination` in order; empty if it is reached directly."""
         if not self._parents or is_listed(destination, self._direct):
             return []
-        return [each for each in self._parents if each.serves(destination)]
+        return [parent for parent in self._parents if parent.serves(destination)]
 
     def find(
         self, destination: Address, allowed: AllowedAddresses, *, is_tunnel: bool
@@ -196,10 +207,11 @@ class Hops:
             is_tunnel: whether the request is a CONNECT.
         """
         if parents := self.parents_for(destination):
+            # Parents that have failed lately go last; the sort is stable.
             parents.sort(key=Parent.is_in_cooldown)
             return [
-                self._parent_hop(each, is_tunnel=is_tunnel, is_last=each is parents[-1])
-                for each in parents
+                self._parent_hop(parent, is_tunnel=is_tunnel, is_last=parent is parents[-1])
+                for parent in parents
             ]
         hop = self._known.get((destination, allowed))
         if hop is None:
@@ -211,16 +223,19 @@ class Hops:
 
     def keys_of(self, client: bytes, user: str, destination: Address) -> list[SessionKey]:
         """Return the session keys that a client may have on its way to `destination`."""
-        hosts = [each.settings.url for each in self.parents_for(destination)] or [None]
+        # None stands for a direct connection, or for parents that are a pool, and have no `url`.
+        parent_urls = [parent.settings.url for parent in self.parents_for(destination)] or [None]
         secret = self._context.key_secret
-        return [client_key(secret, client, user, destination, each) for each in hosts]
+        return [client_key(secret, client, user, destination, url) for url in parent_urls]
 
     def allow(self, destination: Address, allowed: AllowedAddresses, ip: str) -> bool:
         """Return whether clients may keep a tunnel to `destination`, which is connected to `ip`."""
+        # Only the address of a direct connection is checked: a parent may have any address.
         is_checked = bool(ip) and not self.parents_for(destination)
         return not is_checked or allowed.takes_address(ip_address(ip), destination.port)
 
     def _parent_hop(self, parent: Parent, *, is_tunnel: bool, is_last: bool) -> Hop:
+        """Return the hop through `parent`; `is_last` means that no other parent follows it."""
         if parent.settings.pool is not None:
             return PoolHop(self.pools[parent.settings.pool], parent, self._context)
         assert parent.settings.url is not None
@@ -233,6 +248,7 @@ class Hops:
         return self._parent_hops[key]
 
     def _make_room(self) -> None:
+        """Forget the hosts that have long been unused, and the oldest ones if the table is full."""
         idle_since = trio.current_time() - FORGET_S
         while self._known:
             oldest = next(iter(self._known.values()))

@@ -1,14 +1,17 @@
 """Decides which backends lose their connections, by `close_when_down` and `close_backups`.
 
 Suppose a database's primary fails its health check: its open connections must be reset, so that
-clients reconnect to the standby. Such a backend is *cut off*. Only the process that probes decides;
-workers get the result with the backend's state.
+clients reconnect to the standby. Resetting a backend's connections, and opening no new ones, is
+called cutting it off. With `close_backups`, backup backends are also cut off while a backend of an
+earlier tier is in service. A backend's tier is its `backup` number, which is 0 if it is not a
+backup. Only the process that probes decides; workers get the result with the backend's state.
 
-A node reports such a backend as down only after all its processes have reset their connections,
-unless `failures` took it down. It waits only a few seconds for a process that hangs. It then kills
-a worker that is connected to any address of the server. Another hung worker may still pass on a
-waiting client when it wakes up, and so may a process from before an upgrade. If a host name has
-several addresses, only the connections to the failing one are closed.
+A node reports a failed backend as down only after all its processes have reset their connections,
+unless passive health checks (the option `failures`) took the backend down. The node waits only a
+few seconds for a process that hangs. It then kills a worker that is connected to any address of the
+server. Another hung worker may still forward a waiting client when it wakes up, and so may a
+process from before an upgrade. If a host name has several addresses, only the connections to the
+failing address are closed.
 """
 
 import math
@@ -23,19 +26,26 @@ def watch_failover(
     cut_off: Callable[[Backend, tuple[str, ...]], None],
     call_soon: Callable[[Callable[[], None]], None],
 ) -> None:
-    """Call `cut_off` whenever `Backend.cut_off_at` has to change in `pool`, which is in use."""
+    """Call `cut_off` whenever a backend of `pool` has to be cut off, or may be used again.
+
+    Args:
+        pool: a pool that is in use.
+        cut_off: called with a backend, and the new value for its `Backend.cut_off_at`.
+        call_soon: schedules a call for later.
+    """
     if pool.settings.close_when_down or pool.settings.close_backups:
         pool.on_state = _Failover(pool, cut_off, call_soon).review
         for backend in pool.backends.values():
             pool.on_state(backend)
     else:
+        # Neither option is set, so end any cut-off that remains from earlier settings.
         for backend in pool.backends.values():
             if backend.cut_off_at:
                 cut_off(backend, ())
 
 
 class _Failover:
-    """Follows the backends of one pool."""
+    """Decides which backends of one pool are cut off, whenever one of them changes."""
 
     def __init__(
         self,
@@ -47,11 +57,12 @@ class _Failover:
         self._cut_off = cut_off
         self._call_soon = call_soon
         self._leader: Backend | None = None
-        """A backend of the first tier that can serve; later tiers are cut off."""
+        """A backend of the lowest tier that is in service; None if no such backend is known."""
         self._tier = math.inf
+        """The tier of `_leader`, or infinity without one. Backends of higher tiers are cut off."""
         self._is_due = False
         if pool.settings.close_backups and any(
-            each.is_cut_off and each.healthy for each in pool.backends.values()
+            backend.is_cut_off and backend.healthy for backend in pool.backends.values()
         ):
             self._rank()  # Backups stay cut off through a reload.
 
@@ -59,38 +70,48 @@ class _Failover:
         """Handle a probe of `backend`, or a change of its state."""
         tier = backend.precedence[0] if backend.is_in_service else math.inf
         if backend is self._leader and tier > self._tier:
-            self._rank()
+            self._rank()  # It has left its tier, so a backup may have to take over.
         elif self._pool.settings.close_backups and tier < self._tier and not self._is_due:
-            # Rank later: a new backend gets overrides, such as maintenance, just after it appears.
+            # A lower tier is in service again. Switch to it later, because a new backend gets an
+            # operator's overrides, such as maintenance, just after it appears.
             self._is_due = True
             self._call_soon(self._rank)
         self._judge(backend)
 
     def abort(self) -> None:
-        """Rank again at the next probe, after an internal error."""
+        """Recover from an internal error: the next probe makes `review` choose a tier again."""
         self._is_due = False
         self._tier = math.inf
 
     def _rank(self) -> None:
+        """Find the lowest tier that is in service, and update the cut-off of all backends."""
         self._is_due = False
         if not self._pool.chooser.balancer.is_notified:
             return  # A reload has replaced the pool.
         backends = self._pool.backends.values()
-        ready = (each for each in backends if each.is_in_service and each.reason != NOT_PROBED)
-        self._leader = min(ready, key=lambda each: each.precedence, default=None)
+        in_service = (
+            candidate
+            for candidate in backends
+            if candidate.is_in_service and candidate.reason != NOT_PROBED
+        )
+        self._leader = min(in_service, key=lambda candidate: candidate.precedence, default=None)
         self._tier = math.inf if self._leader is None else self._leader.precedence[0]
         for backend in backends:
             self._judge(backend)
 
     def _judge(self, backend: Backend) -> None:
+        """Work out at which addresses `backend` is cut off, and report it if that has changed."""
         addresses: tuple[str, ...]
         if backend.precedence[0] > self._tier or self._is_down(backend):
             addresses = ALL_ADDRESSES
         else:
-            addresses = tuple(each.ip for each in backend.endpoints if self._is_down(each))
+            addresses = tuple(
+                endpoint.ip for endpoint in backend.endpoints if self._is_down(endpoint)
+            )
         if addresses != backend.cut_off_at:
             self._cut_off(backend, addresses)
 
     def _is_down(self, backend: Backend) -> bool:
+        """Return whether `backend` has failed, and the pool has `close_when_down` set."""
         is_down = backend.is_falling or not (backend.healthy or backend.reason == NOT_PROBED)
         return is_down and self._pool.settings.close_when_down

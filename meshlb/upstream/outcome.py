@@ -8,15 +8,15 @@ from typing import Final, NamedTuple
 
 
 class HealthSignal(enum.Enum):
-    """What an outcome says about the backend."""
+    """The evidence that an outcome gives about the health of the backend."""
 
     NONE = enum.auto()
-    """Nothing: no client waited for its response, or something else is to blame."""
+    """No evidence: no client waited for the response, or the backend is not to blame."""
     GOOD = enum.auto()
     FAILED = enum.auto()
-    """It sent no response, a broken one, or a status that means that it cannot serve."""
+    """The backend sent no response, a broken one, or a status that means that it cannot serve."""
     UNREACHED = enum.auto()
-    """It has refused the connection, or not accepted it in time."""
+    """The backend has refused the connection, or has not accepted it in time."""
 
 
 class BackendOutcome(NamedTuple):
@@ -29,12 +29,15 @@ class BackendOutcome(NamedTuple):
     answered_at: float = 0.0
     """When the head of the response had arrived."""
     over_at: float = 0.0
+    """When the exchange ended."""
     up_bytes: int = 0
     """The size of the request body."""
     down_bytes: int = 0
     """The size of the response body."""
     signal: HealthSignal = HealthSignal.NONE
-    """What an outcome without a status says about the backend; `leave` judges a status itself."""
+    """The evidence about the backend's health if `status` is 0. Otherwise `Backend.leave` judges
+    the backend by the status.
+    """
 
 
 UNUSED: Final = BackendOutcome()

@@ -1,4 +1,4 @@
-"""The parents of a forward proxy: their logins, their destinations, and whether they work.
+"""The parent proxies of a forward proxy: their logins, their destinations, and their health.
 
 A parent that fails a request has a cooldown: it is tried last for a while. It is probed only while
 it is unreachable. If the parents are the backends of a pool, the pool's health checks apply
@@ -27,13 +27,13 @@ PARENT_COOLDOWN_S: Final = 30.0
 """How long a parent that has failed comes after all others. Then one request tries it again."""
 
 PROBE_S: Final = 2.0
-"""The time-out of a probe, and the shortest time between two. Only requests trigger them."""
+"""The time-out of a probe, and the shortest time between two. Only requests trigger probes."""
 
 log = structlog.get_logger()
 
 
 def parents_of(settings: ListenerSettings) -> tuple[ParentSettings, ...]:
-    """Return the parents of a listener, in whichever form its settings have them."""
+    """Return the parent proxies of a listener, from its option `parent` or else `parents`."""
     if settings.parent is None:
         return settings.parents
     file = settings.parent_credentials_file
@@ -41,17 +41,18 @@ def parents_of(settings: ListenerSettings) -> tuple[ParentSettings, ...]:
 
 
 def is_listed(destination: Address, entries: AllowList) -> bool:
-    """Return whether an entry matches `destination` as it is written, without a look-up."""
+    """Return whether one of `entries` matches `destination` literally, without a DNS look-up."""
     ip = as_ip(destination.host)
     port = destination.port
     return entries.has_name(destination.host, port) or bool(ip and entries.has_address(ip, port))
 
 
 class Parent:
-    """An entry of `parents`, and whether it works.
+    """One parent proxy from a listener's settings, and whether it currently works.
 
     Attributes:
-        authorization: the line with which to log in, with its CRLF; empty if there is no login.
+        authorization: the header line with which to log in, with its CRLF; empty if there is no
+            login.
     """
 
     def __init__(self, settings: ParentSettings, listener: str) -> None:
@@ -70,15 +71,19 @@ class Parent:
         """When the next probe is due; infinite unless the parent is unreachable."""
 
     def serves(self, destination: Address) -> bool:
-        """Return whether the parent's option `to` matches `destination`, or is not set."""
+        """Return whether the parent handles `destination`: its option `to` matches, or is unset."""
         return not self.settings.to or is_listed(destination, self._to)
 
     def is_in_cooldown(self) -> bool:
         """Return whether other parents go first, because this one has failed lately."""
+        # A probe is scheduled as long as the parent is unreachable.
         return self._probe_at < math.inf or trio.current_time() < self._cooldown_until
 
     def note_attempt(self) -> None:
-        """Keep other requests away while one finds out whether the parent works again."""
+        """Note that a request tries this parent; renew the cooldown if the parent has failed.
+
+        That keeps other requests away while this one finds out whether the parent works again.
+        """
         if self._has_failed:
             self._cooldown_until = trio.current_time() + PARENT_COOLDOWN_S
 
@@ -88,11 +93,12 @@ class Parent:
             log.warning(
                 "parent proxy is down", listener=self._listener, parent=self.name, reason=reason
             )
-        self._has_failed, self._cooldown_until = True, trio.current_time() + PARENT_COOLDOWN_S
+        self._has_failed = True
+        self._cooldown_until = trio.current_time() + PARENT_COOLDOWN_S
 
     def note_unreachable(self, reason: str) -> None:
         """Try the parent last until a probe connects, so that no further client waits for it."""
-        if self.settings.url is not None:
+        if self.settings.url is not None:  # Otherwise it is a pool, with its own health checks.
             self.note_failure(reason)
             self._probe_at = trio.current_time()
 
@@ -103,6 +109,7 @@ class Parent:
             nursery.start_soon(run_once, "health checks", self._probe, self.settings.url)
 
     async def _probe(self, address: Address) -> None:
+        """End the cooldown if the parent accepts a connection."""
         with suppress(UpstreamError):
             (await connect(address, None, timeout_s=PROBE_S)).close()
             self._probe_at = math.inf

@@ -4,13 +4,13 @@ Its backends are the configured ones plus those from `discovery.service_discover
 a new `Pool`, which takes over the balancing policy and the unchanged backends, and with them their
 health and idle connections.
 
-That takes two steps, so that a reload can still fail: the constructor leaves the old pool alone,
+A reload takes two steps, so that it can still fail: the constructor leaves the old pool alone,
 and `replace` puts the new one in use. Only the pool in use has its balancer notified when a
 backend changes, so `Balancer.is_notified` also tells whether a pool is in use.
 
-*Found* backends come from discovery; the *listed* ones are these and the configured ones. A *room*
-is a session key that many clients share. `old_proxy` describes a proxy that meshlb replaces.
-A pool `meets_tls` if its clients may also come by TLS, which affects the cookies that it sets.
+A pin is the stick table's entry for a session. A room is a session whose key many clients share,
+such as a document. The option `old_proxy` describes a proxy that meshlb replaces, so that the
+sessions from that proxy can stay at their backends.
 """
 
 import itertools
@@ -59,17 +59,25 @@ _serials = itertools.count()
 
 
 class PoolNeeds(NamedTuple):
-    """What a pool needs of the listeners that use it; thousands of pools need the same."""
+    """A summary of a pool's settings for the listeners that use the pool.
+
+    Thousands of pools may have equal summaries.
+    """
 
     shortest_timeout_s: float
+    """The shorter of the response time-out and the stream time-out."""
     shortest_ttl_s: float
+    """The shortest time to live among the sticky rules; infinite without rules."""
     cookie_name: str | None
+    """The name of the load-balancer cookie; None if no rule sets one."""
     app_cookies: tuple[bytes, ...]
+    """The names of the application's cookies that are session keys."""
     reads_soap: bool
+    """Whether a session key may be in a SOAP message."""
 
 
 def _know_all(pool: "Pool", unknown: UnknownBackend) -> None:
-    """Treat every unknown backend as gone."""
+    """Treat the unknown backend as gone. This is the default for `identify` of a `Pool`."""
     pool.unknown.decide(unknown.name, gone_before=math.inf)
 
 
@@ -77,18 +85,20 @@ class Pool:
     """Backends that serve the same application.
 
     Attributes:
-        serial: tells it from earlier and later pools of the same name.
-        backends: by name; those of the configuration come first, in its order. Changes in place.
-        found: the settings of the backends found by the pool's DNS name.
-        unknown: backends that other nodes may know already.
+        serial: a number that distinguishes it from earlier and later pools of the same name.
+        backends: the backends by name; the configured ones come first, in the configured order.
+            The dict is changed in place.
+        found: the settings of the backends that service discovery has found.
+        unknown: backends that pins refer to, and that only other nodes may have discovered so far.
         tls: the TLS settings for backends; None if connections to them are in plain text.
         cookie_name: the name of the load-balancer cookie; None if no rule sets one.
         side: returns the processes that share `max_connections`: all of the cluster, or those on
             this side of a partition.
         zone: the zone of this node.
         has_tcp_clients: whether a listener other than a UDP one names the pool.
-        versions: all pools of the splits that include this pool, such as stable and canary.
-        partners: the other pools with which it shares its sessions, by `sessions_of`.
+        versions: all pools of the weighted splits that include this pool, such as stable and
+            canary.
+        partners: the other pools with which it shares its sessions, by the option `sessions_of`.
         on_state: called with a backend after each probe and each change of its state.
     """
 
@@ -119,8 +129,9 @@ class Pool:
             settings: from the configuration; raises `ConfigError` if its certificates are unusable.
             on_failure: called with a backend, or an endpoint of one, that cannot be reached.
             make_backend: creates the backends that `before` does not have.
-            identify: called with a backend that other nodes may know already; see `unknown`.
-            meets_tls: whether clients may use TLS, to a listener or to a proxy in front.
+            identify: called to find out whether a backend in `unknown` exists or is gone.
+            meets_tls: whether clients may use TLS, to a listener or to a proxy in front. This
+                affects the cookies that the pool sets.
             takes_connections: whether a TCP or UDP listener uses the pool too.
             group: the pools that share sessions with this one; see `Settings.session_groups`.
             before: the current pool of this name; both share the backends that stay.
@@ -131,27 +142,41 @@ class Pool:
         self.settings = settings
         self.tls = tls or tls_of(name, settings)
         self._made_for = meets_tls, takes_connections
+        """The arguments `meets_tls` and `takes_connections` with which the pool was built."""
         self._probe_tls: ClientTls | None = None
         self._make = make_backend
         self._on_failure = on_failure
         self.side: Callable[[], LimitSharing] = LimitSharing
         self.unknown = UnknownBackends(partial(identify, self), context.table_now)
         self.on_state: Callable[[Backend], None] | None = None
-        self._is_led = False  # Whether `set_backends` ran before `replace`, which keeps its list.
+        self._is_led = False
+        """Whether `set_backends` has run before `replace`, which then keeps that list."""
         self._redispatchable = Queue()  # The queued requests that any backend may serve.
         self._reactor = context.reactor
+
         self.found: Listed = before.found if before and settings.discover else ()
         self._listed = _listed(settings, self.found)
+        """The settings of all backends: the configured ones, then the discovered ones."""
         self.backends = self._backends(before)
+
         self.group = group
         self._owner = group[0] if group else None
+        """The pool whose name the whole `group` uses for its session keys and cookies."""
+        # Sessions that are older than the group may still be stored under these pools' own names.
         related = list(dict.fromkeys((*group[:FOLLOWED_MAX], name))) if group else []
         self.rules = _rules(settings, related)
-        sealed = next((rule for rule in self.rules if rule.by is StickyBy.COOKIE), None)
-        self.cookie_name = None if sealed is None or sealed.cookie.is_in_header else sealed.name
+
+        cookie_rule = next((rule for rule in self.rules if rule.by is StickyBy.COOKIE), None)
+        self.cookie_name = (
+            None if cookie_rule is None or cookie_rule.cookie.is_in_header else cookie_rule.name
+        )
         self._cookie_secrets = context.cookie_secrets
-        seals_as = settings.seals_as if isinstance(settings, RemotePoolSettings) else self._owner
-        self._sealer = _sealer(seals_as or name, sealed, context)
+        # The encrypted load-balancer cookie is bound to the name of a pool.
+        cookie_pool_name = (
+            settings.seals_as if isinstance(settings, RemotePoolSettings) else self._owner
+        )
+        self._sealer = _sealer(cookie_pool_name or name, cookie_rule, context)
+
         self._policy: Policy = _policy(settings, before, context.find_offset)
         self.chooser = self._chooser(
             context, meets_tls=meets_tls, takes_connections=takes_connections
@@ -171,7 +196,7 @@ class Pool:
         )
 
     def _connector(self, context: PoolContext, before: "Pool | None") -> Connector:
-        """Return a new connector, which continues the counts of `before` if both are sticky."""
+        """Return a new connector; it keeps the session counts of `before` if both are sticky."""
         meter = before.connector.meter if before and before.rules and self.rules else None
         return Connector(
             self.name, self.settings, context, chooser=self.chooser, tls=self.tls, meter=meter
@@ -184,7 +209,7 @@ class Pool:
 
     @property
     def finish_time_s(self) -> float:
-        """How long a write may stay at the backend that its room has left."""
+        """How long a write request may still run at a backend after its room has moved away."""
         times = (rule.finish_time_s for rule in self.settings.sticky if rule.shared)
         return max(times, default=FINISH_TIME_S)
 
@@ -194,10 +219,10 @@ class Pool:
         return self._made_for[1]
 
     def is_like(self, settings: PoolSettings, *, meets_tls: bool, takes_connections: bool) -> bool:
-        """Return whether a reload can keep this pool of pods, instead of building a new one.
+        """Return whether a reload can keep this pool of Kubernetes pods instead of rebuilding it.
 
-        A cluster has thousands of such pools. A pool with TLS cannot stay, as its files may have
-        changed.
+        That matters because a Kubernetes cluster may have thousands of such pools. A pool with TLS
+        is rebuilt, as its certificate files may have changed.
         """
         return (
             isinstance(settings.discover, ServicePort)
@@ -207,22 +232,28 @@ class Pool:
         )
 
     def probe_tls(self, scheme: str | None) -> ClientTls | None:
-        """Return the TLS settings for probes, which may differ; see `scheme` of health checks."""
+        """Return the TLS settings for health checks; None if they use plain text.
+
+        `scheme` is the health check's option of that name; with None, probes connect as requests
+        do.
+        """
         if scheme is None:
             return self.tls
         if scheme == "https" and self._probe_tls is None:
+            # If the pool itself has no TLS settings, probes do not verify the certificate.
             unverified = PoolTlsSettings.model_validate({"verify": False})
             self._probe_tls = (self.tls or ClientTls(unverified, pool=self.name)).for_http1()
         return self._probe_tls if scheme == "https" else None
 
     def _backends(self, before: "Pool | None") -> dict[BackendName, Backend]:
-        # If these settings differ, the idle connections of the old backends must not be used.
-        stays = before is not None and self._connects_as(before)
-        kept = before.staying(self._listed) if before is not None and stays else {}
+        """Return the backends by name, reusing the unchanged ones of `before`."""
+        # If the connection settings differ, the old backends' idle connections must not be used.
+        connects_alike = before is not None and self._connects_as(before)
+        reused = before.staying(self._listed) if before is not None and connects_alike else {}
         for settings in self.settings.backends:
-            if settings.name in kept and kept[settings.name].is_retired:
-                del kept[settings.name]  # It was learned from other nodes, and then retired.
-        return {b.name: kept.get(b.name) or self._make(self.name, b) for b in self._listed}
+            if settings.name in reused and reused[settings.name].is_retired:
+                del reused[settings.name]  # It was learned from other nodes, and then retired.
+        return {b.name: reused.get(b.name) or self._make(self.name, b) for b in self._listed}
 
     @property
     def is_in_maintenance(self) -> bool:
@@ -232,22 +263,23 @@ class Pool:
 
     def sharing(self, backend: BackendName) -> "list[Pool]":
         """Return this pool, and its partners that have a backend of this name."""
-        return [self, *(each for each in self.partners if backend in each.backends)]
+        return [self, *(partner for partner in self.partners if backend in partner.backends)]
 
     def reserve(self) -> dict[BackendName, str]:
-        """Return the backends that are up but get no new sessions of this node, with reasons."""
-        first = self.chooser.balancer.first
+        """Return the backends that are up but get no new sessions from this node, with reasons."""
+        # A precedence is the pair of a backend's backup number, and whether it is in another zone.
+        active_precedence = self.chooser.balancer.first
         return {
             settings.name: "in reserve, as a backup"
-            if self.backends[settings.name].precedence[0] > first[0]
+            if self.backends[settings.name].precedence[0] > active_precedence[0]
             else f"in reserve, as it is in zone {settings.zone}"
             for settings in self._listed
             if self.backends[settings.name].is_ready
-            and self.backends[settings.name].precedence > first
+            and self.backends[settings.name].precedence > active_precedence
         }
 
     def queues(self) -> dict[str, QueueCounters]:
-        """Return the queues, by `pool/backend`, of backends whose connections are limited."""
+        """Return the queue counters of the backends with a connection limit, by `pool/backend`."""
         if self.settings.max_connections is None:
             return {}
         return {
@@ -258,12 +290,12 @@ class Pool:
 
     def _connects_as(self, other: "Pool") -> bool:
         """Return whether both pools connect to backends in the same way."""
-        one = self.settings
-        two = other.settings
-        if (one.tls, one.protocol) != (two.tls, two.protocol):
+        ours = self.settings
+        theirs = other.settings
+        if (ours.tls, ours.protocol) != (theirs.tls, theirs.protocol):
             return False
-        # The file may contain other CAs under the same name.
-        trusted = [None if each.tls is None else each.tls.authorities for each in (self, other)]
+        # Equal settings are not enough: the CA file may have other contents under the same name.
+        trusted = [None if pool.tls is None else pool.tls.authorities for pool in (self, other)]
         return trusted[0] == trusted[1]
 
     def _watch_backends(self) -> None:
@@ -314,20 +346,23 @@ class Pool:
         )
 
     def use_secrets(self, *, cookie_secrets: tuple[bytes, ...], key_secret: bytes) -> None:
-        """Encrypt, decrypt and hash with other secrets from now on; see `__init__`."""
+        """Encrypt cookies and hash session keys with these secrets from now on."""
         if self._sealer is not None and cookie_secrets != self._cookie_secrets:
             self._sealer.use(cookie_secrets)
         self._cookie_secrets = cookie_secrets
         self.chooser.hasher.secret = key_secret
 
     def name_rooms(self, group: Sequence[PoolSettings], before: "Pool | None") -> None:
-        """Find the common form of room names; `group` has all pools that share sessions."""
-        rules = [rule for each in group for rule in _rules(each, ())] or self.rules
+        """Work out the form in which all shared rules hash room names; see `room_names`.
+
+        `group` has the settings of all pools that share sessions with this one.
+        """
+        rules = [rule for settings in group for rule in _rules(settings, ())] or self.rules
         names_before = before.chooser.hasher.room_names if before else None
         self.chooser.hasher.room_names = RoomNames(rules, names_before)
 
     def merge_names(self, *, merges: bool) -> None:
-        """Begin or cease to give equal names under all shared rules one key; see `room_names`."""
+        """Set whether a room name gets the same key under all shared rules; see `room_names`."""
         names = self.chooser.hasher.room_names
         rules = [names.applied_to(rule, merges=merges) for rule in self.rules]
         if rules != self.rules:
@@ -340,31 +375,34 @@ class Pool:
             self._sealer.forget()
 
     def staying(self, wanted: Iterable[BackendSettings]) -> dict[BackendName, Backend]:
-        """Return the backends of this pool whose settings are in `wanted`; see `_is_same`."""
-        known = {settings.name: settings for settings in self._listed}
+        """Return the backends of this pool that can be reused for `wanted`; see `_is_same`."""
+        current = {settings.name: settings for settings in self._listed}
         return {
             settings.name: self.backends[settings.name]
             for settings in wanted
-            if settings.name in known and _is_same(known[settings.name], settings)
+            if settings.name in current and _is_same(current[settings.name], settings)
         }
 
     def replace(self, before: "Pool | None") -> None:
-        """Take the place of `before`, whose backends retire unless this pool has them too."""
+        """Put this pool in use instead of `before`, and retire the backends that it has dropped."""
         self.connector.meter.sample_more()
         if before is self:
-            return
+            return  # The reload has kept this pool; see `is_like`.
         if before is not None:
             before.on_state = None
         if before is not None and self.settings.discover is not None and not self._is_led:
             # The name may resolve to other backends since this pool was made.
             self.found = before.found
             self._list(_listed(self.settings, self.found), before)
+
         for settings in self._listed:
             self.backends[settings.name].apply_ranking(settings, zone=self.zone)
+        # A backend that is configured no longer depends on DNS, even if it was discovered earlier.
         for settings in self.settings.backends:
             if self.backends[settings.name].presence is not DnsPresence.PRESENT:
                 self.backends[settings.name].set_presence(DnsPresence.PRESENT)
         self._watch_backends()
+
         if before is not None:
             before.chooser.balancer.take_back_picks()
             before.chooser.balancer.is_notified = False
@@ -376,11 +414,13 @@ class Pool:
         """Retire those of the `former` backends that are no longer in this pool."""
         for backend in set(former).difference(self.backends.values()):
             backend.retire()
-            # Otherwise an old pool would keep, through its backends, all pools that came after it.
-            backend.on_share, backend.on_state = lambda: None, lambda backend: None
+            # Drop the callbacks. Otherwise an old pool would, through its backends, keep all later
+            # pools in memory.
+            backend.on_share = lambda: None
+            backend.on_state = lambda backend: None
 
     def retire(self) -> None:
-        """Begin nothing new at these backends; exchanges in progress can finish."""
+        """Send no more requests to the pool's backends; exchanges in progress can finish."""
         for backend in self.backends.values():
             backend.retire()
 
@@ -394,7 +434,7 @@ class Pool:
     def set_discovered(
         self, found: Sequence[BackendSettings], *, returned: Collection[BackendName] = ()
     ) -> list[Backend]:
-        """Use the configured backends and these, and no others; return those that are new.
+        """Use the configured backends and those in `found`, and no others; return the new ones.
 
         Args:
             found: the discovered backends; a configured one with the same name takes precedence.
@@ -407,10 +447,10 @@ class Pool:
         self, listed: Sequence[BackendSettings], *, returned: Collection[BackendName] = ()
     ) -> list[Backend]:
         """Use exactly these backends from now on, in one step; see `set_discovered`."""
-        before = set(self.backends.values())
+        old_backends = set(self.backends.values())
         self._list(listed, returned=returned)
-        if self.chooser.balancer.is_notified:
-            self._dismiss(before)
+        if self.chooser.balancer.is_notified:  # The pool is in use.
+            self._dismiss(old_backends)
             for settings in listed:
                 self.backends[settings.name].apply_ranking(settings, zone=self.zone)
             self._watch_backends()
@@ -419,7 +459,7 @@ class Pool:
             # Not in use yet: the old pool still needs its backends, and `replace` must not copy
             # its list over this one.
             self._is_led = True
-        return [backend for backend in self.backends.values() if backend not in before]
+        return [backend for backend in self.backends.values() if backend not in old_backends]
 
     def _list(
         self,
@@ -429,12 +469,12 @@ class Pool:
         returned: Collection[BackendName] = (),
     ) -> None:
         """Make `backends` match `listed`, reusing unchanged ones of this pool or of `before`."""
-        kept = self.staying(listed)
+        reused = self.staying(listed)
         if before is not None and self._connects_as(before):
-            kept = {**before.staying(listed), **kept}
+            reused = {**before.staying(listed), **reused}
         backends = {
-            settings.name: kept[settings.name]
-            if settings.name in kept and settings.name not in returned
+            settings.name: reused[settings.name]
+            if settings.name in reused and settings.name not in returned
             else self._make(self.name, settings)
             for settings in listed
         }
@@ -444,32 +484,41 @@ class Pool:
         self.unknown.found(backends)
 
     def find(self, name: BackendName, made_at: float) -> Backend | None:
-        """Return the backend that a pin refers to, which was made at `made_at`, in table time.
+        """Return the backend that a pin names; `made_at` is the pin's time on the table's clock.
 
-        Return an `UnknownBackend` if this node does not know it yet, and None if it is gone.
+        Return an `UnknownBackend` if this node does not know the backend yet, and None if it is
+        gone.
         """
         return self.backends.get(name) or self._moved_pod(name) or self.unknown.find(name, made_at)
 
     def _moved_pod(self, name: BackendName) -> Backend | None:
-        """Return a pod that the Service of another version now selects; it keeps its sessions.
+        """Return the pod `name` if it has moved to another pool of a split; else None.
 
-        Argo Rollouts hands the canary's pods to the stable Service, and then gives the canary's
-        Service the next version. Sessions that stayed with the Service would all get that one.
+        Such a pod keeps its sessions. Argo Rollouts hands the canary's pods to the stable Service,
+        and then gives the canary's Service the next version of the application. Sessions that
+        stayed with the canary's Service would all get that next version.
         """
-        own = self.settings.discover
-        if not isinstance(own, ServicePort):
+        own_service = self.settings.discover
+        if not isinstance(own_service, ServicePort):
             return None
         for other in self.versions:
-            there = other.settings.discover
-            is_near = isinstance(there, ServicePort) and there.namespace == own.namespace
-            if is_near and name in other.backends and self._connects_as(other):
+            other_service = other.settings.discover
+            is_same_namespace = (
+                isinstance(other_service, ServicePort)
+                and other_service.namespace == own_service.namespace
+            )
+            if is_same_namespace and name in other.backends and self._connects_as(other):
                 return other.backends[name]
         return None
 
 
-def pools_among(pools: Mapping[PoolName, Pool], among: Among) -> Collection[Pool]:
+def pools_among(pools: Mapping[PoolName, Pool], changed_pools: Among) -> Collection[Pool]:
     """Return those of `pools` that may have changed."""
-    return pools.values() if among is None else [pools[name] for name in among if name in pools]
+    return (
+        pools.values()
+        if changed_pools is None
+        else [pools[name] for name in changed_pools if name in pools]
+    )
 
 
 def tls_of(name: PoolName, settings: PoolSettings) -> ClientTls | None:
@@ -482,55 +531,68 @@ def tls_of(name: PoolName, settings: PoolSettings) -> ClientTls | None:
 def _listed(
     settings: PoolSettings, found: Iterable[BackendSettings]
 ) -> tuple[BackendSettings, ...]:
+    """Return the configured backends, followed by the discovered ones that have other names."""
     names = {backend.name for backend in settings.backends}
     return (*settings.backends, *(backend for backend in found if backend.name not in names))
 
 
 def _is_same(one: BackendSettings, other: BackendSettings) -> bool:
-    """Return whether only ranking options differ. It must be fast, for thousands of backends."""
-    ranks = {name: getattr(other, name) for name in ("weight", "zone", "backup", "sticky")}
-    return one.__dict__ | ranks == other.__dict__
+    """Return whether the settings are equal, apart from the options that steer new sessions.
+
+    This must be fast, as it is called for thousands of backends.
+    """
+    balancing_options = {
+        name: getattr(other, name) for name in ("weight", "zone", "backup", "sticky")
+    }
+    return one.__dict__ | balancing_options == other.__dict__
 
 
 def _rules(settings: PoolSettings, related: Sequence[PoolName]) -> list[KeyRule]:
+    """Return the pool's sticky rules; `related` names the pools that may hold its sessions."""
     remote = settings if isinstance(settings, RemotePoolSettings) else None
     return [
         KeyRule(
-            by=s.by,
-            name=s.key_name,
-            ttl_s=s.ttl_s,
-            max_age_s=s.max_age_s,
-            is_shared=s.shared,
-            shared_before=sum(each.shared for each in settings.sticky[:number]),
-            regex=s.regex,
-            ignores_case=s.ignore_case,
-            learn=s.learn or "",
-            prefixes=s.prefixes,
+            by=sticky.by,
+            name=sticky.key_name,
+            ttl_s=sticky.ttl_s,
+            max_age_s=sticky.max_age_s,
+            is_shared=sticky.shared,
+            shared_before=sum(earlier.shared for earlier in settings.sticky[:index]),
+            regex=sticky.regex,
+            ignores_case=sticky.ignore_case,
+            learn=sticky.learn or "",
+            prefixes=sticky.prefixes,
             cookie=CookieOptions(
-                persistent=s.persistent,
-                same_site=s.same_site,
-                partitioned=s.partitioned,
-                domain=s.domain,
-                path=s.path,
-                secure=s.secure,
+                persistent=sticky.persistent,
+                same_site=sticky.same_site,
+                partitioned=sticky.partitioned,
+                domain=sticky.domain,
+                path=sticky.path,
+                secure=sticky.secure,
                 shares_name=remote is not None,
                 begins_sessions=remote is None or remote.begins_sessions,
-                is_in_header=isinstance(s, PersistenceSettings) and s.is_in_header,
-                outlives_pin=isinstance(s, PersistenceSettings) and s.outlives_pin,
+                is_in_header=isinstance(sticky, PersistenceSettings) and sticky.is_in_header,
+                outlives_pin=isinstance(sticky, PersistenceSettings) and sticky.outlives_pin,
             ),
-            related=remote.related if remote else tuple((pool, s.key_name) for pool in related),
+            related=remote.related
+            if remote
+            else tuple((pool, sticky.key_name) for pool in related),
             old_key_length=settings.old_proxy.key_length if settings.old_proxy else None,
         )
-        for number, s in enumerate(settings.sticky)
+        for index, sticky in enumerate(settings.sticky)
     ]
 
 
 def _old_servers(settings: PoolSettings) -> list[OldServer]:
+    """Return the old proxy's servers; if none are listed, they are the pool's own backends."""
     assert settings.old_proxy is not None
-    backups = {each.name for each in settings.backends if each.backup}
-    addresses = {each.name: str(each.address) for each in settings.backends}
-    listed = [(s.name, s.cookie, s.weight, s.address) for s in settings.old_proxy.servers]
-    listed = listed or [(b.name, None, b.weight, None) for b in settings.backends]
+    backups = {backend.name for backend in settings.backends if backend.backup}
+    addresses = {backend.name: str(backend.address) for backend in settings.backends}
+    servers = [
+        (server.name, server.cookie, server.weight, server.address)
+        for server in settings.old_proxy.servers
+    ]
+    servers = servers or [(b.name, None, b.weight, None) for b in settings.backends]
     return [
         OldServer(
             name,
@@ -538,7 +600,7 @@ def _old_servers(settings: PoolSettings) -> list[OldServer]:
             0 if name in backups else weight,
             address or addresses.get(name, ""),
         )
-        for name, cookie, weight, address in listed
+        for name, cookie, weight, address in servers
     ]
 
 
@@ -558,6 +620,7 @@ def _old_hash(settings: PoolSettings) -> OldHash | None:
 
 
 def _sealer(pool: PoolName, cookie: KeyRule | None, context: PoolContext) -> CookieSealer | None:
+    """Return the cipher for the load-balancer cookie of the rule `cookie`; None without one."""
     if cookie is None:
         return None
     return CookieSealer(
@@ -571,10 +634,11 @@ def _sealer(pool: PoolName, cookie: KeyRule | None, context: PoolContext) -> Coo
 
 def _policy(settings: PoolSettings, before: Pool | None, find_offset: FindOffset) -> Policy:
     """Return the policy of `before` if of the same kind, as it knows which backend is next."""
-    # All nodes have to choose alike, even while they do not know the same backends.
-    is_open = settings.discover is not None
-    count = HASHED_MAX + 1 if is_open else len(settings.backends)
-    policy = policy_named(settings.balance, backends=count, find_offset=find_offset)
+    # The kind of hashing depends on the number of backends. With discovery, nodes may know
+    # different backends for a while, but have to hash alike. So such a pool always counts as large.
+    uses_discovery = settings.discover is not None
+    backend_count = HASHED_MAX + 1 if uses_discovery else len(settings.backends)
+    policy = policy_named(settings.balance, backends=backend_count, find_offset=find_offset)
     if before is not None and type(before._policy) is type(policy):
         return before._policy
     return policy

@@ -1,28 +1,29 @@
 """Limits how many requests and tunnels a backend has at a time, and queues the others.
 
-With `max_connections = 10`, a backend has ten *places*, and an eleventh request waits for one.
+With `max_connections = 10`, a backend has ten connection slots, and an eleventh request waits for
+one of them.
 
 Waiting needs no task: a request joins the queue, and is called back when its wait has ended. That
-happens after a batch of the reactor, when the exchange that made room has released its connection.
+happens after the reactor has handled a batch of events, so the exchange that freed the slot has
+released its connection by then.
 
-A request that begins a session, or has none, may go to any backend of the pool. It waits at one of
-them, and leaves that queue as soon as another backend has room and no queue of its own. No request
-waits for a backend that has stopped taking requests.
+A request that begins a session, or has none, may be redispatched to any backend of the pool. It
+waits at one of them, and leaves that queue as soon as another backend has a free slot and no queue
+of its own. No request waits for a backend that has stopped accepting requests.
 
 The limit is for all nodes together, which exchange their counts ten times a second. Each node may
-always use its part (5 of 10 places with two nodes), and at least one place. Beyond that it may
-borrow places that others leave unused, in case it gets most of the clients. It borrows step by
-step, each time at most its part of the unused places, so that nodes do not all take the same ones
-when a backend is suddenly slow. In a partition each side has its part of the limit.
+always use its fair share (5 of 10 slots with two nodes), and at least one slot. Beyond that it may
+borrow slots that others leave unused, in case it gets most of the clients. It borrows step by step,
+each time at most its share of the unused slots, so that nodes do not all take the same slots when a
+backend is suddenly slow. In a network partition, each side has its fraction of the limit.
 
-The processes of a node see at once how many places each of them uses. A process admits requests
-from its queue right away only up to its share. Further places are left to whichever process checks
-next, or else the others might wait for ever.
+The processes of a node see at once how many slots each of them uses. A process admits requests from
+its queue right away only up to its own share. Further slots are left to whichever process makes its
+periodic check next, or else the other processes might wait for ever.
 
-A request that finds `is_full` calls `join`; it is `redispatchable` if any backend will do. When a
-place becomes free, `wake_next` schedules `_admit`, which calls the `on_end` of the first requests.
-The periodic `check_deadline` ends overdue waits, and *contends*: it lets the process exceed its
-share.
+A request that finds `is_full` calls `join`. When a slot becomes free, `wake_next` schedules
+`_admit`, which calls the `on_end` of the oldest requests. The periodic `check_deadline` ends
+overdue waits, and lets the process compete for slots beyond its share.
 """
 
 import enum
@@ -48,7 +49,7 @@ WAITING_MAX: Final = 10_000
 """The most requests that wait for one backend; further ones are refused at once."""
 
 ADMITTED_MAX: Final = 64
-"""The most requests that leave a queue after one batch; the others follow after the next."""
+"""The most requests that leave a queue after one batch of events; others follow after the next."""
 
 IS_FULL: Final = "is_full"
 """The attribute of a `Capacity` that the fast path reads."""
@@ -57,14 +58,15 @@ PART_S: Final = 0.1
 """How long a process may rely on `part` without checking the other processes again."""
 
 ROOM_POLL_S: Final = 0.1
-"""How often a queue is checked for time-outs and for room, as exchanges that end in other processes
-make room without notice."""
+"""How often a queue is checked for time-outs and for free slots. Polling is needed because no
+notice arrives when an exchange ends in another process.
+"""
 
 BORROW_EVERY_S: Final = 0.25
-"""How often a node borrows more unused places; by then it has heard what the others took."""
+"""How often a node borrows more unused slots; by then it knows how many the other nodes took."""
 
 ROUNDING: Final = 1e-6
-"""Makes up for rounding errors: three times a third of the limit is all of it."""
+"""Added before a share is rounded down, so that three times a third of the limit is all of it."""
 
 CONTEND_S: Final = 0.02
 """The average interval of queue checks if several processes of a node share the backend."""
@@ -81,35 +83,36 @@ class LimitedBackend(Protocol):
 
     @property
     def processes(self) -> int:
-        """How many processes of this node use it."""
+        """How many processes of this node use the backend."""
 
     @property
     def in_use(self) -> int:
-        """How many requests and tunnels of this node use it."""
+        """How many requests and tunnels of this node use the backend."""
 
     @property
     def load(self) -> int:
-        """How many requests and tunnels of all nodes use it, as far as they are known."""
+        """How many requests and tunnels of all nodes use the backend, as far as is known."""
 
     def enter(self) -> None:
-        """Take a place."""
+        """Occupy a connection slot."""
 
     def leave(self) -> None:
-        """Give a place back."""
+        """Free a connection slot."""
 
 
 class WaitResult(enum.Enum):
     """Why a request has left its queue."""
 
     ROOM = enum.auto()
-    """Its backend has a place, which the request has to take at once; or see `hold_place`."""
+    """The backend has a free slot. The request has to use it at once, or call `hold_place`."""
     ELSEWHERE = enum.auto()
-    """Its backend takes no more requests, or another one that will do as well has room.
+    """The backend accepts no more requests, or another suitable backend has a free slot.
 
-    The request calls `wake_next` when it goes on, so that those behind it do not overtake it.
+    The request calls `wake_next` only when it continues, so that the requests behind it do not
+    overtake it.
     """
     TOO_LATE = enum.auto()
-    """There was no room in time; see `Capacity.refusal`."""
+    """No slot became free in time; see `Capacity.refusal`."""
 
 
 ROOM, ELSEWHERE, TOO_LATE = WaitResult
@@ -117,15 +120,15 @@ ROOM, ELSEWHERE, TOO_LATE = WaitResult
 
 @c_struct
 class QueuedRequest:
-    """A request that waits for a backend, or has waited; `Capacity.join` makes it.
+    """A request that waits for a backend, or has waited; `Capacity.join` creates it.
 
     Attributes:
-        on_end: called once the request has left the queue, unless that was by `leave`.
-        owner: aborted if `on_end` raises.
-        result: None while the request waits.
-        backup: the `backup` number of the backend that it waits for; one with a higher number will
-            not do.
-        until: when the request has waited for too long, on the reactor's clock.
+        on_end: called once the request has left the queue, unless it left by calling `leave`.
+        owner: the object that is aborted if `on_end` raises.
+        result: why the wait has ended; None while the request waits.
+        backup: the `backup` number of the backend that the request waits for. It is not
+            redispatched to a backend with a higher number.
+        until: the deadline of the wait, on the reactor's clock.
     """
 
     owner: Abortable | None
@@ -163,7 +166,7 @@ class QueuedRequest:
             redispatchable[self] = None
 
     def end(self, result: WaitResult) -> None:
-        """Take the request out of the queue, and tell it why."""
+        """Take the request out of the queue, and report `result` to its `on_end`."""
         self._take_out()
         self.result = result
         try:
@@ -177,12 +180,12 @@ class QueuedRequest:
             del self._redispatchable[self]
 
     def hold_place(self) -> None:
-        """Keep the place that has become free until `leave`, for a task that runs later."""
+        """Reserve the free slot until `leave` is called, for a task that runs later."""
         self._held = True
         self.capacity.backend.enter()
 
     def leave(self) -> bool:
-        """Stop waiting, or give a held place back; return whether there was such a place."""
+        """Stop waiting, or free the slot that `hold_place` reserved; return True for the latter."""
         was_held = self._held
         self._held = False
         if was_held:
@@ -193,28 +196,32 @@ class QueuedRequest:
         return was_held
 
     def abort(self) -> None:
-        """Abort the owner, whose code has raised."""
+        """Leave the queue and abort the owner, after its callback has raised."""
         self.leave()
         if self.owner is not None:
             self.owner.abort()
 
 
 Queue = OrderedDict[QueuedRequest, None]
-"""Requests in the order of their arrival. A plain dict would search for its first key."""
+"""An ordered set of requests, oldest first.
+
+A plain dict would have to scan past its deleted entries to find its first key.
+"""
 
 
 @c_struct
 class Capacity:
-    """The limit of one backend, and its queue.
+    """The connection limit of one backend, and the queue of requests that wait for it.
 
     Attributes:
-        most: how many requests and tunnels it takes at a time; `limit` changes it.
-        part: how many places this process may use without checking the others, until `part_until`.
-        wait_s: how long a request waits for room.
-        waiting: the requests that wait here, oldest first.
+        most: how many requests and tunnels the backend may have at a time; `limit` changes it.
+        part: how many slots this process may use without checking the counts of other processes.
+        part_until: when `part` has to be computed again, on the reactor's clock.
+        wait_s: how long a request may wait for a slot.
+        waiting: the requests that wait for this backend, oldest first.
         redispatchable: the requests that wait at any backend of the pool and may go to another one,
-            in the same order.
-        will_admit: whether `wake_next` has been called in this batch.
+            oldest first.
+        will_admit: whether `_admit` is already scheduled for the end of this batch of events.
     """
 
     waiting: Queue
@@ -248,15 +255,21 @@ class Capacity:
     def __init__(
         self, backend: LimitedBackend, reactor: Reactor, side: Callable[[], LimitSharing]
     ) -> None:
-        """Begin without a limit; `side` returns how many processes share it."""
+        """Begin without a limit; `side` returns the processes of the cluster that share it."""
         self.backend = backend
         self._reactor = reactor
         self._side = side
-        self.will_admit = self._will_check = self._is_contending = False
+        self.will_admit = self._will_check = False
+        self._is_contending = False
+        """Whether the next `_admit` may exceed this process's share; see `check_deadline`."""
         self._waits = self._waits_failed = 0
         self._borrowed_at = self._check_at = -math.inf
-        # This node's limit with and without borrowed places, and its peak use since `_borrow`.
-        self._most_here = self._node_part = self._peak = 0
+        self._most_here = 0
+        """This node's limit, including the slots that it has borrowed from other nodes."""
+        self._node_part = 0
+        """This node's fair share of the limit, without borrowed slots."""
+        self._peak = 0
+        """The most slots that this node has used at a time since the last `_borrow`."""
         self.most = math.inf
         self.part = 1.0
         self.part_until = -math.inf
@@ -269,9 +282,9 @@ class Capacity:
         """The counters of the queue."""
         return QueueCounters(len(self.waiting), self._waits, self._waits_failed)
 
-    def limit(self, most: float, *, wait_s: float, redispatchable: Queue) -> None:
-        """Set the limit, which may make room for requests that wait."""
-        self.most = most
+    def limit(self, max_connections: float, *, wait_s: float, redispatchable: Queue) -> None:
+        """Set the limit, which may free slots for requests that wait."""
+        self.most = max_connections
         self.wait_s = wait_s
         self.part_until = -math.inf
         self.redispatchable = redispatchable
@@ -279,124 +292,142 @@ class Capacity:
 
     @property
     def is_full(self) -> bool:
-        """Whether a new request has to wait."""
+        """Whether a new request has to queue: others are already waiting, or no slot is free."""
         return bool(self.waiting) or not self._has_room()
 
     def _has_room(self) -> bool:
-        """Return whether this node has a free place, its own or borrowed; also renew `part`."""
+        """Return whether this node has a free slot, its own or borrowed; also update `part`."""
         if math.isinf(self.most):
             return True
         backend = self.backend
-        side = self._side()
+        sharing = self._side()
         now = trio.current_time()
         in_use = backend.in_use
-        nodes = max(1, side.processes // backend.processes)
-        # `side` is this side of a partition, or else the whole cluster.
-        most = self.most * side.part
-        part = self._node_part = max(1, int(most / nodes + ROUNDING))
-        self.part = backend.connections + max(0, part - in_use) // backend.processes
+        node_count = max(1, sharing.processes // backend.processes)
+        # During a network partition, this side has only a fraction of the limit.
+        cluster_limit = self.most * sharing.part
+        node_share = self._node_part = max(1, int(cluster_limit / node_count + ROUNDING))
+        # This process may keep its connections, and take an equal share of the node's free slots.
+        self.part = backend.connections + max(0, node_share - in_use) // backend.processes
         self.part_until = now + PART_S
-        if now >= self._borrowed_at + BORROW_EVERY_S:
-            self._borrow(now, most, nodes)
-        has_room = in_use < part or (
-            backend.load < most and (nodes == 1 or in_use < self._most_here)
-        )
-        if has_room:
-            self._peak = max(self._peak, in_use + 1)
-        return has_room
 
-    def _borrow(self, now: float, most: float, nodes: int) -> None:
-        """Set this node's limit to its recent peak plus its part of the unused places."""
+        if now >= self._borrowed_at + BORROW_EVERY_S:
+            self._borrow(now, cluster_limit, node_count)
+        # Beyond its fair share, a node needs a slot that is unused in the cluster, and borrowed.
+        has_free_slot = in_use < node_share or (
+            backend.load < cluster_limit and (node_count == 1 or in_use < self._most_here)
+        )
+        if has_free_slot:
+            self._peak = max(self._peak, in_use + 1)
+        return has_free_slot
+
+    def _borrow(self, now: float, cluster_limit: float, node_count: int) -> None:
+        """Set this node's limit to its recent peak plus its share of the unused slots."""
         in_use = self.backend.in_use
-        lately = self._peak
-        if now >= self._borrowed_at + 2 * BORROW_EVERY_S:
-            lately = min(lately, in_use)
-        self._most_here = lately + math.ceil((most - self.backend.load) / nodes)
+        recent_peak = self._peak
+        if now >= self._borrowed_at + 2 * BORROW_EVERY_S:  # The peak is out of date.
+            recent_peak = min(recent_peak, in_use)
+        self._most_here = recent_peak + math.ceil((cluster_limit - self.backend.load) / node_count)
         self._borrowed_at = now
         self._peak = in_use
 
     def _may_admit(self) -> bool:
-        """Return whether the first request in the queue gets a place now."""
+        """Return whether the first request in the queue gets a slot now."""
         backend = self.backend
         if backend.processes == 1:
-            is_sure = backend.connections < self.part and self._reactor.now < self.part_until
-            return is_sure or self._has_room()
-        shared = max(backend.in_use + 1, self._node_part)
-        is_in_share = (backend.connections + 1) * backend.processes <= shared
+            is_within_quota = (
+                backend.connections < self.part and self._reactor.now < self.part_until
+            )
+            return is_within_quota or self._has_room()
+        # Leave the slots beyond this process's share to the periodic checks of all processes.
+        node_slots = max(backend.in_use + 1, self._node_part)
+        is_in_share = (backend.connections + 1) * backend.processes <= node_slots
         return (is_in_share or self._is_contending) and self._has_room()
 
     def wake_next(self) -> None:
-        """Check the queue after this batch: the backend may have room, or have gone away."""
+        """Check the queue after this batch of events: the backend may have a slot, or be gone."""
         if (self.waiting or self.redispatchable) and not self.will_admit:
             self.will_admit = True
             self._reactor.call_after_batch(self._admit)
 
     def _admit(self) -> None:
-        left = ADMITTED_MAX
-        while left and self._admit_next():
-            left -= 1
+        """End the waits of as many requests as possible, up to `ADMITTED_MAX`."""
+        remaining = ADMITTED_MAX
+        while remaining and self._admit_next():
+            remaining -= 1
         self.will_admit = self._is_contending = False
-        if not left:
+        if not remaining:
             self.wake_next()
 
     def _admit_next(self) -> bool:
         """End the wait of one request if that is possible; return whether to try another one."""
         backend = self.backend
         if self.waiting:
-            if not backend.accepts_pinned:
+            if not backend.accepts_pinned:  # It is down, in maintenance, cut off or retired.
                 next(iter(self.waiting)).end(ELSEWHERE)
-                return False
-            if has_room := self._may_admit():
+                return False  # That request calls `wake_next` when it continues.
+            if has_free_slot := self._may_admit():
                 next(iter(self.waiting)).end(ROOM)
-            return has_room
+            return has_free_slot
+        # Nobody waits here, so offer any free slot to a request that waits at another backend.
         if not (self.redispatchable and backend.accepts_new and self._has_room()):
             return False
-        backup = backend.precedence[0]
-        before = backend.connections
+        backup_tier = backend.precedence[0]
+        connections_before = backend.connections
         first = next(
-            (queue_entry for queue_entry in self.redispatchable if queue_entry.backup >= backup),
+            (
+                queue_entry
+                for queue_entry in self.redispatchable
+                if queue_entry.backup >= backup_tier
+            ),
             None,
         )
         if first is not None:
             first.end(ELSEWHERE)
-        # Go on only if the request has taken a place here; otherwise it calls `wake_next` later.
-        return backend.connections > before
+        # Continue only if the request has taken a slot here; otherwise it calls `wake_next` later.
+        return backend.connections > connections_before
 
     def join(
         self, on_end: Callable[[QueuedRequest], None], owner: Abortable | None, may_redispatch: bool
     ) -> QueuedRequest | None:
-        """Queue a request, as the backend `is_full`; None: it cannot wait, see `refusal`.
+        """Queue a request, because the backend `is_full`.
 
         Args:
             on_end, owner: see `QueuedRequest`.
-            may_redispatch: whether another backend of the pool will do as well.
+            may_redispatch: whether another backend of the pool may serve the request instead.
+
+        Returns:
+            None if the queue is full or queueing is switched off; see `refusal`.
         """
         if len(self.waiting) >= WAITING_MAX or not self.wait_s:
             return None
         self._waits += 1
         if not self._will_check:
             self._check_later()
-        until = self._reactor.now + self.wait_s
+        deadline = self._reactor.now + self.wait_s
         return QueuedRequest(
-            self, on_end, owner, self.redispatchable if may_redispatch else None, until
+            self, on_end, owner, self.redispatchable if may_redispatch else None, deadline
         )
 
     def refusal(self, *, has_waited: bool) -> UpstreamError:
-        """Count a request that gets no place, and return its error; the status is 503."""
-        self._waits += not has_waited
+        """Count a request that gets no slot, and return its error; the status is 503."""
+        if not has_waited:  # Otherwise `join` has counted it.
+            self._waits += 1
         self._waits_failed += 1
         reason = "is at `max_connections`, and its queue is full or too slow; see `queue_timeout`"
         outcome = Reason.QUEUE_TIMEOUT if has_waited else Reason.QUEUE_FULL
         return UpstreamError(503, f"{self.backend.name} {reason}", outcome=outcome)
 
     def _check_later(self) -> None:
+        """Schedule the next call of `check_deadline`."""
         self._will_check = True
+        # With several processes the interval is random, so that each has a chance to be first.
         poll_s = ROOM_POLL_S if self.backend.processes == 1 else uniform(0, 2 * CONTEND_S)
         self._check_at = self._reactor.now + min(poll_s, self.wait_s or poll_s)
         self._reactor.schedule_exactly(self, self._check_at)
 
     def check_deadline(self, now: float) -> None:
-        """End the waits that have lasted too long, and look for room that others have made."""
+        """End the waits that have timed out, and look for slots that other processes have freed."""
         self._will_check = False
         if self.waiting:
             self._allow_for_lag(now)
@@ -415,28 +446,30 @@ class Capacity:
                 queue_entry.until = min(queue_entry.until + lag_s, now + self.wait_s)
 
     def abort(self) -> None:
-        """Leave the queue to the next check, after an internal error."""
+        """Recover from an internal error: the next periodic check serves the queue again."""
         self.will_admit = self._will_check = False
         self._check_later()
 
     async def wait(self, *, may_redispatch: bool = False) -> bool:
-        """Return once there is room, in turn; the caller must take it before anything else runs.
+        """Wait in the queue for a free slot, which the caller must take before anything else runs.
 
-        This is `join` for code that has a task anyway.
+        This is the form of `join` for code that has a task anyway.
 
         Returns:
-            Whether there is room here; see `WaitResult.ELSEWHERE`.
+            True if this backend has a slot; False if the request has to go to another backend (see
+            `WaitResult.ELSEWHERE`).
 
         Raises:
             UpstreamError: see `refusal`.
         """
         if not self.is_full:
-            self.wake_next()  # There may be room for more of the redispatchable requests.
+            self.wake_next()  # There may be slots for more of the redispatchable requests.
             return True
         ended = trio.Event()
 
         def wake(queue_entry: QueuedRequest) -> None:
             if queue_entry.result is ROOM:
+                # Keep other requests from taking the slot before this task runs again.
                 queue_entry.hold_place()
             ended.set()
 
@@ -455,5 +488,6 @@ class Capacity:
 
 
 def _time_out(queue_entry: QueuedRequest) -> None:
+    # Time-outs are handled in batches, so the request may have left the queue meanwhile.
     if queue_entry in queue_entry.capacity.waiting:
         queue_entry.end(TOO_LATE)

@@ -1,8 +1,9 @@
-"""Pins the sessions that backends begin in their responses, before the clients hear of them.
+"""Pins the sessions that backends begin in their responses, before the clients receive them.
 
 Suppose web2 responds with `Set-Cookie: JSESSIONID=abc`. The client's next request may reach any
-node, so the response is held until the cluster has agreed that this key belongs to web2. If the id
-is in the body, as with Socket.IO, a `BodyScanner` searches the start of the body first.
+node, so the response is held until the cluster has agreed that this key belongs to web2. That entry
+in the stick table is the session's pin, and the request for agreement is a claim. If the id is in
+the body, as with Socket.IO, a `BodyScanner` searches the start of the body first.
 
 `IssuedKeys` says which keys a response issues, and `SessionLearner` claims their pins. In the other
 direction, `inquire` fetches the pin of an id that another node has learned.
@@ -49,8 +50,8 @@ class SessionLearner:
     """Learns the sessions of one pool from its responses.
 
     Attributes:
-        is_active: whether backends may begin sessions, so that their responses have to be seen.
-        reads_locations: whether a response may issue a key in its `Location`.
+        is_active: whether backends may begin sessions, so that their responses have to be checked.
+        reads_locations: whether a response may issue a session key in its `Location` header.
     """
 
     def __init__(
@@ -86,44 +87,60 @@ class SessionLearner:
     ) -> bool:
         """Pin any session that `response` begins; return whether the response must wait for that.
 
-        Some responses name that session only in their body. `location_ids` is the result of
-        `IssuedKeys.location_in`.
+        If the session id may be in the body, `upstream` is told to scan the body for it.
+        `location_ids` are the ids in the `Location` header, from `IssuedKeys.location_in`.
         """
-        keys = self._keys
-        # `is_without_id` caches that an earlier look at the same head found no session id.
+        issued_keys = self._keys
+        # Parsed heads are cached, and `is_without_id` records that an earlier check of the same
+        # head found no session id.
         if (
             response.is_without_id
             and request
             and request.is_without_id
-            and not keys.has_configured_keys
+            and not issued_keys.has_configured_keys
         ):
             return False
+
+        # First look for the session ids of known protocols, such as Socket.IO.
         # `hold_for` delays the whole response while its body is searched for an id. `watch_for`
         # lets the body through, and delays only the piece that has the id.
-        if keys.has_protocol_ids and request is not None:
-            packet = begins_session(request, response)
-            if packet is not None:
-                upstream.hold_for(packet)
+        if issued_keys.has_protocol_ids and request is not None:
+            protocol_scanner = begins_session(request, response)
+            if protocol_scanner is not None:
+                upstream.hold_for(protocol_scanner)
                 return True
-            if (events := begins_event_stream(request, response)) is not None:
-                upstream.watch_for(response, events)
-        if not (keys.has_configured_keys or has_id_field(response.forward)):
+            event_scanner = begins_event_stream(request, response)
+            if event_scanner is not None:
+                upstream.watch_for(response, event_scanner)
+        if not (issued_keys.has_configured_keys or has_id_field(response.forward)):
+            # A body of unknown length may be an event stream, so that result is not cached.
             response.is_without_id = response.body.length >= 0
             return False
-        if keys.soap_names:
-            scanner = soap_scanner(response, keys.soap_names)
+
+        # Some rules expect their id in a SOAP Header or in a JSON body.
+        if issued_keys.soap_names:
+            scanner = soap_scanner(response, issued_keys.soap_names)
             if scanner is not None:
                 upstream.hold_for(scanner)
                 return True
-        if keys.learning_rules and request and (body := self.json_scanner(request, response)):
+        if (
+            issued_keys.learning_rules
+            and request
+            and (json_scanner := self.json_scanner(request, response))
+        ):
             if response.body.length >= 0:
-                upstream.hold_for(body)
+                upstream.hold_for(json_scanner)
                 return True
-            upstream.watch_for(response, body)  # A stream must not wait for an id that it lacks.
+            # A body of unknown length may be a stream without any id, which must not be held.
+            upstream.watch_for(response, json_scanner)
+
         return self.learn(response.forward, upstream.backend, upstream, location_ids)
 
     def json_scanner(self, request: RequestHead, response: ResponseHead) -> BodyScanner | None:
-        """Return a scanner that reads the ids of rules with `learn`; None if there are none."""
+        """Return a scanner for the ids that sticky rules with `learn` expect in a JSON response.
+
+        Return None if no such rule applies, or if the body cannot be searched.
+        """
         if request.method != b"POST" or response.status not in CREATING_STATUSES:
             return None
         rules = self._chooser.sessions.rules_to_learn(request, self._table_now())
@@ -131,6 +148,7 @@ class SessionLearner:
             is_stream = (response.field(b"content-type") or b"").lower().startswith(EVENT_STREAM)
             reader = JsonIdReader(rules, self._meter.count_id, is_stream=is_stream)
             return BodyScanner(response, reader)
+        # The body cannot be searched, which counts as a miss for each rule.
         for _ in rules:
             self._meter.count_id(IdOutcome.UNREADABLE if response.body.length else IdOutcome.ABSENT)
         return None
@@ -147,7 +165,7 @@ class SessionLearner:
         The agreed pin applies from the next request with that key on.
 
         Args:
-            lines: the field lines of the response, which may have a session key.
+            lines: the header lines of the response, which may have a session key.
             backend: the sender of the response.
             new_ids: the keys in its body or its `Location`; see `IssuedKeys.propose_pins`.
 
@@ -155,20 +173,21 @@ class SessionLearner:
             Whether `claimant.claimed` will be called, once all claims are decided.
         """
         proposals = self._keys.propose_pins(lines, backend, self._table_now(), new_ids)
+        # If the backend has several addresses, the session is also pinned to one of them.
         proposals += endpoint_proposals(proposals, backend)
-        undecided = len(proposals)
-        waits = False
-        checks_issuer = new_ids and self._keys.learning_rules
+        undecided_count = len(proposals)
+        is_waiting = False
+        checks_duplicates = new_ids and self._keys.learning_rules
 
         def on_decided(_: Pin | NoQuorumError) -> None:
-            nonlocal undecided
-            undecided -= 1
-            # If all claims are decided within the loop below, `waits` is still False, and the
+            nonlocal undecided_count
+            undecided_count -= 1
+            # If all claims are decided within the loop below, `is_waiting` is still False, and the
             # caller continues without a callback.
-            if not undecided and waits:
+            if not undecided_count and is_waiting:
                 self._reactor.update_time()
                 try:
-                    if checks_issuer:
+                    if checks_duplicates:
                         self._report_duplicate(new_ids, backend)
                     claimant.claimed()
                 except Exception:
@@ -176,13 +195,13 @@ class SessionLearner:
 
         for proposal in proposals:
             self._table.claim_soon(proposal, on_decided)
-        waits = undecided > 0
-        if checks_issuer and not waits:
+        is_waiting = undecided_count > 0
+        if checks_duplicates and not is_waiting:
             self._report_duplicate(new_ids, backend)
-        return waits
+        return is_waiting
 
     def learn_from_interim(self, response: ResponseHead, backend: Backend) -> None:
-        """Pin the session of an interim response, which is not held: few clients read these."""
+        """Pin the session of a 1xx response without holding it, as few clients read these."""
         for proposal in self._keys.propose_pins(response.forward, backend, self._table_now()):
             self._table.claim_soon(proposal, _ignore)
 
@@ -206,7 +225,8 @@ class SessionLearner:
     async def inquire(self, inquiry: Proposal) -> UpstreamError | None:
         """Fetch the pin of a session id, if the cluster has one; see `BackendChooser.inquiry`.
 
-        Return an error if the strict mode forbids to guess where a learned id belongs.
+        Return an error if the id is one that backends issue, the cluster has no quorum, and strict
+        mode forbids guessing the backend. Otherwise return None.
         """
         # For a learned id, the inquiry claims the placeholder backend `INQUIRED` under a separate
         # key. That fetches the real pin without creating one; see `inquiry_key`.
@@ -216,7 +236,8 @@ class SessionLearner:
         except NoQuorumError as error:
             is_refused = is_learned and self._table.is_strict
             return UpstreamError(503, str(error), outcome=Reason.NO_QUORUM) if is_refused else None
-        if is_learned and pin.backend != INQUIRED:  # A worker may be unable to look this pin up.
+        # The cluster has a real pin. Remember that, as a worker may be unable to look the pin up.
+        if is_learned and pin.backend != INQUIRED:
             self._chooser.sessions.presume_issued(inquiry_key(inquiry.key), self._table_now())
         return None
 
@@ -225,10 +246,10 @@ class SessionLearner:
         return self._chooser.sessions.may_have_issued_id(request, self._table_now())
 
     def has_issued_id_in(self, request_line: bytes) -> bool:
-        """Do as `has_issued_id`, for an id in the query. The fast path calls this."""
+        """Like `has_issued_id`, but for an id in the query. The C fast path calls this."""
         method, target, _ = request_line.split(b" ")
         return self._chooser.sessions.may_have_issued_id_in(method, target, self._table_now())
 
 
 def _ignore(_: Pin | NoQuorumError) -> None:
-    """Do nothing, as the next request with the key looks up the pin."""
+    """Ignore the result of a claim, as the next request with the key looks up the pin."""

@@ -1,6 +1,7 @@
 """Measures whether stickiness works: counts requests with a known, a new or no session key.
 
-It also counts moved sessions, and limits how many exchanges a process samples for diagnosis.
+It also counts moved sessions, and limits how many exchanges a process samples in order to diagnose
+faulty sticky rules. A pool samples a burst of consecutive exchanges, and then pauses.
 """
 
 import enum
@@ -17,17 +18,20 @@ from meshlb.net.deferred import DeferredCalls
 from meshlb.upstream.backend import Backend
 
 RUN_SAMPLES: Final = 64
+"""How many consecutive exchanges a burst has, so that it catches a login after a redirect."""
 RUN_EVERY_S: Final = 60.0
-"""Pools take turns to sample a run of consecutive exchanges, to catch a login after a redirect."""
+"""The pause between two bursts of a process, whose pools take turns."""
 
 QUICK_RUNS: Final = 12
+"""How many bursts have the short pause after a start, a reload or a sign of a faulty rule."""
 QUICK_RUN_EVERY_S: Final = 5.0
-"""After a start, a reload or a sign of a faulty rule, this many runs have the shorter pause."""
+"""The short pause between two bursts."""
 
 WAITING_SAMPLES_MAX: Final = 512
-"""The most samples that wait to be judged; the oldest ones are dropped."""
+"""The most samples that wait to be analysed; the oldest ones are dropped."""
 
 ARRIVALS: Final = ("known", "new", "keyless")
+"""The labels for requests whose session is already pinned, is new, or is absent."""
 
 
 class MoveReason(enum.StrEnum):
@@ -42,13 +46,14 @@ class MoveReason(enum.StrEnum):
 
 @c_struct
 class SessionMeter:
-    """The counts of one pool in one process; a reload keeps them.
+    """The session counts of one pool in one process; a reload keeps them.
 
     Attributes:
-        known, begun, keyless: the requests, connections and flows that had a pinned session, that
-            began one, and that had no key.
-        sample_at: responses are sampled from this time on, by the reactor's clock.
-        sampled: how many have been.
+        known: how many requests, connections and UDP flows had a session that was already pinned.
+        begun: how many began a session.
+        keyless: how many had no session key.
+        sample_at: when the next burst of samples may begin, on the reactor's clock.
+        sampled: how many exchanges have been sampled.
         quick_runs: how many of the `QUICK_RUNS` are left.
     """
 
@@ -63,10 +68,11 @@ class SessionMeter:
         self.known = self.begun = self.keyless = self.sampled = 0
         self.sample_at = -math.inf if is_sticky else math.inf
         self._events = Counter[str]()
+        """The counts by the values of `MoveReason` and `IdOutcome`."""
         self.quick_runs = QUICK_RUNS
 
     def sample_more(self) -> None:
-        """End a long pause between runs, and keep the next pauses short."""
+        """End a long pause between bursts of samples, and keep the next pauses short."""
         if not self.quick_runs:
             self.sample_at = -math.inf
         self.quick_runs = QUICK_RUNS
@@ -82,32 +88,37 @@ class SessionMeter:
         else:
             self.begun += 1
 
-    def count_move(self, left: Backend | None) -> None:
-        """Count a session that has moved away from a backend; None: that no longer exists."""
-        if left is None:
+    def count_move(self, old_backend: Backend | None) -> None:
+        """Count a session that has moved away from `old_backend`; None if that was removed."""
+        if old_backend is None:
             reason = MoveReason.REMOVED
-        elif left.state is BackendState.UP:
+        elif (
+            old_backend.state is BackendState.UP
+        ):  # It passes its probes, yet the session has moved.
             reason = MoveReason.UNREACHABLE
         else:
-            reason = MoveReason(left.state)
+            reason = MoveReason(old_backend.state)
         self._events[reason.value] += 1
 
     def count_id(self, outcome: IdOutcome) -> None:
-        """Count a response in which a rule with `learn` has looked for an id."""
+        """Count a response in which a sticky rule with `learn` has looked for a session id."""
         self._events[outcome.value] += 1
 
     def counts(self) -> dict[str, int]:
-        """Return the counts by `ARRIVALS`, `MoveReason` and `IdOutcome`, if the pool is in use."""
+        """Return the counts by `ARRIVALS`, `MoveReason` and `IdOutcome`.
+
+        The `ARRIVALS` are left out as long as all of them are zero.
+        """
         if not (self.known or self.begun or self.keyless):
             return self._events
         return {"known": self.known, "new": self.begun, "keyless": self.keyless, **self._events}
 
 
 class SampleQueue(deque[SessionSample]):
-    """The samples of all pools of a process.
+    """The sampled exchanges of all pools of a process.
 
     Attributes:
-        unmade: the calls that append further samples.
+        unmade: deferred calls, each of which builds a sample and appends it.
     """
 
     def __init__(self) -> None:
@@ -116,10 +127,10 @@ class SampleQueue(deque[SessionSample]):
         self.unmade = DeferredCalls()
 
     def charge(self, meter: SessionMeter, now: float) -> None:
-        """Count a sample of `meter`; after a whole run, let it wait for its next turn."""
+        """Count a sample for `meter`; at the end of a burst, schedule that pool's next one."""
         meter.sampled += 1
         if meter.sampled % RUN_SAMPLES:
-            return
+            return  # The burst continues.
         if meter.quick_runs:
             meter.quick_runs -= 1
             self._next_quick_run_at = max(self._next_quick_run_at, now) + QUICK_RUN_EVERY_S

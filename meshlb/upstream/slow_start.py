@@ -1,7 +1,8 @@
 """Slow start: the share of a backend grows for a while after it has begun to take new sessions.
 
-A backend's *warmth* is the fraction of its full share that it gets, rising to 1. Each node records
-since when the backend has served, and `core.upstream.slow_start` combines these *observations*.
+A backend's warmth is the fraction of its full share that it gets, rising to 1; below that, the
+backend is cold. Each node records in an `Observation` since when it has seen the backend serve, and
+`core.upstream.slow_start` combines the observations of all nodes into the warmth.
 
 A node that starts adopts the slow starts in progress at other nodes, and treats all other backends
 as warm. A backend also stays warm if only one node had lost contact with it.
@@ -35,6 +36,7 @@ class SlowStart:
         """Observe nothing before `begin`; `pools` returns the pools in use."""
         self._pools = pools
         self._serving: dict[BackendId, tuple[Address, Observation]] = {}
+        """The address and this node's observation of each backend that accepts new sessions."""
         self._cold: set[BackendId] = set()
         self._has_begun = False
         self._changed = trio.Event()
@@ -46,18 +48,20 @@ class SlowStart:
         self.on_change: Callable[[], None] = lambda: None
 
     def begin(self, packed: Iterable[Any] | None = None) -> None:
-        """Observe from now on; `packed` is the result of `pack` in the previous process."""
+        """Observe from now on; in an upgrade, `packed` is the previous process's `pack` result."""
         now = trio.current_time()
         if packed is None:
-            for id_, backend in self._backends():
-                self._serving[id_] = backend.address, Observation(None, now)
+            # The node is starting, so it has not seen these backends start.
+            for backend_id, backend in self._backends():
+                self._serving[backend_id] = backend.address, Observation(None, now)
         else:
-            known = {(pool, name): rest for pool, name, *rest in packed}
-            for id_, backend in self._backends():
-                if id_ in known and known[id_][0] == str(backend.address):
-                    self._serving[id_] = (
+            inherited = {(pool, name): entry for pool, name, *entry in packed}
+            for backend_id, backend in self._backends():
+                # An entry has the address, and the ages. At another address, it is a new server.
+                if backend_id in inherited and inherited[backend_id][0] == str(backend.address):
+                    self._serving[backend_id] = (
                         backend.address,
-                        Observation.of_ages(*known[id_][1], now=now),
+                        Observation.of_ages(*inherited[backend_id][1], now=now),
                     )
         self._has_begun = True
         self.follow()
@@ -68,33 +72,52 @@ class SlowStart:
             return None
         now = trio.current_time()
         return [
-            [*id_, str(address), [*seen.ages(now)]]
-            for id_, (address, seen) in self._serving.items()
+            [*backend_id, str(address), [*observation.ages(now)]]
+            for backend_id, (address, observation) in self._serving.items()
         ]
 
-    def follow(self, among: Among = None) -> None:
-        """Observe the current backends of the pools; those that are new start now."""
+    def follow(self, changed_pools: Among = None) -> None:
+        """Observe the current backends of the changed pools; new ones begin their slow start.
+
+        If `changed_pools` is None, any pool may have changed.
+        """
         if not self._has_begun:
             return
-        ids = [id_ for id_ in self._serving if among is None or id_[0] in among]
-        before = {id_: self._serving.pop(id_) for id_ in ids}
-        for id_, backend in self._backends(among):
-            if id_ in before and before[id_][0] == backend.address:
-                self._serving[id_] = before[id_]
-            backend.on_update = partial(self._observe, id_)
-            self._observe(id_, backend)
-            self._set_warmth(id_)
-        if among is None or before or any(map(self._duration_s, dict(self._backends(among)))):
+        # A backend's id is the pair of its pool's name and its own name.
+        affected_ids = [
+            backend_id
+            for backend_id in self._serving
+            if changed_pools is None or backend_id[0] in changed_pools
+        ]
+        previous = {backend_id: self._serving.pop(backend_id) for backend_id in affected_ids}
+        for backend_id, backend in self._backends(changed_pools):
+            # A backend keeps its observation only if its address is unchanged.
+            if backend_id in previous and previous[backend_id][0] == backend.address:
+                self._serving[backend_id] = previous[backend_id]
+            backend.on_update = partial(self._observe, backend_id)
+            self._observe(backend_id, backend)
+            self._set_warmth(backend_id)
+        # `observations` may have changed, unless the changed pools had no serving backend before,
+        # and have no backend with a slow start now.
+        if (
+            changed_pools is None
+            or previous
+            or any(map(self._duration_s, dict(self._backends(changed_pools))))
+        ):
             self._changed.set()
 
     def observations(self) -> dict[BackendId, Observation]:
         """Return this node's observations of the serving backends of pools with a slow start."""
-        return {id_: seen for id_, (_, seen) in self._serving.items() if self._duration_s(id_)}
+        return {
+            backend_id: observation
+            for backend_id, (_, observation) in self._serving.items()
+            if self._duration_s(backend_id)
+        }
 
     def review(self, backends: Collection[BackendId]) -> None:
-        """Set the warmth of these backends again, as `elsewhere` has changed."""
-        for id_ in backends:
-            self._set_warmth(id_)
+        """Recompute the warmth of these backends, as other nodes' observations have changed."""
+        for backend_id in backends:
+            self._set_warmth(backend_id)
         if self._cold:
             self._changed.set()
 
@@ -105,47 +128,56 @@ class SlowStart:
                 await self._changed.wait()
                 self._changed = trio.Event()
                 self.on_change()
-            for id_ in list(self._cold):
-                self._set_warmth(id_)
+            for backend_id in list(self._cold):
+                self._set_warmth(backend_id)
 
-    def _backends(self, among: Among = None) -> Iterator[tuple[BackendId, Backend]]:
-        for pool in pools_among(self._pools(), among):
+    def _backends(self, changed_pools: Among = None) -> Iterator[tuple[BackendId, Backend]]:
+        for pool in pools_among(self._pools(), changed_pools):
             for backend in pool.backends.values():
                 yield (pool.name, backend.name), backend
 
-    def _duration_s(self, id_: BackendId) -> float | None:
-        pool = self._pools().get(id_[0])
+    def _duration_s(self, backend_id: BackendId) -> float | None:
+        """Return the length of the slow start in the backend's pool; None if there is none."""
+        pool = self._pools().get(backend_id[0])
         return None if pool is None else pool.settings.slow_start_s
 
-    def _observe(self, id_: BackendId, backend: Backend) -> None:
-        """Record a start, an end or a failed probe, before the next session is balanced."""
+    def _observe(self, backend_id: BackendId, backend: Backend) -> None:
+        """Record that `backend` has begun or ceased to serve, or has failed a probe.
+
+        This runs on each change of the backend, so it takes effect before the next session is
+        balanced.
+        """
         if backend.is_retired:
-            return  # Its successor may be the same server, with other settings.
-        known = self._serving.get(id_)
+            return  # Its successor has the same id, and may be the same server with other settings.
+        entry = self._serving.get(backend_id)
         if not backend.accepts_new:
-            if known is None:
+            if entry is None:
                 return
-            del self._serving[id_]
-        elif known is None:
+            del self._serving[backend_id]
+        elif entry is None:
             now = trio.current_time()
-            self._serving[id_] = backend.address, Observation(now, now)
-        elif backend.reason:
-            self._serving[id_] = known[0], known[1]._replace(steady_since=trio.current_time())
+            self._serving[backend_id] = backend.address, Observation(now, now)
+        elif backend.reason:  # It still serves, but its latest probe has failed.
+            self._serving[backend_id] = (
+                entry[0],
+                entry[1]._replace(steady_since=trio.current_time()),
+            )
         else:
             return
-        if self._duration_s(id_):
-            self._set_warmth(id_)
+        if self._duration_s(backend_id):
+            self._set_warmth(backend_id)
             self._changed.set()
 
-    def _set_warmth(self, id_: BackendId) -> None:
-        self._cold.discard(id_)
-        pool = self._pools().get(id_[0])
-        if pool is None or (backend := pool.backends.get(id_[1])) is None:
+    def _set_warmth(self, backend_id: BackendId) -> None:
+        """Recompute the warmth of a backend, and note whether it is still cold."""
+        self._cold.discard(backend_id)
+        pool = self._pools().get(backend_id[0])
+        if pool is None or (backend := pool.backends.get(backend_id[1])) is None:
             return
         warmth = 1.0
-        if (duration_s := pool.settings.slow_start_s) and id_ in self._serving:
-            seen = [self._serving[id_][1], *self.elsewhere(id_)]
-            warmth = warmth_at(trio.current_time(), seen, duration_s=duration_s)
+        if (duration_s := pool.settings.slow_start_s) and backend_id in self._serving:
+            observations = [self._serving[backend_id][1], *self.elsewhere(backend_id)]
+            warmth = warmth_at(trio.current_time(), observations, duration_s=duration_s)
         backend.set_warmth(warmth)
         if warmth < 1:
-            self._cold.add(id_)
+            self._cold.add(backend_id)

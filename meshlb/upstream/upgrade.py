@@ -1,7 +1,7 @@
-"""Serialises the addresses and health of backends for the new process in an upgrade.
+"""Serialises the addresses and health of backends for the new process in a hot upgrade.
 
 That process can then serve at once, without waiting for probes or name servers. The format is a
-protocol between releases: a map whose unknown keys are ignored.
+protocol between releases, so its keys do not change: it is a map whose unknown keys are ignored.
 """
 
 from collections.abc import Iterable, Mapping
@@ -25,14 +25,15 @@ def pack_backends(pools: Iterable[Pool], prober: Prober) -> dict[str, Any]:
 
 
 def _pack_pool(pool: Pool) -> dict[str, Any]:
-    by_dns = isinstance(pool.settings.discover, BackendSource)
+    """Return the backends that DNS has found for `pool`, and the addresses of its host names."""
+    discovers_by_dns = isinstance(pool.settings.discover, BackendSource)
     return {
-        "discover": str(pool.settings.discover) if by_dns else "",
-        "found": [_pack_found(pool, settings) for settings in pool.found if by_dns],
+        "discover": str(pool.settings.discover) if discovers_by_dns else "",
+        "found": [_pack_found(pool, settings) for settings in pool.found if discovers_by_dns],
         "named": {
             backend.name: {
                 "address": str(backend.address),
-                "endpoints": [[each.ip, each.since_ms] for each in backend.endpoints],
+                "endpoints": [[endpoint.ip, endpoint.since_ms] for endpoint in backend.endpoints],
                 "spreads": backend.has_many_endpoints,
                 "reason": backend.reason,
             }
@@ -43,6 +44,7 @@ def _pack_pool(pool: Pool) -> dict[str, Any]:
 
 
 def _pack_found(pool: Pool, settings: BackendSettings) -> dict[str, Any]:
+    """Return the settings of one discovered backend, and whether it is still in DNS."""
     address = settings.address
     assert isinstance(address, ResolvedAddress)
     return {
@@ -57,19 +59,22 @@ def _pack_found(pool: Pool, settings: BackendSettings) -> dict[str, Any]:
 def restore_backends(
     pools: Iterable[Pool], prober: Prober, packed: Mapping[str, Any]
 ) -> set[PoolName]:
-    """Continue with the result of `pack_backends`, as far as it fits the settings of `pools`.
+    """Restore the result of `pack_backends`, as far as it fits the settings of `pools`.
 
     Returns:
-        The pools of which no name has to be looked up before they serve.
+        The names of the pools that can serve without any DNS look-up.
     """
-    known = packed["pools"]
+    packed_pools = packed["pools"]
     resolved = {
-        pool.name for pool in pools if pool.name in known and _restore_pool(pool, known[pool.name])
+        pool.name
+        for pool in pools
+        if pool.name in packed_pools and _restore_pool(pool, packed_pools[pool.name])
     }
+    # The other release may have more or fewer fields in `ProbeState`.
     prober.continue_from(
         {
             ProbeTarget(*target): ProbeState(
-                **{it: state[it] for it in ProbeState._fields if it in state}
+                **{field: state[field] for field in ProbeState._fields if field in state}
             )
             for *target, state in packed["probes"]
         }
@@ -78,9 +83,10 @@ def restore_backends(
 
 
 def _restore_pool(pool: Pool, packed: Mapping[str, Any]) -> bool:
-    """Give `pool` its discovered backends and addresses; return whether none are missing."""
+    """Give `pool` its discovered backends and addresses; return whether nothing is missing."""
     source = pool.settings.discover
     is_complete = source is None
+    # The discovered backends are valid only if the pool still uses the same DNS name.
     if isinstance(source, BackendSource) and str(source) == packed["discover"]:
         _restore_found(pool, packed["found"])
         is_complete = True
@@ -90,20 +96,20 @@ def _restore_pool(pool: Pool, packed: Mapping[str, Any]) -> bool:
     return is_complete
 
 
-def _restore_found(pool: Pool, found: list[Mapping[str, Any]]) -> None:
-    new = pool.set_discovered(
+def _restore_found(pool: Pool, packed_backends: list[Mapping[str, Any]]) -> None:
+    new_backends = pool.set_discovered(
         [
             BackendSettings.model_construct(
-                name=each["name"],
-                address=ResolvedAddress(*each["address"]),
-                weight=each["weight"],
-                backup=each["backup"],
+                name=packed["name"],
+                address=ResolvedAddress(*packed["address"]),
+                weight=packed["weight"],
+                backup=packed["backup"],
             )
-            for each in found
+            for packed in packed_backends
         ]
     )
-    presences = {each["name"]: DnsPresence[each["presence"]] for each in found}
-    for backend in new:
+    presences = {packed["name"]: DnsPresence[packed["presence"]] for packed in packed_backends}
+    for backend in new_backends:
         backend.set_presence(presences[backend.name])
 
 
@@ -111,7 +117,8 @@ def _restore_addresses(backend: Backend, packed: Mapping[str, Any] | None) -> bo
     """Give `backend` the addresses of its host name; return False if it had another name."""
     if packed is None or packed["address"] != str(backend.address):
         return False
-    backend.has_many_endpoints, backend.reason = packed["spreads"], packed["reason"]
+    backend.has_many_endpoints = packed["spreads"]
+    backend.reason = packed["reason"]
     backend.set_healthy(False)  # Until the probes of its addresses are restored.
     set_addresses(backend, packed["endpoints"])
     return True

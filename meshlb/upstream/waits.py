@@ -1,4 +1,4 @@
-"""Measures how long one request waits before a backend has it, for its log line and its span."""
+"""Measures how long a request waits before it reaches a backend, for the access log and tracing."""
 
 import enum
 
@@ -7,25 +7,26 @@ class Wait(enum.IntEnum):
     """What a request waits for."""
 
     PIN = 0
-    """The cluster's decision on its session."""
+    """The cluster's agreement on the pin (stick-table entry) of the request's session."""
     QUEUE = 1
-    """Room at a backend that is at `max_connections`."""
+    """A free connection slot at a backend that is at `max_connections`."""
     CONNECTION = 2
-    """A connection, with its look-up and handshake, and all attempts that fail."""
+    """A connection to the backend, including the DNS look-up, the handshake and failed attempts."""
 
 
 class Waits:
-    """The waits of one request, one after the other.
+    """A stopwatch for the waits of one request, which waits for one thing at a time.
 
     Attributes:
-        took_s: the sums of the waits that have ended, by `Wait`.
-        at_old_backends_s: the time that the request has spent at backends which its room has left.
+        took_s: the total duration of the finished waits of each kind, indexed by `Wait`.
+        at_old_backends_s: the time that the request has spent at backends from which its room (a
+            session that many clients share) has since moved away.
     """
 
     __slots__ = ("_current", "_since", "at_old_backends_s", "took_s")
 
     def __init__(self, *, pin_s: float = 0.0, queue_s: float = 0.0, connect_s: float = 0.0) -> None:
-        """Begin with the waits that are over."""
+        """Begin with the durations of any waits that have already ended."""
         self.took_s = [pin_s, queue_s, connect_s]
         self.at_old_backends_s = 0.0
         self._current: Wait | None = None

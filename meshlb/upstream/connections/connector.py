@@ -1,13 +1,14 @@
 """Finds a connection to a backend for a request: claims a pin, connects, and retries elsewhere.
 
-Suppose a new session is assigned to web1. The connector first *claims* that pin, that is, has the
-cluster agree on it. If web1 then cannot be reached, it moves the pin and connects to web2. A
-`Dispatch` decides on these steps, and the connector carries them out.
+Suppose a new session is assigned to web1. The connector first claims the session's pin, that is,
+has the cluster agree on its entry in the stick table. If web1 then cannot be reached, the connector
+moves the pin and connects to web2. `Dispatch`, the state machine for retries and failover, decides
+on these steps, and the connector carries them out.
 
-The frequent reasons to wait need no task: the first claim of a session is awaited by callback
-(`claim_soon`), so is a free slot at a backend (`join_queue`), and a new connection takes its
-request before the backend has accepted it (`take`). Everything else runs in a trio task of the
-client's connection (`obtain`) until the reactor can take over.
+The frequent waits need no task. The first claim of a session is awaited by callback (`claim_soon`),
+and so is a free slot at a backend (`join_queue`). A request is written to a new connection before
+the backend has accepted it (`take`). Everything else runs in a trio task of the client's connection
+(`obtain`) until the reactor, meshlb's callback-based event loop, can take over.
 
 There are five ways to get a connection:
 
@@ -27,7 +28,7 @@ In a task, the calls nest as follows: `obtain` loops over backends with `_attemp
 `_reach_endpoint` over the endpoints if there are any, and `_reach_through_restart` over the retries
 during a restart. `_reach` queues and connects once.
 
-If a backend has a host name, each of its addresses is an *endpoint*. An endpoint is a `Backend`
+If a backend has a host name, each of its addresses is an `Endpoint`. An endpoint is a `Backend`
 too, and its `configured_backend` is the backend that it belongs to.
 """
 
@@ -93,13 +94,16 @@ from meshlb.upstream.session_meter import SampleQueue, SessionMeter
 from meshlb.upstream.waits import Wait, Waits
 
 ENDPOINT_S_MAX = 2.0
-"""The time-out for one of several addresses; a lost packet has been sent again by then."""
+"""The connect time-out for one of a backend's addresses, if another one remains to be tried.
+
+A lost packet has been sent again by then.
+"""
 
 IDENTIFIED_S_MAX = 2.0
 """How long a request waits while this node looks for a backend that another node already knows."""
 
 LOG_EVERY_S = 10.0
-"""The shortest interval between two equal lines about a backend that cannot be reached."""
+"""The shortest interval between two equal log lines about a backend that cannot be reached."""
 
 log = structlog.get_logger()
 
@@ -113,12 +117,17 @@ class UpgradingUpstream(Upstream):
     __slots__ = ()
 
     def end_exchange(self, outcome: BackendOutcome, *, reusable: bool) -> bool:
-        """End the exchange, and return False: no other one follows."""
+        """End the exchange, and return False, as this connection is not reused."""
         return super().end_exchange(outcome, reusable=False)
 
 
 class ProxyHeaderClient(Protocol):
-    """A client's connection, as far as a PROXY header concerns it; see `ClientConnection`."""
+    """The parts of a `ClientConnection` that are needed to send a PROXY header for it.
+
+    Attributes:
+        address_pair: the source and destination in the PROXY header that the client sent, if any.
+        proxy_header_upstreams: the idle backend connections that began with this client's header.
+    """
 
     fd: int
     address_pair: AddressPair | None
@@ -133,9 +142,12 @@ class PoolContext:
         table, table_now: the stick table, and its clock in seconds.
         cookie_secrets: the first encrypts load-balancer cookies and TLS tickets, all decrypt them.
         key_secret: the key for the hash of session keys; the same on all nodes.
-        merges_names: whether all members merge the names of rooms; see `room_names`.
+        merges_names: whether all nodes give a room (a session that many clients share) the same
+            key under all `shared` sticky rules; see `room_names`.
         find_offset: see `core.upstream.balancing.RoundRobin`.
-        speed_up_tls: gets each connection whose handshake is done; see `TlsChannel.records`.
+        samples: the exchanges that are sampled to diagnose faulty sticky rules.
+        speed_up_tls: called with each TLS connection after its handshake, so that the C code can
+            take over the encryption; see `TlsChannel.records`.
     """
 
     reactor: Reactor
@@ -157,11 +169,11 @@ class Connector:
     Attributes:
         endpoints: chooses among the addresses of a backend.
         sends_proxy_headers: whether some backends get the client's address in a PROXY header.
-        names_hosts: whether the server name for TLS is the host of each request.
-        learner, meter: the pool's parts that pin the sessions which responses begin, and that
-            measure whether sessions stick. They are here because a request, and a cached decision,
-            refer to their pool by its connector.
-        samples: the samples of sessions, which all pools share.
+        names_hosts: whether the TLS server name (SNI) is the host of each request.
+        learner: pins the sessions that backends begin in their responses.
+        meter: measures whether sessions stick. It and `learner` are here because a request, and a
+            cached routing decision, refer to their pool by its connector.
+        samples: the exchanges sampled for diagnosis, which all pools share.
     """
 
     def __init__(
@@ -174,9 +186,9 @@ class Connector:
         tls: ClientTls | None,
         meter: SessionMeter | None = None,
     ) -> None:
-        """Use these parts; `meter` is that of the pool before a reload, if its counts continue."""
+        """Set up for `pool`; `meter` is the one from before a reload, if its counts continue."""
         self.sends_proxy_headers = bool(
-            settings.proxy_protocol or any(each.proxy_protocol for each in settings.backends)
+            settings.proxy_protocol or any(backend.proxy_protocol for backend in settings.backends)
         )
         self.endpoints = EndpointChooser(
             pool, context.table, context.table_now, context.find_offset, chooser.gate
@@ -200,9 +212,12 @@ class Connector:
         self._parser = ResponseParser()
         self._counters = context.counters
         self._connect_timeout_s = settings.connect_timeout_s
-        follows_connections = chooser.balancer.follows_load and settings.balance != "least-sessions"
-        # Under `max_connections`, counting a slow claim would keep out a request that has a pin.
-        self._counts_claims = follows_connections and settings.max_connections is None
+        balances_by_connections = (
+            chooser.balancer.follows_load and settings.balance != "least-sessions"
+        )
+        # A policy that counts connections has to see those that wait for a claim, too. But under
+        # `max_connections`, counting a slow claim would keep out a request that has a pin.
+        self._counts_claims = balances_by_connections and settings.max_connections is None
         self._throttle = LogThrottle(LOG_EVERY_S)
         self._tls = tls
         self._speed_up_tls = context.speed_up_tls
@@ -215,14 +230,16 @@ class Connector:
                 has_tls=tls is not None,
             )
             if tls is not None:
-                self._tls = tls.for_http1()  # It serves upgrades.
+                self._tls = tls.for_http1()  # Requests with an upgrade still use HTTP/1.1.
 
-    def address_pair_of(self, fd: int, received: AddressPair | None) -> AddressPair | None:
+    def address_pair_of(
+        self, fd: int, received_addresses: AddressPair | None
+    ) -> AddressPair | None:
         """Return a client's addresses for the PROXY header of a connection that serves only it.
 
         Args:
             fd: the descriptor of the client's connection.
-            received: the addresses in the PROXY header that began that connection, if any.
+            received_addresses: those in the PROXY header that began that connection, if any.
 
         Returns:
             None if no backend gets a PROXY header, or if the client has gone.
@@ -230,34 +247,43 @@ class Connector:
         if not self.sends_proxy_headers:
             return None
         with suppress(OSError):
-            return received or AddressPair(*address_pair_of(fd))
+            return received_addresses or AddressPair(*address_pair_of(fd))
         return None
 
-    def header_for(self, backend: Backend, fd: int, received: AddressPair | None) -> bytes:
-        """Return a client's PROXY header for `backend`, if any; see `address_pair_of`."""
+    def header_for(
+        self, backend: Backend, fd: int, received_addresses: AddressPair | None
+    ) -> bytes:
+        """Return a client's PROXY header for `backend`; empty if that backend gets none."""
         version = backend.configured_backend.proxy_protocol
-        return (
-            b"" if version is None else _proxy_header(version, self.address_pair_of(fd, received))
-        )
+        if version is None:
+            return b""
+        return _proxy_header(version, self.address_pair_of(fd, received_addresses))
 
     # Claims, queues and retries
 
     def claim_soon(self, decision: Decision[Backend], claimant: Claimant) -> None:
         """Claim the pin of `decision` without a task, then call `claimant.claimed`.
 
-        By then `decision` has a backend; or a second proposal, if this node cannot use the agreed
-        backend; or neither, if no backend is left or this node may not begin a session.
+        By then, `decision` is in one of three states:
+
+        - It has a backend.
+        - It has a second proposal to claim, because this node cannot use the agreed backend.
+        - It has neither, because no backend is left or this node may not begin a session.
         """
         assert decision.proposal is not None
-        expected = self._count_expected(decision.proposal) if self._counts_claims else None
+        counted_backend = self._count_expected(decision.proposal) if self._counts_claims else None
         self._table.claim_soon(
-            decision.proposal, partial(self._on_claimed, decision, claimant, expected)
+            decision.proposal, partial(self._on_claimed, decision, claimant, counted_backend)
         )
 
     def _count_expected(self, proposal: Proposal) -> Backend | None:
         """Count a connection to the proposed backend during a claim, so that the policy sees it.
 
-        Shared keys are exempt: the node's main process chooses their backends, and counts them.
+        Keys that many clients share are exempt: the node's main process chooses their backends, and
+        counts them.
+
+        Returns:
+            The backend whose `leave` has to be called after the claim; None if nothing was counted.
         """
         backend = None if proposal.is_shared else self._chooser.balancer.proposed_backend(proposal)
         if backend is not None:
@@ -268,15 +294,15 @@ class Connector:
         self,
         decision: Decision[Backend],
         claimant: Claimant,
-        expected: Backend | None,
+        counted_backend: Backend | None,
         outcome: Pin | NoQuorumError,
     ) -> None:
-        """Finish `claim_soon`; `expected` is the result of `_count_expected`."""
+        """Finish `claim_soon`; `counted_backend` is the result of `_count_expected`."""
         self._reactor.update_time()
-        if expected is not None:
-            expected.leave()
+        if counted_backend is not None:
+            counted_backend.leave()
         try:
-            self._apply(decision, outcome, ())
+            self._apply(decision, outcome, failed=())
             claimant.claimed()
         except Exception:
             abort_after_bug(claimant)
@@ -287,13 +313,13 @@ class Connector:
         outcome: Pin | NoQuorumError,
         failed: Collection[BackendName],
     ) -> None:
-        """Apply the outcome of a claim; see `claim_soon`."""
+        """Update `decision` with the result of its claim; see `claim_soon`."""
         if isinstance(outcome, NoQuorumError):
             decision.proposal = None
             decision.refusal = str(outcome)
             return
         self._chooser.apply_pin(decision, outcome, self._table_now())
-        if decision.backend is None:
+        if decision.backend is None:  # This node cannot use the agreed backend.
             self._chooser.redirect(decision, failed)
 
     def join_queue(
@@ -311,17 +337,18 @@ class Connector:
     def decide_retry(
         self, decision: Decision[Backend], tried: Collection[BackendName]
     ) -> Decision[Backend] | None:
-        """Return where a request goes after bad responses from `tried`; None: nowhere.
+        """Return the decision for a retry after bad responses; None if no backend can take it.
 
-        A session stays with its backend. Any other request prefers one that it has not tried.
+        A session stays with its backend. Any other request prefers a backend that is not in
+        `tried`.
         """
-        again = copy(decision)
+        retry = copy(decision)
         backend = decision.backend
         assert backend is not None
-        may_leave = _has_no_session(decision) and decision.pin is None
-        if may_leave and self._chooser.balancer.has_alternative(backend, tried):
-            self._chooser.redirect(again, tried)
-        return again if again.backend is not None and again.backend.accepts_pinned else None
+        may_change_backend = _has_no_session(decision) and decision.pin is None
+        if may_change_backend and self._chooser.balancer.has_alternative(backend, tried):
+            self._chooser.redirect(retry, tried)
+        return retry if retry.backend is not None and retry.backend.accepts_pinned else None
 
     # Connections without a task
 
@@ -335,50 +362,56 @@ class Connector:
         is_in_pieces: bool,
         has_waited: bool = False,
     ) -> Upstream | None:
-        """Return a connection that is open or being opened, now in use; None: call `obtain`.
+        """Return an idle or connecting connection, counted as in use; None if `obtain` is needed.
 
-        This needs no task. Some servers close each connection after its response, so a new one may
-        be as frequent as requests.
+        New connections are opened without a task too. Some servers close each connection after its
+        response, so new connections may be as frequent as requests.
 
         Args:
-            backend: a backend that has room.
-            key, is_repeatable, has_waited: see `take_idle`.
-            is_in_pieces: whether the request may have to be sent in several pieces.
+            backend: a backend that has a free slot under `max_connections`.
+            key: identifies the client, for sharing HTTP/2 connections.
+            is_repeatable: whether the request can safely be sent again.
+            has_waited: see `take_idle`.
+            is_in_pieces: whether the request may take several writes, and so needs TCP_NODELAY.
         """
         now = self._reactor.now
-        version = backend.configured_backend.proxy_protocol
-        if version is None:
+        proxy_version = backend.configured_backend.proxy_protocol
+        if proxy_version is None:
             return take_idle(
                 backend, now, client=key, is_repeatable=is_repeatable, has_waited=has_waited
             ) or self._open(backend, is_in_pieces=is_in_pieces)
+
+        # A connection with a PROXY header belongs to one client, so only its own ones are reused.
         upstream = take_proxy_header_upstream(
             client.proxy_header_upstreams, backend, now, is_repeatable=is_repeatable
         )
-        if upstream is None and (upstream := self._open(backend, is_in_pieces=True)) is not None:
-            self._send_proxy_header(upstream, version, client)
+        if upstream is None:
+            upstream = self._open(backend, is_in_pieces=True)  # The header is a separate write.
+            if upstream is not None:
+                self._send_proxy_header(upstream, proxy_version, client)
         return upstream
 
     def take_http1(
         self,
         backend: Backend,
         client: ProxyHeaderClient,
-        is_repeatable: bool,
+        is_retryable: bool,
         is_in_pieces: bool,
         has_waited: bool,
     ) -> Upstream | None:
-        """Do as `take` if the backend speaks HTTP/1.1. The fast path calls this."""
+        """Call `take` if the pool speaks HTTP/1.1; else return None. The C fast path calls this."""
         if self._http2 is not None:
             return None
         return self.take(
             backend,
             client,
-            is_repeatable=is_repeatable,
+            is_repeatable=is_retryable,
             is_in_pieces=is_in_pieces,
             has_waited=has_waited,
         )
 
     def open_for_upgrade(self, backend: Backend, client: ProxyHeaderClient) -> Upstream | None:
-        """Do as `take` for a request with an upgrade, which gets a new connection."""
+        """Begin a new connection for a request with an upgrade; None if `obtain` is needed."""
         upstream = self._open(backend, is_in_pieces=False)
         if upstream is not None:
             upstream.prepare()
@@ -386,14 +419,20 @@ class Connector:
                 self._send_proxy_header(upstream, version, client)
         return upstream
 
-    def adopt(self, backend: Backend, fd: int, since: float, has_request: bool) -> Upstream:
-        """Return the object for a connection that the C code has opened for an upgrade.
+    def adopt(
+        self, backend: Backend, fd: int, waiting_since: float, is_request_sent: bool
+    ) -> Upstream:
+        """Wrap a connection that the C code has opened for a request with an upgrade.
 
-        `since` is when it began to wait: for the response if `has_request`, otherwise to connect.
+        Args:
+            waiting_since: when the current wait began.
+            is_request_sent: whether the request has been sent, and waits for its response.
+                Otherwise the socket is still connecting.
         """
         sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, proto=0, fileno=fd)
         self._counters.connects += 1
-        connect_s = 0.0 if has_request else self._connect_timeout_s / 2
+        # As in `_open`, the first attempt gets half of the connect time-out.
+        connect_s = 0.0 if is_request_sent else self._connect_timeout_s / 2
         try:
             upstream = Upstream(self._reactor, sock, backend, self._parser, connect_s=connect_s)
         except Exception:
@@ -401,11 +440,11 @@ class Connector:
             sock.close()
             backend.leave()
             raise
-        upstream.progress_at = since
+        upstream.progress_at = waiting_since
         upstream.prepare()
-        if not has_request:
+        if not is_request_sent:
             upstream.await_writable()
-            upstream.check_by(since + connect_s)
+            upstream.check_by(waiting_since + connect_s)
         return upstream
 
     def _send_proxy_header(
@@ -416,7 +455,11 @@ class Connector:
         upstream.send(_proxy_header(version, self.address_pair_of(client.fd, client.address_pair)))
 
     def _open(self, backend: Backend, *, is_in_pieces: bool) -> Upstream | None:
-        """Begin to open a connection, unless that takes a look-up or a handshake."""
+        """Begin a non-blocking connect, and count the connection as in use.
+
+        Return None if a DNS look-up or a handshake is needed, if the connect fails at once, or if
+        the node is out of descriptors.
+        """
         if backend.sockaddr is None or self._tls is not None or self._http2 is not None:
             return None
         try:
@@ -458,21 +501,23 @@ class Connector:
 
         Args:
             fresh: whether to open a new connection even if there is an idle one.
-            client: whose HTTP/2 connections the request may share.
+            client: the client whose HTTP/2 connections the request may share.
             upgrades: whether the request asks for another protocol, so that it has to use HTTP/1.1.
             address_pair: the addresses of the client's connection; see `address_pair_of`.
-            waited_s: how long the request has already waited for the backend, see `take`.
+            waited_s: how long the request has already tried to connect without a task; see `take`.
             queue_entry: holds the slot under `max_connections` for which the request has already
                 queued.
             on_failed: called with each backend that could not be reached.
             waits: records how long the request waits, and for what.
-            host: the server name, if the connector `names_hosts`; empty: that of the pool.
+            host: the TLS server name, if `names_hosts` is set; empty for the pool's own name.
 
         Returns:
-            None if the client has left the pool; `dispatch.step` then says what follows.
+            None if `dispatch` has given up on this pool; `dispatch.step` then says what follows.
         """
         waits = waits or Waits()
-        needs = _Requirements(fresh, client, upgrades, address_pair, queue_entry, waits, host)
+        requirements = _Requirements(
+            fresh, client, upgrades, address_pair, queue_entry, waits, host
+        )
         # The first attempt got half of the time-out. Any longer wait was this node's own delay.
         timeout_s = max(self._connect_timeout_s - waited_s, self._connect_timeout_s / 2)
         try:
@@ -483,12 +528,13 @@ class Connector:
                     await self._claim(dispatch.decision, dispatch.failed)
                     dispatch.resume()
                 elif isinstance(backend, UnknownBackend):
+                    # The pin names a backend that this node has not discovered yet.
                     waits.change_to(Wait.PIN, trio.current_time())
                     await self.identify(dispatch.decision, backend)
                     dispatch.resume()
-                elif upstream := await self._attempt(dispatch, needs, timeout_s, on_failed):
+                elif upstream := await self._attempt(dispatch, requirements, timeout_s, on_failed):
                     return upstream
-                elif dispatch.failed:
+                elif dispatch.failed:  # The next backend gets the full time-out.
                     timeout_s = self._connect_timeout_s
         finally:
             self._reactor.update_time()
@@ -497,35 +543,41 @@ class Connector:
     async def _attempt(
         self,
         dispatch: Dispatch[Any, Backend],
-        needs: "_Requirements",
+        requirements: "_Requirements",
         timeout_s: float,
         on_failed: Callable[[Backend], None],
     ) -> Upstream | None:
-        """Queue and connect at one backend, and report the result to `dispatch`."""
+        """Queue and connect at the chosen backend, and report the result to `dispatch`.
+
+        Return None if that has given no usable connection; `dispatch` has then moved on.
+        """
         decision = dispatch.decision
         backend = decision.backend
         assert backend is not None
         has_no_session = _has_no_session(decision)
-        needs = replace(
-            needs,
+        requirements = replace(
+            requirements,
             may_use_any_backend=has_no_session or bool(dispatch.failed),
-            # The last attempt stays in its queue.
+            # On its last attempt, a request stays in the queue of its backend.
             may_redispatch=has_no_session and not dispatch.is_last_attempt,
         )
         try:
             if backend.endpoints:
-                upstream = await self._reach_endpoint(decision, needs, timeout_s, dispatch.failed)
+                upstream = await self._reach_endpoint(
+                    decision, requirements, timeout_s, dispatch.failed
+                )
             else:
-                has_other = self._chooser.balancer.has_alternative(backend, dispatch.failed)
+                has_alternative = self._chooser.balancer.has_alternative(backend, dispatch.failed)
                 upstream = await self._reach_through_restart(
-                    backend, needs, timeout_s, has_other=has_other
+                    backend, requirements, timeout_s, has_other=has_alternative
                 )
         except _ElsewhereError:
             dispatch.turned_away()
         except ServerNameError as error:
             dispatch.fail(UpstreamError(502, str(error), outcome=Reason.HOST_UNKNOWN))
         except UpstreamError as error:
-            if dispatch.unreachable(backend, error):
+            is_backend_at_fault = dispatch.unreachable(backend, error)
+            if is_backend_at_fault:
                 on_failed(backend)
                 self._counters.redispatches += 1
         else:
@@ -535,7 +587,10 @@ class Connector:
     def _keep_if_wanted(
         self, upstream: Upstream, dispatch: Dispatch[Any, Backend]
     ) -> Upstream | None:
-        """Return `upstream` if the client still belongs there; else close it, also after a bug."""
+        """Return `upstream` if the client may still use its backend after the wait.
+
+        Otherwise close the connection and return None. It is also closed if the check raises.
+        """
         is_wanted = False
         try:
             is_wanted = dispatch.recheck(upstream.backend, self._table_now())
@@ -556,114 +611,123 @@ class Connector:
             while True:
                 await unknown.decided.wait()
                 self._chooser.apply_pin(decision, pin, self._table_now())
-                # The answer may only cover older pins.
+                # A finding that the backend is gone may apply only to pins that are older than this
+                # one. Then `apply_pin` has started another inquiry, so wait again.
                 if (
                     not isinstance(decision.backend, UnknownBackend)
                     or decision.backend.decided.is_set()
                 ):
                     break
                 unknown = decision.backend
+
         self._chooser.apply_pin(decision, pin, self._table_now())
-        if decision.backend is None:
+        if decision.backend is None:  # The backend is gone, or cannot be used.
             self._chooser.redirect(decision, ())
-        elif isinstance(decision.backend, UnknownBackend):
+        elif isinstance(decision.backend, UnknownBackend):  # It is still unknown.
             self._chooser.without_pin(decision, {unknown.name})
 
     async def _claim(self, decision: Decision[Backend], failed: Collection[BackendName]) -> None:
-        """Do as `claim_soon`, in a task; a second proposal avoids the `failed` backends."""
+        """Claim a pin like `claim_soon`, but in a task; a second proposal avoids `failed`."""
         proposal = decision.proposal
         assert proposal is not None
-        expected = self._count_expected(proposal) if self._counts_claims else None
+        counted_backend = self._count_expected(proposal) if self._counts_claims else None
         outcome: Pin | NoQuorumError
         try:
             outcome = await self._table.claim(proposal)
         except NoQuorumError as error:
             outcome = error
         finally:
-            if expected is not None:
-                expected.leave()
+            if counted_backend is not None:
+                counted_backend.leave()
         self._apply(decision, outcome, failed)
 
     async def _reach_endpoint(
         self,
         decision: Decision[Backend],
-        needs: "_Requirements",
+        requirements: "_Requirements",
         timeout_s: float,
         failed_backends: Mapping[BackendName, UpstreamError],
     ) -> Upstream:
-        """Return a connection to the endpoint of a session, or to the next one if that fails."""
-        failed: list[Backend] = []
+        """Connect to the endpoint (address) of the session, or to others if that fails."""
+        failed_endpoints: list[Backend] = []
         error = UpstreamError(
             502, "no address of the backend can be reached", outcome=Reason.CONNECT_FAILED
         )
-        while len(failed) < ATTEMPTS_MAX:
-            endpoint = await self.endpoints.find(decision, failed)
+        while len(failed_endpoints) < ATTEMPTS_MAX:
+            endpoint = await self.endpoints.find(decision, failed_endpoints)
             if endpoint is None:
                 break
-            is_last = len(failed) + 1 >= len(endpoint.configured_backend.endpoints)
+            endpoints = endpoint.configured_backend.endpoints
+            is_last_endpoint = len(failed_endpoints) + 1 >= len(endpoints)
             try:
                 return await self._reach_through_restart(
                     endpoint,
-                    needs,
-                    timeout_s if is_last else min(timeout_s, ENDPOINT_S_MAX),
-                    has_other=not is_last
+                    requirements,
+                    timeout_s if is_last_endpoint else min(timeout_s, ENDPOINT_S_MAX),
+                    has_other=not is_last_endpoint
                     or self._chooser.balancer.has_alternative(
                         endpoint.configured_backend, failed_backends
                     ),
                 )
-            except UpstreamError as latest:
-                if latest.status == 503:  # This node is to blame, so no other address helps.
+            except UpstreamError as endpoint_error:
+                # A 503 means that this node is overloaded, so no other address would help.
+                if endpoint_error.status == 503:
                     raise
-                error = latest
-                failed.append(endpoint)
+                error = endpoint_error
+                failed_endpoints.append(endpoint)
                 timeout_s = self._connect_timeout_s
         raise error
 
     async def _reach_through_restart(
-        self, backend: Backend, needs: "_Requirements", timeout_s: float, *, has_other: bool
+        self, backend: Backend, requirements: "_Requirements", timeout_s: float, *, has_other: bool
     ) -> Upstream:
-        """Do the same as `_reach`, but wait for a backend that may be restarting; see `Outage`.
+        """Connect with `_reach`, and keep retrying while the backend may be restarting.
 
-        A request that may go to any backend waits only if there is no other one (`has_other`).
+        The retries are coordinated by `Outage`. A request that may go to any backend is retried
+        here only if there is no other backend or endpoint (`has_other`).
         """
         outage = backend.outage
         first_tried_at = math.inf
         upstream = None
-        reach = partial(self._reach, backend, needs, timeout_s)
-        until: float | None = None
+        try_connect = partial(self._reach, backend, requirements, timeout_s)
+        give_up_at: float | None = None
         while True:
             try:
-                if until is None:
-                    upstream = await reach()
+                if give_up_at is None:
+                    upstream = await try_connect()
                 else:
-                    upstream = await outage.try_again(backend, reach, until=until)
+                    upstream = await outage.try_again(backend, try_connect, until=give_up_at)
                 if upstream is not None:
                     outage.end()
                     return upstream
-                break
+                break  # The backend has not come back in time, or is not worth waiting for.
             except UpstreamError as error:
-                if error.status == 503:  # This node is to blame.
+                if error.status == 503:  # This node is overloaded; the backend is not to blame.
                     raise
                 last_error = error
-            tried_at = own_time.current_time() - last_error.took_s  # After any wait in this node.
+
+            # Count from the start of the connect, not from that of any wait in this node.
+            tried_at = own_time.current_time() - last_error.took_s
             first_tried_at = min(first_tried_at, tried_at)
-            if outage.note_refusal(tried_at) and last_error.may_be_restart:
+            outage_begins = outage.note_refusal(tried_at)
+            if outage_begins and last_error.may_be_restart:
                 self.log_restart(backend, str(last_error))
-            if not last_error.may_be_restart or (needs.may_use_any_backend and has_other):
+            if not last_error.may_be_restart or (requirements.may_use_any_backend and has_other):
                 break
             # With an alternative, the wait counts from the start of the outage. Without one, each
             # request gets the full time.
-            until = RESTART_S_MAX + (
+            give_up_at = RESTART_S_MAX + (
                 min(outage.since, first_tried_at) if has_other else first_tried_at
             )
             backend.configured_backend.on_failure(backend)
+
         backend.record(HealthSignal.UNREACHED)
         if fields := self._log_fields("failure", backend, str(last_error)):
             log.info("cannot connect to a backend", **fields)
         raise last_error
 
     def log_restart(self, backend: Backend, reason: str) -> None:
-        """Log that clients begin to wait for `backend`."""
+        """Log that `backend` refuses connections, so that clients begin to wait for its restart."""
         if fields := self._log_fields("restart", backend, reason):
             log.info("backend refuses connections; it may be restarting", **fields)
 
@@ -674,50 +738,62 @@ class Connector:
             return {}
         return {"pool": self._pool, "backend": backend.name, "reason": reason, "times": times}
 
-    async def _reach(self, backend: Backend, needs: "_Requirements", timeout_s: float) -> Upstream:
-        """Queue for a slot at `backend` if necessary; return an idle or a new connection."""
+    async def _reach(
+        self, backend: Backend, requirements: "_Requirements", timeout_s: float
+    ) -> Upstream:
+        """Queue for a slot at `backend` if necessary; return an idle or a new connection.
+
+        Raises:
+            _ElsewhereError: the request has to go to another backend, for example because failover
+                has cut this one off.
+            UpstreamError: the queue has refused the request, or the connect has failed.
+        """
         capacity = backend.configured_backend.capacity
-        entry = needs.queue_entry
+        entry = requirements.queue_entry
         # Release any reserved slot. If it was at this backend, the request need not queue again.
         had_slot = entry is not None and entry.leave() and entry.capacity is capacity
         if capacity is not None and not had_slot:
-            needs.waits.change_to(Wait.QUEUE, trio.current_time())
-            if not await capacity.wait(may_redispatch=needs.may_redispatch):
+            requirements.waits.change_to(Wait.QUEUE, trio.current_time())
+            if not await capacity.wait(may_redispatch=requirements.may_redispatch):
                 raise _ElsewhereError
         if backend.is_cut_off:
             raise _ElsewhereError
-        needs.waits.change_to(Wait.CONNECTION, trio.current_time())
+
+        requirements.waits.change_to(Wait.CONNECTION, trio.current_time())
         proxy_version = backend.configured_backend.proxy_protocol
-        if not (needs.fresh or needs.upgrades or proxy_version):
-            idle = (
-                take_named(backend, needs.host, trio.current_time(), is_repeatable=False)
-                if self.names_hosts
-                else take_idle(
+        may_reuse = not (requirements.fresh or requirements.upgrades or proxy_version)
+        if may_reuse:
+            if self.names_hosts:
+                idle = take_named(
+                    backend, requirements.host, trio.current_time(), is_repeatable=False
+                )
+            else:
+                idle = take_idle(
                     backend,
                     trio.current_time(),
-                    client=needs.client,
+                    client=requirements.client,
                     is_repeatable=False,
                     has_waited=True,
                 )
-            )
             if idle is not None:
                 return idle
-        backend.enter()
+
+        backend.enter()  # Occupy the slot while connecting.
         upstream: Upstream | None = None
         try:
-            if self._http2 is None or needs.upgrades:
+            if self._http2 is None or requirements.upgrades:
                 proxy_header = (
                     b""
                     if proxy_version is None
-                    else _proxy_header(proxy_version, needs.address_pair)
+                    else _proxy_header(proxy_version, requirements.address_pair)
                 )
-                upstream = await self._connect(backend, proxy_header, timeout_s, needs.host)
+                upstream = await self._connect(backend, proxy_header, timeout_s, requirements.host)
             else:
                 upstream = await self._http2.obtain(
-                    backend, needs.client, fresh=needs.fresh, timeout_s=timeout_s
+                    backend, requirements.client, fresh=requirements.fresh, timeout_s=timeout_s
                 )
         except UpstreamError as error:
-            if error.status != 503:  # A 503 is the fault of this node.
+            if error.status != 503:  # A 503 is the fault of this node, not of the backend.
                 self._counters.connect_failures += 1
             raise
         finally:
@@ -753,11 +829,14 @@ class Connector:
     async def _connect(
         self, backend: Backend, proxy_header: bytes, timeout_s: float, host: str
     ) -> Upstream:
-        """Open an HTTP/1.1 or TCP connection. `FileConnector` overrides this, and `_open`."""
+        """Open an HTTP/1.1 or TCP connection.
+
+        `FileConnector`, which serves static files, overrides this method and `_open`.
+        """
         sock = await self._open_socket(self._tls, backend, timeout_s, proxy_header, host)
-        kind = Upstream if self._http2 is None else UpgradingUpstream
+        upstream_class = Upstream if self._http2 is None else UpgradingUpstream
         try:
-            upstream = kind(
+            upstream = upstream_class(
                 self._reactor, sock, backend, self._parser, has_proxy_header=bool(proxy_header)
             )
         except Exception:
@@ -780,17 +859,18 @@ class _Requirements:
     may_use_any_backend: bool = False
     """Whether the request may go to any backend: it has no session yet, or its backend failed."""
     may_redispatch: bool = False
-    """Whether another backend will do as well if the first one has no room."""
+    """Whether the request may leave the queue of a full backend for another backend."""
 
 
 def _has_no_session(decision: Decision[Backend]) -> bool:
     """Return whether the request may go to any backend, because none knows its session yet."""
-    # A minted key was generated just now, for a new load-balancer cookie.
+    # `minted`: the key was generated just now, for a new load-balancer cookie. Without a `rule`,
+    # the request has no session key at all.
     return decision.minted or decision.rule is None
 
 
 def _proxy_header(version: ProxyVersion, address_pair: AddressPair | None) -> bytes:
-    """Return the PROXY header for a client; `address_pair`: see `Connector.address_pair_of`."""
+    """Return the PROXY header for a client's addresses; with None, one that names no client."""
     return (
         write_own_header(version) if address_pair is None else write_header(version, address_pair)
     )

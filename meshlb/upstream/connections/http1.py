@@ -1,8 +1,8 @@
-"""A connection to a backend: sends a request, and streams the response to the client.
+"""An HTTP/1.1 connection to a backend: sends a request, and streams the response to the client.
 
-An `Upstream` serves one exchange at a time. It passes the response's head and body to a
-`ResponseReceiver`, which also decides what a failure means. The latest head is cached, so that an
-identical one is neither parsed nor searched for a session again.
+An `Upstream` serves one exchange (a request and its response) at a time. It passes the response's
+head and body to a `ResponseReceiver`, which also decides what a failure means. The latest head is
+cached, so that an identical one is neither parsed nor searched for a session again.
 
 The states of an `Upstream`:
 
@@ -13,16 +13,16 @@ The states of an `Upstream`:
     body    `answering` is True
             → idle, or closed
 
-A head that begins a session is held until the cluster has agreed on the pin: no client may learn of
-a session that the next node does not know. If a SOAP Header in the body may begin a session, the
-head is held until that has been read. The head of an event stream goes out at once, and only an
-event that begins a session is held.
+A response may begin a session, for instance by setting a cookie. The proxy then learns that
+session: it claims a pin for it, that is, has the cluster agree on an entry in the stick table. The
+head is held back until then, because no client may get a session that the next node does not know.
+If the session id may be in the body, as in a SOAP Header, the head is held until a `BodyScanner`
+has searched the start of the body. The head of an event stream goes out at once, and only an event
+that begins a session is held.
 
-Finding such a session is called *learning*, and the cluster's agreement is a *claim*. A
-`BodyScanner` searches the start of a body. For a response that sets a session cookie, `received`
-leads to `_pass_head`, and `client.learn` returns True. The response then waits in `_held` until
-`claimed`. From there, `_answer` chooses the framing and `_pass_body` forwards the body, as for any
-response.
+For example, with a response that sets a session cookie, `received` leads to `_pass_head`, and
+`client.learn` returns True. The response then waits in `_held` until `claimed` is called. From
+there, `_answer` chooses the framing and `_pass_body` forwards the body, as for any response.
 """
 
 import math
@@ -67,10 +67,11 @@ Their total is not limited: some servers send 102 every few seconds for as long 
 
 
 CUT_OFF = "the node has closed the connection, because of `close_when_down` or `close_backups`"
+"""The error message for an exchange whose backend is cut off; see `upstream.failover`."""
 
 
 class FastPathResponse(NamedTuple):
-    """A response whose head, and perhaps a part of its body, the fast path has forwarded."""
+    """The state of a response whose head, and perhaps some body, the C fast path has forwarded."""
 
     status: int
     answered_at: float
@@ -81,15 +82,15 @@ class FastPathResponse(NamedTuple):
     left_bytes: int
     """The bytes still due of the body, or of the current chunk; see `ChunkedReader.resume`."""
     idle_s: float
-    """See `ResponseHead`."""
+    """How long the backend keeps the connection idle, by its `Keep-Alive`; see `ResponseHead`."""
     keep_alive: bool
-    """See `ResponseHead`."""
+    """Whether the backend allows another request on the connection."""
     is_events: bool = False
-    """Whether it is a stream of Server-Sent Events."""
+    """Whether the response is a stream of Server-Sent Events."""
     is_until_close: bool = False
-    """Whether its body ends with the connection."""
+    """Whether the body ends when the backend closes the connection."""
     is_over: bool = False
-    """Whether all of it has been read, so that only the client has yet to take its end."""
+    """Whether the whole response has been read, and only its end has yet to reach the client."""
 
 
 class ResponseReceiver(ABC):
@@ -97,8 +98,9 @@ class ResponseReceiver(ABC):
 
     Attributes:
         closed: whether the response is no longer wanted.
-        learns: whether `learn` has to see the head of the response first.
-        wants_plain_body: whether the body is wanted without the framing of chunks.
+        learns: whether the response may begin a session, so that `learn` has to see its head first.
+        method: the method of the request.
+        wants_plain_body: whether the body is wanted without the chunked transfer encoding.
     """
 
     __slots__ = ("closed", "learns", "method", "wants_plain_body")
@@ -118,10 +120,10 @@ class ResponseReceiver(ABC):
 
     @abstractmethod
     def stop_upload(self) -> None:
-        """Stop sending the body, of which the backend takes no more; it may be responding early."""
+        """Stop sending the body: the backend accepts no more, but may be responding early."""
 
     def trailers_after_length(self) -> bytes | None:
-        """Return the trailers behind a request with a stated length; None: it has not ended."""
+        """Return the trailers of a request with a Content-Length; None until the request ends."""
         return b""
 
     @abstractmethod
@@ -134,7 +136,7 @@ class ResponseReceiver(ABC):
 
     @abstractmethod
     def learn(self, response: ResponseHead, upstream: "Upstream") -> bool:
-        """Return whether the response has to wait until the session that it begins is pinned.
+        """Learn any session that `response` begins; return whether it has to wait for the pin.
 
         To discard the response, release `upstream` and return True.
         """
@@ -163,7 +165,8 @@ class ResponseReceiver(ABC):
     ) -> None:
         """Handle a response that will not come, or not completely, and release `upstream`.
 
-        The name stays: a running node up to 0.3.1 loads today's `static_files`, which calls it.
+        Do not rename this method: a running node of a release up to 0.3.1 may load the current
+        `static_files`, which calls it by this name.
 
         Args:
             upstream: the connection, which is of no more use.
@@ -174,7 +177,10 @@ class ResponseReceiver(ABC):
 
     @abstractmethod
     def on_upgrade(self, upstream: "Upstream", response: ResponseHead, rest: bytes) -> None:
-        """Begin a tunnel: the backend accepted an upgrade or a CONNECT, and sent `rest` since."""
+        """Begin a tunnel, because the backend has accepted an upgrade or a CONNECT.
+
+        `rest` has the bytes that the backend has sent after the head of `response`.
+        """
 
     @abstractmethod
     def on_private_upstream_idle(self, upstream: "Upstream") -> None:
@@ -182,15 +188,16 @@ class ResponseReceiver(ABC):
 
     @abstractmethod
     def abort(self) -> None:
-        """Abort the exchange, in which something is wrong, and release the upstream."""
+        """Abort the exchange after an internal error, and release the upstream."""
 
 
 class Upstream(ReactorStream):
     """The proxy's end of a connection to `backend`.
 
     Attributes:
-        client: receives the response; None while the connection is idle.
+        client: the receiver of the response; None while the connection is idle.
         connect_s: how long the backend may take to accept the connection; 0 once it has done so.
+            So a value other than 0 means that the socket is still connecting.
         is_private: whether the connection serves only one client, because a PROXY header has named
             the client to the backend, or because `logs_in` is set.
         logs_in: whether the client has logged in on this connection, or is about to (NTLM,
@@ -199,6 +206,7 @@ class Upstream(ReactorStream):
         reused: whether the connection has served an exchange before, so that the backend may have
             closed it.
         answering: whether the head of the response has gone to the client.
+        is_prepared: whether `prepare` has set the socket options.
     """
 
     __slots__ = (
@@ -259,18 +267,22 @@ class Upstream(ReactorStream):
         self.answering = False
         self._parser = parser
         self._begun_in = 0
-        # Whether the socket may have bytes beyond the response, and whether the backend may have
-        # yet to read a request; see `end_exchange` and `close`.
-        self._may_have_more = self._may_be_unread = False
+        """The reactor's batch of events in which the request was sent; see `_pass_head`."""
+        self._may_have_more = False
+        """Whether the socket may have bytes beyond the response; see `end_exchange`."""
+        self._may_be_unread = False
+        """Whether the backend may have yet to read a request with side effects; see `close`."""
         self._latest: ResponseHead | None = None
+        """The previous response head, which is not parsed again if the next one is identical."""
         self._buffer = b""
+        """The part of the response head that has arrived so far."""
         self._chunks: ChunkedReader | None = None
         self._scanner: BodyScanner | None = None
         self._is_events = False
         self._held: tuple[ResponseHead, bytes] | None = None
         """The head and the body bytes that wait for a claim, or for `_scanner`."""
         self._watched: tuple[ResponseHead, BodyScanner] | None = None
-        """The head of a response that is searched while it is forwarded; see `watch_for`."""
+        """The head and scanner of a response that is searched while it is forwarded."""
         self._kind = NONE
         self._left_bytes = 0
         self._reusable = False
@@ -279,7 +291,7 @@ class Upstream(ReactorStream):
 
     @property
     def states_end(self) -> bool:
-        """Whether the response states its length, so that truncation can be detected."""
+        """Whether the response has a Content-Length or chunks, which make truncation evident."""
         return self._kind in (LENGTH, CHUNKED)
 
     @property
@@ -294,11 +306,14 @@ class Upstream(ReactorStream):
 
     @property
     def may_refuse(self) -> bool:
-        """Whether a request that was sent may still be refused unprocessed, and need resending."""
+        """Whether the backend may still refuse the request unprocessed, so that it is resent."""
         return self.connect_s > 0
 
     def log_in(self) -> None:
-        """Reserve the connection for its client: the backend takes all requests as that user's."""
+        """Reserve the connection for its client, because of a login by NTLM or Negotiate.
+
+        The backend attributes all further requests on the connection to that user.
+        """
         self.is_private = self.logs_in = True
 
     def send_request(self, client: ResponseReceiver, head: bytes) -> bool:
@@ -308,14 +323,14 @@ class Upstream(ReactorStream):
             False if there is a backlog now, or if the connection was closed already; in the latter
             case there is no backlog, and nothing was sent.
         """
-        is_flowing = self.send(head)
+        is_fully_sent = self.send(head)
         self.resume(client, begun_in=self._reactor.batch)
         if self.connect_s:
-            if is_flowing:
+            if is_fully_sent:  # A successful write shows that the socket has connected.
                 self.connect_s = 0.0
             elif self.backlog:
                 self.check_at(self._reactor.now + self.connect_s)
-        return is_flowing
+        return is_fully_sent
 
     def await_writable(self) -> None:
         """Wait for the socket to become writable, because the fast path has a request to send."""
@@ -329,12 +344,16 @@ class Upstream(ReactorStream):
     def check_deadline(self, now: float) -> None:
         """Give up if the backend has not accepted the connection in time."""
         if self.connect_s and self.client is None and not self.closed:
+            # Without a `client`, the C fast path has the exchange. Taking it over sets `client`.
             self._reactor.leave_fast_path(self.fd)
         if self.connect_s and self.client is not None:
             self.client.on_connect_failed(self, self.connect_s)
 
     def resume(self, client: ResponseReceiver, *, begun_in: int) -> None:
-        """Receive the response to a request that was sent in the reactor's batch `begun_in`."""
+        """Begin to wait for the response to a request that has been sent for `client`.
+
+        `begun_in` is the number of the reactor's batch of events in which the request was sent.
+        """
         self.client = client
         self._begun_in = begun_in
         self.answering = False
@@ -342,20 +361,22 @@ class Upstream(ReactorStream):
         self._buffer = b""
 
     def resume_response(self, handoff: FastPathResponse, *, wants_plain_body: bool) -> None:
-        """Continue with the response as well, after `resume`."""
+        """Take over a response that the C fast path has begun to forward; call `resume` first."""
         self.answering = True
         self._reusable = handoff.keep_alive
         self._is_events = handoff.is_events
         self.idle_s_max = handoff.idle_s
         self._left_bytes = handoff.left_bytes
-        self._kind = CHUNKED if handoff.is_chunked else CLOSE if handoff.is_until_close else LENGTH
         if handoff.is_chunked:
+            self._kind = CHUNKED
             self._chunks = ChunkedReader(decode=wants_plain_body, is_response=True)
             self._chunks.resume(handoff.left_bytes)
+        else:
+            self._kind = CLOSE if handoff.is_until_close else LENGTH
 
     @property
     def sends_events(self) -> bool:
-        """Whether the response is a stream of events, in which pauses are usual."""
+        """Whether the response is a stream of Server-Sent Events, in which pauses are usual."""
         return self.answering and self._is_events and self._kind is not LENGTH
 
     def is_quiet(self) -> bool:
@@ -372,7 +393,7 @@ class Upstream(ReactorStream):
             return True
         except OSError:
             return False
-        return False
+        return False  # The backend has closed the connection, or has sent unexpected bytes.
 
     def on_event(self, event: int) -> None:
         """Flush the backlog, then read once."""
@@ -380,10 +401,11 @@ class Upstream(ReactorStream):
             self.flush()
             if self.closed:
                 return
-            self.connect_s = 0.0
+            self.connect_s = 0.0  # A writable socket has connected.
         if event & READ or (event & BROKEN and self._interest & READ):
             self.read(READ_BYTES)
         elif event & BROKEN:
+            # Reading is paused, and epoll would report the broken socket again and again.
             self.mute()
 
     def on_drained(self) -> None:
@@ -416,9 +438,9 @@ class Upstream(ReactorStream):
             self.client.upstream_failed(self, failure)
 
     def reset_if_silent(self) -> bool:
-        """Reset the connection unless the backend has begun to respond; return whether it was.
+        """Reset the connection unless the backend has begun to respond; return True if reset.
 
-        After a clean end, some servers would process an incomplete request with an empty body.
+        After a normal close, some servers would process an incomplete request with an empty body.
         """
         if self.closed or self._held is not None or not self._is_unanswered():
             return False
@@ -455,7 +477,10 @@ class Upstream(ReactorStream):
             self.client.upstream_failed(self, failure, unanswered=self._is_unanswered())
 
     def received(self, chunk: bytes, *, may_have_more: bool = False) -> None:
-        """Handle the bytes that were read, or the end of the stream; the kernel may have more."""
+        """Handle bytes from the backend; an empty `chunk` means that it has closed the connection.
+
+        `may_have_more` says that the read has filled its buffer, so the kernel may hold more bytes.
+        """
         client = self.client
         if client is None:
             self._leave_idle()
@@ -488,14 +513,16 @@ class Upstream(ReactorStream):
     def _end(self, client: ResponseReceiver) -> None:
         """Handle the end of the backend's stream."""
         if self._scanner is not None:
-            # Pass on the part that is held; epoll reports the end of the connection again.
+            # Stop searching, and pass on the part that is held. Epoll reports the end of the
+            # connection again afterwards.
             self._scanner.end()
             self._scan_body(client, b"")
         elif self.answering and self._held is not None:
-            self.watch_reading(False)
+            self.watch_reading(False)  # A piece waits for its claim; `claimed` resumes reading.
         elif self.answering and self._kind is CLOSE and not was_cut(self._sock):
+            # This is the normal end of such a body, unless TLS has ended without close_notify.
             if not client.wants_plain_body:
-                client.on_response_body(b"0\r\n\r\n")
+                client.on_response_body(b"0\r\n\r\n")  # `_pass_body` has sent it in chunks.
             client.on_response_end(self, reusable=False)
         else:
             raise UpstreamError(
@@ -505,39 +532,45 @@ class Upstream(ReactorStream):
             )
 
     def _pass_head(self, client: ResponseReceiver, chunk: bytes) -> None:
-        """Collect the head; pass on interim responses at once."""
+        """Handle bytes that arrive before the response has started; try the cached head first."""
         if self._begun_in == self._reactor.batch:
-            # These bytes had arrived before the request was sent, so they do not answer it.
-            out_of_turn = UpstreamError(502, "the backend sent bytes before it had the request")
-            client.upstream_failed(self, out_of_turn, unanswered=True)
+            # The event for these bytes is from the batch in which the request was sent. So they had
+            # arrived before the request, and do not answer it.
+            error = UpstreamError(502, "the backend sent bytes before it had the request")
+            client.upstream_failed(self, error, unanswered=True)
             return
-        latest = self._latest
+        cached = self._latest
+        # After HEAD or CONNECT (`FRAMING_METHODS`), the same head means something else.
         if (
-            latest is not None
+            cached is not None
             and not self._buffer
             and client.method not in FRAMING_METHODS
-            and chunk.startswith(latest.head)
+            and chunk.startswith(cached.head)
         ):
-            self._begin_answer(client, latest, chunk[len(latest.head) :])
+            self._begin_answer(client, cached, chunk[len(cached.head) :])
         else:
             self._collect_head(client, chunk)
 
     def _collect_head(self, client: ResponseReceiver, chunk: bytes) -> None:
-        scanned = len(self._buffer)
-        if scanned:
-            if self._scanner is not None:
+        """Buffer bytes until a final head is complete; pass on interim responses at once."""
+        scanned_bytes = len(self._buffer)
+        if scanned_bytes:
+            if self._scanner is not None:  # The head is held, and this is a part of its body.
                 self._scan_body(client, chunk)
                 return
             chunk = self._buffer + chunk
+
         interim_count = 0
         while True:
-            end = find_response_end(chunk, scanned=scanned)
-            scanned = 0
-            if end < 0:
+            head_end = find_response_end(chunk, scanned=scanned_bytes)
+            scanned_bytes = 0
+            if head_end < 0:  # The head is incomplete.
                 self._buffer = chunk
                 return
-            rest = chunk[end:]
-            response = self._parser.parse(chunk[:end] if rest else chunk, method=client.method)
+            after_head = chunk[head_end:]
+            response = self._parser.parse(
+                chunk[:head_end] if after_head else chunk, method=client.method
+            )
             if response.status >= 200 or response.status == SWITCHING_PROTOCOLS:
                 break
             self._interim_count = interim_count = interim_count + 1
@@ -546,29 +579,32 @@ class Upstream(ReactorStream):
             client.on_interim_response(response)
             if client.closed or self.closed:
                 return
-            chunk = rest
+            chunk = after_head
+
         self._buffer = b""
         if client.method not in FRAMING_METHODS and len(response.head) <= MEMO_KEY_BYTES_MAX:
             self._latest = response
-        self._begin_answer(client, response, rest)
+        self._begin_answer(client, response, after_head)
 
-    def _begin_answer(self, client: ResponseReceiver, response: ResponseHead, rest: bytes) -> None:
-        """Forward a final head and the `rest` behind it, or hold both for session learning."""
+    def _begin_answer(
+        self, client: ResponseReceiver, response: ResponseHead, after_head: bytes
+    ) -> None:
+        """Forward a final head and the bytes after it, or hold both while a session is learned."""
         if not (client.learns and client.learn(response, self)):
-            self._answer(client, response, rest)
+            self._answer(client, response, after_head)
         elif self.client is not client:
-            return  # It has discarded the response.
-        elif self._scanner is None:
-            self._held = response, rest
+            return  # `learn` has discarded the response.
+        elif self._scanner is None:  # The response waits for `claimed`.
+            self._held = response, after_head
             self.watch_reading(False)
-        else:
+        else:  # `learn` has called `hold_for`, to search the body.
             self._held = response, b""
             self._buffer = response.head  # This keeps the body from being taken for another head.
-            self._scan_body(client, rest)
+            self._scan_body(client, after_head)
 
-    def hold_until_claimed(self, response: ResponseHead, rest: bytes) -> None:
-        """Hold a response that the fast path has read, after `resume`."""
-        self._held = response, rest
+    def hold_until_claimed(self, response: ResponseHead, after_head: bytes) -> None:
+        """Hold a response that the C fast path has read until `claimed`; call `resume` first."""
+        self._held = response, after_head
         self.watch_reading(False)
 
     def hold_for(self, scanner: BodyScanner) -> None:
@@ -582,32 +618,33 @@ class Upstream(ReactorStream):
         assert scanner is not None
         assert held is not None
         response = held[0]
-        rest = held[1] + piece
-        self._held = response, rest
+        held_body = held[1] + piece
+        self._held = response, held_body
         if not scanner.feed(piece):
-            return
+            return  # The scanner needs more of the body.
         self._scanner = None
         self._buffer = b""
-        if client.learn_from(response, scanner, self):
+        if client.learn_from(response, scanner, self):  # The response waits for `claimed`.
             self.watch_reading(False)
         else:
             self._held = None
-            self._answer(client, response, rest)
+            self._answer(client, response, held_body)
 
     def watch_for(self, response: ResponseHead, scanner: BodyScanner) -> None:
         """Pass the body on as it arrives, but hold a piece in which `scanner` finds a session."""
         self._watched = response, scanner
 
     def _pass_watched(self, client: ResponseReceiver, piece: bytes) -> None:
-        """Forward a piece of a watched body, or hold it if it begins a session."""
+        """Scan a piece of the body, and forward it, or hold it if it begins a session."""
         assert self._watched is not None
         response, scanner = self._watched
         if self._held is not None:  # Reading has resumed because the client has taken its backlog.
             piece = self._held[1] + piece
-        elif not scanner.feed(piece):
+        elif not scanner.feed(piece):  # The search goes on.
             self._pass_body(client, piece)
             return
         elif not (scanner.found and client.learn_from(response, scanner, self)):
+            # The search is over, and there is no claim to wait for.
             self._watched = None
             self._pass_body(client, piece)
             return
@@ -620,10 +657,11 @@ class Upstream(ReactorStream):
         held = self._held
         if client is None or held is None:
             return
-        self._held, self._may_have_more = None, True  # Nothing was read during the wait.
+        self._held = None
+        self._may_have_more = True  # Nothing was read during the wait.
         self.watch_reading(True)
         try:
-            if self.answering:
+            if self.answering:  # Only a piece of the body was held; see `watch_for`.
                 self._watched = None
                 self._pass_body(client, held[1])
             else:
@@ -631,22 +669,25 @@ class Upstream(ReactorStream):
         except UpstreamError as error:
             client.upstream_failed(self, error)
 
-    def _answer(self, client: ResponseReceiver, response: ResponseHead, rest: bytes) -> None:
+    def _answer(self, client: ResponseReceiver, response: ResponseHead, after_head: bytes) -> None:
+        """Forward a final head and the start of its body, and set up the framing of the rest."""
         # One flag covers both rare cases: a tunnel, and a login that is bound to the connection.
         if response.is_login_or_upgrade:
             if response.begins_tunnel:
-                client.on_upgrade(self, response, rest)
+                client.on_upgrade(self, response, after_head)
                 return
             self.log_in()
             client.on_auth_challenge()
+
         body = response.body
         self._kind = kind = body.kind
         self.idle_s_max = response.idle_s
-        if len(rest) == body.length:
+        if len(after_head) == body.length:  # The whole body has arrived together with the head.
             self.answering = True
-            client.on_response_head(response, rest)
+            client.on_response_head(response, after_head)
             client.on_response_end(self, reusable=response.keep_alive)
             return
+
         self._reusable = response.keep_alive
         self._left_bytes = body.length
         if kind is not LENGTH:
@@ -655,11 +696,12 @@ class Upstream(ReactorStream):
         if kind is CHUNKED:
             self._chunks = ChunkedReader(decode=client.wants_plain_body, is_response=True)
         if self._watched is None:
-            self._pass_body(client, rest, response)
+            self._pass_body(client, after_head, response)
             return
+        # Send the head on its own, because the first piece of the body may have to be held.
         self._pass_body(client, b"", response)
-        if self.client is client:
-            self._pass_watched(client, rest)
+        if self.client is client:  # Otherwise the exchange has ended meanwhile.
+            self._pass_watched(client, after_head)
 
     def _pass_body(
         self, client: ResponseReceiver, chunk: bytes, response: ResponseHead | None = None
@@ -671,18 +713,18 @@ class Upstream(ReactorStream):
         kind = self._kind
         ended = False
         if kind is LENGTH or kind is NONE:
-            left = self._left_bytes - len(chunk)
-            if left < 0:
-                chunk = chunk[:left]
+            left_bytes = self._left_bytes - len(chunk)
+            if left_bytes < 0:  # The backend has sent more than its Content-Length.
+                chunk = chunk[:left_bytes]
                 self._reusable = False
-            ended = left <= 0
-            self._left_bytes = left
+            ended = left_bytes <= 0
+            self._left_bytes = left_bytes
         elif kind is CHUNKED and self._chunks is not None:
             try:
                 consumed, ended = self._chunks.feed(chunk)
             except BodyError as error:
                 raise UpstreamError(502, f"invalid response: {error}") from error
-            if consumed < len(chunk):
+            if consumed < len(chunk):  # Bytes follow the end of the body.
                 self._reusable = False
                 chunk = chunk[:consumed]
             if client.wants_plain_body:
@@ -693,20 +735,22 @@ class Upstream(ReactorStream):
             # Chunks tell the client where the body ends, so that its connection can be reused.
             response = None if response is None else response.in_chunks
             chunk = b"%x\r\n%b\r\n" % (len(chunk), chunk) if chunk else b""
+
         if response is not None:
             self.answering = True
-            flowing = client.on_response_head(response, chunk)
+            may_read_on = client.on_response_head(response, chunk)
         else:
-            flowing = not chunk or client.on_response_body(chunk)
+            may_read_on = not chunk or client.on_response_body(chunk)
         if ended:
             client.on_response_end(self, reusable=self._reusable)
-        elif not flowing and not client.closed:
+        elif not may_read_on and not client.closed:
             self.pause()
 
     def end_events(self) -> None:
-        """End the response as its backend would, if it is an endless stream of events.
+        """End the response as its backend would, if it is an endless stream of Server-Sent Events.
 
-        Clients discard an incomplete event. Within a chunk nothing happens: try again later.
+        Clients discard an incomplete event. In the middle of a chunk this does nothing, and the
+        caller may try again later.
         """
         client = self.client
         chunks = self._chunks
@@ -727,7 +771,10 @@ class Upstream(ReactorStream):
             self._reusable = False
 
     def prepare(self) -> None:
-        """Set TCP_NODELAY and keepalive for a lasting connection; `Connector.take` does not."""
+        """Set TCP_NODELAY and TCP keepalive, for a connection that stays open.
+
+        `Connector.take` opens connections without this, as they may carry only one request.
+        """
         self.is_prepared = True
         if isinstance(self._sock, socket.socket):
             no_delay(self._sock)
@@ -739,9 +786,12 @@ class Upstream(ReactorStream):
         Only `reuse.release` calls this, and decides what becomes of the connection.
         """
         if not self.answering and self.client is not None:
+            # The backend has not responded, so it may not have read the request; see `close`.
             self._may_be_unread = self.client.method not in (b"GET", b"HEAD")
         self.client = self._chunks = self._held = self._watched = None
         self.backend.leave(outcome)
+        # A connection cannot be reused if bytes follow the response, or if a part of the request is
+        # still unsent.
         if (
             not reusable
             or self.closed
@@ -749,7 +799,8 @@ class Upstream(ReactorStream):
             or self.backlog
         ):
             return False
-        self.answering = False  # The next exchange looks at it before its request is sent.
+
+        self.answering = False  # The next exchange reads this before its request is sent.
         if not self.reused:
             self.reused = True
             self.prepare()
@@ -758,10 +809,11 @@ class Upstream(ReactorStream):
         return True
 
     def close(self) -> None:
-        """Close the connection, and free its local port.
+        """Close the connection, and free its local port at once by skipping TIME_WAIT.
 
-        An unanswered request that may change something gets no reset, not even after its bytes were
-        acknowledged: Windows would discard those that the application has yet to read.
+        Skipping it may cause a reset, so that is not done after an unanswered request that may have
+        side effects, not even if its bytes were acknowledged. On a reset, Windows would discard the
+        bytes that the application has yet to read.
         """
         if not (self.closed or self._may_be_unread):
             skip_time_wait(self._sock)

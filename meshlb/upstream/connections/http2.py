@@ -2,8 +2,8 @@
 
 An exchange has an `Upstream`, as with HTTP/1.1. Its socket is a `StreamChannel`, which translates
 between HTTP/1.1 text and frames, so retries, time-outs and session learning need no second version.
-Each `Http2Upstream` is a *place*: one of the connection's slots for concurrent streams. `reuse`
-decides who may use a connection.
+Each `Http2Upstream` is a stream slot: it carries one stream at a time, and counts towards the
+connection's limit of concurrent streams. `reuse` decides which client may use a connection.
 
     Exchange ─ Http2Upstream ─ StreamChannel ─┐
     Exchange ─ Http2Upstream ─ StreamChannel ─┴ SharedConnection ─ backend
@@ -11,23 +11,25 @@ decides who may use a connection.
 When the last exchange on a connection ends, its `Http2Upstream` stays, and represents the
 connection in the backend's idle list. Closing that object closes the connection.
 
-No message is held as a whole. The text of a request is taken as far as the backend's windows allow.
-Data from a backend occupies the window of its stream until the client has taken it; the window of
-the connection has room for all of them, so a slow client does not hold up others. Many backends,
-however, have a smaller connection window than their streams need: once requests that the
-application does not read have filled it, further ones with a body use another connection.
+No message is buffered as a whole. The text of a request is accepted as far as the backend's
+flow-control windows allow. Data from a backend occupies the window of its stream until the client
+has taken it; the window of the connection is large enough for all streams, so a slow client does
+not hold up others. Many backends, however, have a smaller connection window than their streams
+need. Once that is filled by requests that the application does not read, further requests with a
+body use another connection.
 
 A backend may change its settings at any time, with immediate effect: it may allow fewer requests,
 or none for a while.
 
-The *session* is the connection's HTTP/2 state machine. `receive_frames` feeds it, and it calls
-`on_headers`, `on_data` and `on_end` of each `StreamChannel`, which buffers the response. Then
-`Http2Upstream.serve` stands in for a socket event, and the HTTP/1.1 code reads the text by `recv`.
-Requests go through `StreamChannel.send`; frames are written after the reactor's batch of events.
+`SharedConnection.session` is the connection's HTTP/2 state machine. `receive_frames` feeds it, and
+it calls `on_headers`, `on_data` and `on_end` of each `StreamChannel`, which buffers the response.
+Then `Http2Upstream.serve` stands in for a socket event, and the HTTP/1.1 code reads the text by
+`recv`. Requests go through `StreamChannel.send`; frames are written after the reactor's batch of
+events.
 
-The C fast path uses places too. It keeps the state of its streams, and the session only counts
-them. Python takes such an exchange over before it handles a frame for it, and takes all of them
-before the connection ends.
+The C fast path uses stream slots too. It keeps the state of its own streams, and the state machine
+only counts them. Python takes such an exchange over before it handles a frame for it, and takes
+over all of them before the connection ends.
 """
 
 import socket
@@ -69,15 +71,16 @@ STREAMS_MAX: Final = 100
 """The most exchanges on one connection, if the backend allows that; more open another one."""
 
 WINDOW_BYTES: Final = 256 << 10
-"""How much of one response a backend may send before the client has taken it, at first."""
+"""The initial flow-control window of a stream: how much of a response may wait for the client."""
 
 WINDOW_BYTES_MAX: Final = 2 << 20
 """The limit to which that window grows while the client keeps up, if the backend is far away."""
 
 STREAM_BYTES_PER_S: Final = 32 << 20
-"""A window grows only as far as this speed needs at the connection's round trip.
+"""The throughput for which a stream's window is sized, given the connection's round-trip time.
 
-A client that stops reading holds a whole window in memory, so those of near backends stay small.
+A client that stops reading holds a whole window in memory, so the windows for near backends stay
+small.
 """
 
 SPARE_WINDOW_BYTES: Final = 8 << 20
@@ -102,14 +105,16 @@ _TOLD_CODES: Final = frozenset(
 request, and gRPC maps each of them to a status. All other codes concern only our own connection."""
 
 _ENDS: Final = (b"0\r\n\r\n", b"\r\n0\r\n\r\n")
+"""The terminator of a chunked body, without and with the CRLF that ends the last chunk."""
 _END_BYTES_MAX: Final = 7
 """The longest terminator of a chunked body, which needs no window because it has no content."""
 
 
 class EncodedHead(NamedTuple):
-    """The head of a request as HTTP/2 sends it."""
+    """The head of a request, encoded for HTTP/2."""
 
     block: bytes
+    """The HPACK-encoded header block."""
     length: int
     """The length of the body, or `UNSTATED`."""
     fields_bytes: int
@@ -129,15 +134,15 @@ class FastPathStream(NamedTuple):
     has_sent_end: bool
     is_chunked: bool
     left_bytes: int
-    """What the backend has yet to get of the body, or of the current chunk."""
+    """How much of the request body, or of its current chunk, has yet to be sent."""
     is_head: bool
     """Whether the method is HEAD."""
     wants_trailers: bool
-    """See `EncodedHead`."""
+    """Whether the client has sent `TE: trailers`."""
     last_piece: bytes | None
-    """The text that completes the response, if that has come before the end of the stream."""
+    """The HTTP/1.1 text that completes the response, if it has arrived before END_STREAM."""
     last_content_bytes: int
-    """How much of `last_piece` is content; it may begin with the head."""
+    """How many bytes at the end of `last_piece` are body; any bytes before them are the head."""
 
 
 class HeadEncoder:
@@ -148,18 +153,18 @@ class HeadEncoder:
         self._known: Memo[EncodedHead] = Memo()
 
     def encode(self, head: bytes) -> EncodedHead:
-        """Return `head`, which is HTTP/1.1, for HTTP/2."""
-        known = self._known.get(head)
-        if known is None:
+        """Return the HTTP/2 form of the HTTP/1.1 request head `head`."""
+        encoded = self._known.get(head)
+        if encoded is None:
             fields, length = request_fields(head, scheme=self._scheme)
             wants_trailers = b"\r\nTE: trailers\r\n" in head
-            known = EncodedHead(encode(fields), length, list_size(fields), wants_trailers)
-            self._known.keep(head, known)
-        return known
+            encoded = EncodedHead(encode(fields), length, list_size(fields), wants_trailers)
+            self._known.keep(head, encoded)
+        return encoded
 
 
 class Http2Upstream(Upstream):
-    """A slot (*place*) for one stream at a time on the connection `shared`."""
+    """A stream slot: carries one exchange at a time on the HTTP/2 connection `shared`."""
 
     __slots__ = ("_stream", "shared")
 
@@ -168,11 +173,12 @@ class Http2Upstream(Upstream):
     is_full_duplex = True  # Both sides of a stream are open from the start.
 
     def __init__(self, shared: "SharedConnection", *, reused: bool) -> None:
-        """Take a place on `shared`.
+        """Occupy a stream slot on `shared`.
 
         Args:
-            shared: a connection that has room.
-            reused: whether the backend may be closing the connection at this moment.
+            shared: a connection that has a free slot.
+            reused: whether the connection was open before this request, so that the backend may be
+                closing it at this moment.
         """
         self.shared = shared
         self._stream = StreamChannel(shared, self)
@@ -185,6 +191,7 @@ class Http2Upstream(Upstream):
         self._interest = interest
 
     def _watch(self, interest: int) -> None:
+        """Set the events of interest, which the shared connection delivers instead of epoll."""
         if interest != self._interest and not self.closed:
             self._interest = interest
             if interest & WRITE:
@@ -194,7 +201,10 @@ class Http2Upstream(Upstream):
             self.shared.serve_soon(self)
 
     def serve(self) -> None:
-        """Send and read as on a socket event; report a fault only after the buffered body."""
+        """Send and read as on a socket event, then report a failure of the stream, if any.
+
+        A failure is reported only after the client has got the part of the body that is buffered.
+        """
         try:
             stream = self._stream
             if stream.fault is None or stream.holds_body:
@@ -202,6 +212,8 @@ class Http2Upstream(Upstream):
                     self.on_event(WRITE)
                 if self._interest & READ and self._stream.has_news:
                     self.on_event(READ)
+
+            # If `_stream` has been replaced, the exchange has ended above.
             if stream.fault is None or self._stream is not stream or stream.holds_body:
                 return
             if self._interest & READ and self.client is not None:
@@ -234,31 +246,34 @@ class Http2Upstream(Upstream):
         return super().send_request(client, head)
 
     def take_back(self, handoff: FastPathStream) -> None:
-        """Take over the stream of the fast path's exchange in this place, before `resume`."""
+        """Take over the stream that the C fast path has in this slot; call `resume` afterwards."""
         self._stream.resume(handoff)
 
     def resume(self, client: ResponseReceiver, *, begun_in: int) -> None:
-        """Receive the response for `client`; stream ids make the check of `begun_in` needless."""
+        """Begin to wait for the response for `client`.
+
+        `begun_in` is ignored: stream ids already rule out that earlier bytes pass for the response.
+        """
         super().resume(client, begun_in=-1)
 
     def resume_response(self, handoff: FastPathResponse, *, wants_plain_body: bool) -> None:
-        """Continue with the response as well, after `resume`."""
+        """Take over a response that the C fast path has begun to forward; call `resume` first."""
         self._stream.resume_response(handoff)
         super().resume_response(handoff, wants_plain_body=wants_plain_body)
 
     def end_request(self) -> None:
-        """End the stream, if all of a body with a stated length has gone."""
+        """End the stream, if the whole of a request body with a Content-Length has been sent."""
         self._stream.end_after_length()
 
     def look_at_delivery(self) -> None:
-        """Do nothing, as the backend's windows show its progress."""
+        """Do nothing: the flow-control windows, not TCP, show the backend's progress."""
 
     def is_quiet(self) -> bool:
         """Return whether another exchange can begin here, even one with a body."""
         return self.shared.takes_bodies
 
     def end_exchange(self, outcome: BackendOutcome, *, reusable: bool) -> bool:
-        """End the exchange, whether it was completed or its stream was reset."""
+        """End the exchange, completed or not; return whether this slot can carry another one."""
         self._stream.close()
         self._stream = self._sock = StreamChannel(self.shared, self)
         self.shared.stalled.discard(self)
@@ -267,6 +282,7 @@ class Http2Upstream(Upstream):
         self._chunks = self._scanner = self._held = self._watched = None
         self.is_private = self.logs_in = self.answering = False
         self.backend.leave(outcome)
+
         if self.closed or not self.shared.takes_streams or self.shared.is_crowded:
             return False
         self.reused = True
@@ -284,19 +300,22 @@ class Http2Upstream(Upstream):
         self._stream.fail(UpstreamError(502, reason, outcome=self.shared.outcome))
 
     def leave_idle(self) -> None:
-        """Close if idle, as no exchange can begin here any more."""
+        """Close this slot if it is idle, because the connection accepts no more exchanges."""
         if self.client is None:
             self._leave_idle()
 
     def close(self) -> None:
-        """Give up the place."""
+        """Give up the stream slot; the connection closes with its last slot."""
         if not self.closed:
             super().close()
             self.shared.release_place(self)
 
 
 class StreamChannel(StreamState):
-    """A stream in the form of a socket at which the backend speaks HTTP/1.1; see `SocketChannel`.
+    """An HTTP/2 stream that looks like a socket to an HTTP/1.1 backend; see `SocketChannel`.
+
+    `send` turns the HTTP/1.1 text of a request into frames, and `recv` returns the frames of the
+    response as HTTP/1.1 text.
 
     Attributes:
         fault: why there will be no more of the response; None if it continues, or is complete.
@@ -328,14 +347,19 @@ class StreamChannel(StreamState):
         super().__init__()
         self._shared = shared
         self._upstream = upstream
+        # The request
         self._chunks: ChunkedReader | None = None
         self._left_bytes = 0
+        self._wants_trailers = False
+        # The response, as far as `recv` has not returned it yet
         self._head = b""
         self._body: list[bytes] = []
         self._body_bytes = 0
+        """How many received bytes have yet to be returned to the flow-control window."""
         self._trailers = b""
         self._is_answered = self._has_body = self._is_chunked = self._is_complete = False
-        self._wants_trailers = self._is_length_hidden = False
+        self._is_length_hidden = False
+        """Whether Content-Length was removed from the head, so that trailers can follow chunks."""
         self.fault: UpstreamError | None = None
         self.has_news = self.is_lost = False
 
@@ -346,7 +370,8 @@ class StreamChannel(StreamState):
 
     @property
     def _awaits_end(self) -> bool:
-        """Whether all of a body with a stated length has arrived, but not the end of its stream."""
+        """Whether the whole of a body with a Content-Length has arrived, but not END_STREAM."""
+        # `stated_bytes` is the part of the Content-Length that is still to come.
         return self._is_answered and not (
             self._is_chunked or self._is_complete or self.stated_bytes
         )
@@ -360,7 +385,7 @@ class StreamChannel(StreamState):
     # Taking over from the fast path
 
     def resume(self, handoff: FastPathStream) -> None:
-        """Continue with a stream of which the backend has the head, and perhaps more."""
+        """Take over a stream on which C has sent the request head, and perhaps more."""
         self.stream_id = handoff.stream_id
         self._shared.session.take_back(self)
         self.send_window = handoff.send_window
@@ -374,16 +399,18 @@ class StreamChannel(StreamState):
             self._chunks.resume(handoff.left_bytes)
         self._has_body = not handoff.is_head
         self._wants_trailers = handoff.wants_trailers
+
         if handoff.last_piece is not None:
             head_bytes = len(handoff.last_piece) - handoff.last_content_bytes
+            # `recv` adds the empty line after the head again.
             self._head = handoff.last_piece[:head_bytes].removesuffix(b"\r\n")
             self._body.append(handoff.last_piece[head_bytes:])
             self._is_answered = True
             self.stated_bytes = 0
 
     def resume_response(self, handoff: FastPathResponse) -> None:
-        """Continue with a response of which the client has the head, and perhaps more."""
-        if not self._is_answered:  # Otherwise it holds the last piece.
+        """Take over a response whose head, and perhaps more, C has forwarded to the client."""
+        if not self._is_answered:  # Otherwise `resume` has already restored this state.
             self._is_answered = True
             self._is_chunked = handoff.is_chunked
             self.stated_bytes = UNSTATED if handoff.is_chunked else handoff.left_bytes
@@ -391,32 +418,36 @@ class StreamChannel(StreamState):
     # The request
 
     def may_send(self, chunk: bytes | bytearray | None) -> bool:
-        """Return whether `send` would take some of `chunk`, or raise because it cannot any more."""
+        """Return whether `send` would not block: it would accept some of `chunk`, or raise."""
         return self.has_sent_end or not self._shared.can_write or self._room(chunk) > 0
 
     def _room(self, chunk: bytes | bytearray | memoryview | None) -> int:
-        """Return how much of `chunk` may be sent; the end of a body needs no window."""
-        if self._shared.backlog:
+        """Return how many bytes may be sent now; the terminator of a body needs no window."""
+        if self._shared.backlog:  # The socket has yet to take earlier frames.
             return 0
         if chunk is not None and len(chunk) <= _END_BYTES_MAX and chunk in _ENDS:
             return len(chunk)
         return self._shared.session.room(self)
 
     def send(self, chunk: bytes | bytearray | memoryview, /) -> int:
-        """Send a head, and after it as much of its body as the windows allow."""
+        """Send a request's head on the first call, and then as much body as the windows allow.
+
+        Return how many bytes of `chunk` were accepted, as a socket does.
+        """
         if self.fault is not None:
-            return len(chunk)  # The exchange will learn of it, and may send all of it again.
+            return len(chunk)  # `serve` reports the fault, and the exchange may then be retried.
         is_lost = not self._shared.can_write and bool(self.stream_id or self._shared.closed)
         if is_lost or self.has_sent_end:
             raise BrokenPipeError("the backend accepts no more of the request")
-        if not self.stream_id:
+        if not self.stream_id:  # No stream is open yet, so this is the head.
             self._begin(bytes(chunk))
             return len(chunk)
-        # The content of chunks is shorter than the chunks themselves.
+
+        # A chunked body shrinks when it is decoded, so this much of it fits the window too.
         piece = bytes(chunk[: self._room(chunk)])
         if not piece:
             raise BlockingIOError
-        if self._chunks is None:
+        if self._chunks is None:  # The body has a Content-Length.
             self._left_bytes -= len(piece)
             self._send_body(piece, self._trailers_after_length())
             return len(piece)
@@ -428,14 +459,18 @@ class StreamChannel(StreamState):
         return len(piece)
 
     def _trailers_after_length(self) -> bytes | None:
-        """Return the trailers of a request with a stated length; None until the request ends."""
+        """Return the trailers of a request with a Content-Length, once that request has ended.
+
+        Return None before that, and for a chunked request. Empty bytes mean that it has no
+        trailers.
+        """
         client = self._upstream.client
         if self._chunks is not None or self._left_bytes > 0 or client is None:
             return None
         return client.trailers_after_length()
 
     def end_after_length(self) -> None:
-        """End a request with a stated length, if all of its body has gone."""
+        """End a request with a Content-Length, if its whole body has been sent."""
         if self.stream_id and not self.has_sent_end:
             self._send_body(b"", self._trailers_after_length())
 
@@ -451,6 +486,7 @@ class StreamChannel(StreamState):
         self._shared.write_soon()
 
     def _begin(self, head: bytes) -> None:
+        """Open the stream and send the request's head, unless the backend cannot accept it."""
         shared = self._shared
         block, length, fields_bytes, self._wants_trailers = shared.heads.encode(head)
         fields_bytes_max = shared.session.fields_bytes_max
@@ -468,7 +504,8 @@ class StreamChannel(StreamState):
             )
             self._end_early(UpstreamError(431, reason, outcome=Reason.REQUEST_REJECTED))
             return
-        if length == UNSTATED:
+
+        if length == UNSTATED:  # Without a Content-Length, the body arrives in chunks.
             self._chunks = ChunkedReader(decode=True)
         self._left_bytes = length
         self._has_body = not head.startswith(b"HEAD ")
@@ -504,6 +541,7 @@ class StreamChannel(StreamState):
             if self._has_body and length != UNSTATED and self._needs_chunks(lines):
                 self._is_length_hidden = True
                 lines = filter_fields(lines, b"content-length".__eq__)
+            # `recv` completes a final head, with a field for the framing and the empty line.
             self._head += lines
         self._notify()
 
@@ -514,7 +552,7 @@ class StreamChannel(StreamState):
         return is_expected and client is not None and not client.wants_plain_body
 
     def on_data(self, content: bytes, size_bytes: int) -> None:
-        """Handle a piece of the body."""
+        """Buffer a piece of the body; `size_bytes` is how much of the window its frame uses."""
         self._body_bytes += size_bytes
         if not self._is_answered:
             self._reset_invalid("invalid response: a body without a head")
@@ -542,16 +580,17 @@ class StreamChannel(StreamState):
                 )
             )
         else:
-            name = (
+            code_name = (
                 ErrorCode(code).name if code in ErrorCode.__members__.values() else f"code {code}"
             )
-            told = code if code in _TOLD_CODES else 0
+            code_for_client = code if code in _TOLD_CODES else 0
             # Healthy servers reset a scanner's request with any code, even INTERNAL_ERROR.
             outcome = Reason.BACKEND_CLOSED if self._is_answered else Reason.REQUEST_REJECTED
-            reason = f"the backend has reset the stream: {name}"
-            self.fail(UpstreamError(502, reason, code=told, outcome=outcome))
+            reason = f"the backend has reset the stream: {code_name}"
+            self.fail(UpstreamError(502, reason, code=code_for_client, outcome=outcome))
 
     def _reset_invalid(self, reason: str) -> None:
+        """Reset the stream and fail the exchange, because the response is malformed."""
         self._shared.session.reset(self, ErrorCode.PROTOCOL_ERROR)
         self.fail(UpstreamError(502, reason))
 
@@ -566,19 +605,20 @@ class StreamChannel(StreamState):
         self._shared.serve_soon(self._upstream)
 
     def recv(self, size_bytes: int, flags: int = 0, /) -> bytes:
-        """Return the part of the response that has arrived since the last call.
+        """Return, as HTTP/1.1 text, the part of the response that has arrived since the last call.
 
-        The last piece comes together with the end of the stream: when an exchange considers a
+        The last piece is held back until the end of the stream. So when an exchange considers a
         response complete, its stream has ended too, and needs no reset.
         """
         self.has_news = False
         if self._awaits_end:
             raise BlockingIOError
+
         text = self._head
         self._head = b""
         body = b"".join(self._body)
         self._body.clear()
-        if text and self._is_answered:
+        if text and self._is_answered:  # A final head still lacks its framing and empty line.
             text += self._framing(len(body)) + b"\r\n"
         if not self._is_chunked:
             text += body
@@ -587,7 +627,8 @@ class StreamChannel(StreamState):
                 text += b"%x\r\n%b\r\n" % (len(body), body)
             if self._is_complete:
                 text += b"0\r\n%b\r\n" % self._trailers
-        if self._body_bytes:
+
+        if self._body_bytes:  # These bytes are consumed now, so the backend may send more.
             self._shared.session.acknowledge(self, self._body_bytes)
             self._body_bytes = 0
             self._shared.write_soon()
@@ -596,7 +637,11 @@ class StreamChannel(StreamState):
         return text
 
     def _framing(self, size_bytes: int) -> bytes:
-        """Return the field that states the length of the body, if the head has none."""
+        """Return the header field that delimits the body; empty if the head has Content-Length.
+
+        `size_bytes` is how much of the body has arrived. If more, or trailers, may follow, the
+        response becomes chunked.
+        """
         if self.stated_bytes >= 0 and not self._is_length_hidden:
             return b""
         if self._is_complete and not self._trailers:
@@ -626,6 +671,7 @@ class StreamChannel(StreamState):
                 self, ErrorCode.NO_ERROR if self._is_complete else ErrorCode.CANCEL
             )
             self._shared.write_soon()
+        # Return discarded bytes to the window of the connection, which other streams still use.
         if self._body_bytes:
             self._shared.session.acknowledge(self, self._body_bytes)
             self._body_bytes = 0
@@ -639,9 +685,9 @@ class Occupancy:
     __slots__ = ("has_had_reset", "owner", "places", "spare")
 
     places: set[Http2Upstream]
-    """The places of the current exchanges, or the one that is idle."""
+    """The stream slots of the current exchanges, or the one slot of an idle connection."""
     spare: list[Http2Upstream]
-    """The places that were given up, and are kept for further exchanges."""
+    """Slot objects that are no longer in use, and are kept for further exchanges."""
     owner: Hashable
     """The client for which the connection is reserved, or None."""
     has_had_reset: bool
@@ -655,16 +701,17 @@ class Occupancy:
 
 
 class SharedConnection(ReactorStream):
-    """One connection to `backend`.
+    """One HTTP/2 connection to `backend`, which several exchanges share.
 
     Attributes:
-        is_deaf: whether a write has failed, so that nothing reaches the backend any more. What it
-            has sent before is still read: its responses to requests that it has processed.
+        session: the HTTP/2 state machine.
+        is_deaf: whether a write has failed, so that nothing reaches the backend any more. Reading
+            continues, for the responses to requests that the backend has already processed.
         ready: set once the backend accepts requests here, or the connection has ended.
         fault: why the connection has ended; empty before.
-        outcome: what is counted for the requests that fail with `fault`.
-        has_broken_off: whether the backend has ended it, and not this node.
-        stalled: the places that wait to send more of their requests.
+        outcome: the reason under which requests that fail with `fault` are counted.
+        has_broken_off: whether the backend has ended the connection, and not this node.
+        stalled: the stream slots that wait to send more of their requests.
     """
 
     __slots__ = (
@@ -716,7 +763,7 @@ class SharedConnection(ReactorStream):
         self.occupancy = Occupancy()
         self.stalled: set[Http2Upstream] = set()
         self._due: dict[Http2Upstream, None] = {}
-        """The places on which `serve` has to be called, in order."""
+        """The stream slots on which `serve` has to be called, as an ordered set."""
         self._will_write = False
         self.open()
         self.check_at(reactor.now + UNACKED_CHECK_S)
@@ -739,7 +786,7 @@ class SharedConnection(ReactorStream):
 
     @property
     def takes_bodies(self) -> bool:
-        """Whether there is room for requests with a body."""
+        """Whether the connection accepts requests, and has enough send window for a body."""
         return self.takes_streams and self.session.connection_room >= ROOM_BYTES_MIN
 
     @property
@@ -749,31 +796,34 @@ class SharedConnection(ReactorStream):
 
     @property
     def is_crowded(self) -> bool:
-        """Whether the backend now allows fewer exchanges than there are places."""
+        """Whether more stream slots are open than the backend's latest settings allow."""
         return len(self.occupancy.places) > self.places_max
 
     @property
     def has_room(self) -> bool:
-        """Whether there is a place for another exchange."""
+        """Whether the connection can carry one more exchange."""
         return self.takes_bodies and len(self.occupancy.places) < self.places_max
 
     def take_place(self, *, reused: bool) -> Http2Upstream:
-        """Return a place for another exchange; for `reused` see `Http2Upstream`."""
+        """Return a stream slot for another exchange; for `reused` see `Http2Upstream`."""
         if not self.occupancy.spare:
             return Http2Upstream(self, reused=reused)
-        place = self.occupancy.spare.pop()
-        place.reused = reused
-        self.occupancy.places.add(place)
-        return place
+        stream_slot = self.occupancy.spare.pop()
+        stream_slot.reused = reused
+        self.occupancy.places.add(stream_slot)
+        return stream_slot
 
     def join(self) -> Http2Upstream:
-        """Return a place for another exchange of the client. The fast path calls this."""
+        """Return a stream slot for another exchange of the client. The C fast path calls this."""
         return self.take_place(reused=True)
 
-    def put_aside(self, place: Http2Upstream) -> None:
-        """Move a place, other than the last, to `spare`; creating one costs a third more CPU."""
-        self.occupancy.places.remove(place)
-        self.occupancy.spare.append(place)
+    def put_aside(self, stream_slot: Http2Upstream) -> None:
+        """Move a stream slot, other than the connection's last, to `spare` for later exchanges.
+
+        Creating a new slot for each exchange costs a third more CPU.
+        """
+        self.occupancy.places.remove(stream_slot)
+        self.occupancy.spare.append(stream_slot)
 
     def reserve(self, owner: Hashable) -> None:
         """Reserve the connection for the client `owner`, or with None, end the reservation."""
@@ -796,10 +846,10 @@ class SharedConnection(ReactorStream):
             self._read()
 
     def check_deadline(self, now: float) -> None:
-        """Apply `UNACKED_MS_MAX` only while sent bytes wait for their acknowledgement.
+        """Set TCP_USER_TIMEOUT to `UNACKED_MS_MAX` only while sent bytes are unacknowledged.
 
-        The kernel counts from their first transmission, even if the option is set later. On an
-        idle connection, the option would make one lost keepalive probe cut all silent streams.
+        The kernel counts from their first transmission, even if the option is set later. On an idle
+        connection, the option would let one lost keepalive probe end all streams that are silent.
         """
         if self.closed:
             return
@@ -809,7 +859,7 @@ class SharedConnection(ReactorStream):
             self.check_at(now + UNACKED_CHECK_S)
 
     def on_drained(self) -> None:
-        """Continue with the stalled streams, as the backend has taken everything."""
+        """Continue with the stalled streams, as the socket has taken the whole backlog."""
         self._due.update(dict.fromkeys(self.stalled))
         self.write_soon()
 
@@ -834,6 +884,7 @@ class SharedConnection(ReactorStream):
             self.broke_off(error)
             return
         if chunk:
+            # Python is about to handle these frames, and they may concern streams that C has.
             self._leave_fast_path()
             self.receive_frames(chunk)
         else:
@@ -856,10 +907,12 @@ class SharedConnection(ReactorStream):
         except SessionError as error:
             self.outcome = Reason.BAD_RESPONSE if session.has_settings else Reason.NO_HTTP2
             speaks_http1 = not session.has_settings and chunk.startswith(b"HTTP/1")
-            self.send(session.data_to_send())
+            self.send(session.data_to_send())  # Flush any last frames, such as GOAWAY.
             self._fail("it speaks HTTP/1.1" if speaks_http1 else f"HTTP/2: {error}")
             return
+
         if awaits_ack and session.has_settings_ack:
+            # The acknowledgement of our first SETTINGS gives an estimate of the round-trip time.
             round_trip_s = self.progress_at - self._opened_at
             session.let_windows_grow(min(int(STREAM_BYTES_PER_S * round_trip_s), WINDOW_BYTES_MAX))
         if session.has_settings and session.streams_max:
@@ -868,6 +921,8 @@ class SharedConnection(ReactorStream):
             self._leave_idle()
         elif self.is_crowded:
             self._leave_idle(stay=self.places_max)
+
+        # The frames may have opened a send window for the stalled streams.
         self._due.update(dict.fromkeys(self.stalled))
         self._serve()
         if session.has_frames:  # For instance the answer to a PING.
@@ -876,16 +931,17 @@ class SharedConnection(ReactorStream):
     # The streams
 
     def _leave_fast_path(self) -> None:
-        """Take all exchanges back from the fast path, because their state is needed."""
+        """Take all exchanges back from the C fast path, because their state is needed here."""
         if self.session.lent_streams:
             self._reactor.leave_fast_path(self.fd)
 
     def serve_soon(self, upstream: Http2Upstream) -> None:
-        """Serve `upstream` after the frames at hand have been read, or the events of this batch."""
+        """Call `upstream.serve` after the current frames, or else after this batch of events."""
         self._due[upstream] = None
         self.write_soon()
 
     def _serve(self) -> None:
+        """Serve all stream slots that are due, including those that become due meanwhile."""
         while self._due:
             due = self._due
             self._due = {}
@@ -908,7 +964,7 @@ class SharedConnection(ReactorStream):
     # The end
 
     def release_place(self, upstream: Http2Upstream) -> None:
-        """Forget `upstream`, which is closed; close the connection after the last one."""
+        """Forget the closed stream slot `upstream`; close the connection after the last slot."""
         self.occupancy.places.discard(upstream)
         self.stalled.discard(upstream)
         if not (self.occupancy.places or self.closed):
@@ -917,8 +973,8 @@ class SharedConnection(ReactorStream):
             self.close()
 
     def _leave_idle(self, *, stay: int = 0) -> None:
-        """Close idle places until `stay` are left, as no more exchanges are accepted here."""
-        self._leave_fast_path()  # Its places have no `client`, and would be taken for idle.
+        """Close idle stream slots, which the backend no longer allows, until `stay` are left."""
+        self._leave_fast_path()  # Slots that C uses have no `client`, and would seem idle.
         for upstream in list(self.occupancy.places):
             if len(self.occupancy.places) <= stay:
                 break

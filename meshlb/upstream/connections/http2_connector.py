@@ -1,7 +1,8 @@
 """Opens HTTP/2 connections to backends, and waits for the backend's SETTINGS.
 
-If a client sends twenty requests at once, the first opens a connection, and the others wait for a
-stream slot (a *place*) on it. `reuse` decides who may use an open connection.
+If a client sends twenty requests at once, the first opens a connection, and the others wait to get
+a stream slot on it, that is, one of the concurrent streams that the backend allows. `reuse` decides
+which clients may use an open connection.
 """
 
 import socket
@@ -33,8 +34,8 @@ class _Opening:
 
     Attributes:
         done: set once the connection is open, or has failed.
-        error: why it has failed.
-        places: how many more may wait, as it will not have room for all.
+        error: why the connection has failed; None if it has not.
+        places: how many more exchanges may wait for it, given the expected limit of streams.
     """
 
     def __init__(self, places: int) -> None:
@@ -44,12 +45,12 @@ class _Opening:
 
 
 class Http2Connector:
-    """Finds a place for an exchange, on a connection of its client or on a new one."""
+    """Finds a stream slot for an exchange, on a connection of its client or on a new one."""
 
     def __init__(
         self, reactor: Reactor, parser: ResponseParser, open_socket: OpenSocket, *, has_tls: bool
     ) -> None:
-        """`open_socket` connects to a backend, and performs the TLS handshake if there is one."""
+        """Use `open_socket` to connect to a backend, including any TLS handshake."""
         self._reactor = reactor
         self._parser = parser
         self._open_socket = open_socket
@@ -59,20 +60,22 @@ class Http2Connector:
     async def obtain(
         self, backend: Backend, client: ClientKey, *, fresh: bool, timeout_s: float
     ) -> Http2Upstream:
-        """Return a place at `backend`; it is not counted as in use yet.
+        """Return a stream slot at `backend`, which is not counted here with `Backend.enter`.
 
         Args:
-            fresh: whether the request has failed on a connection that was closing, so that this is
-                the last try.
+            fresh: whether the request has already failed on a connection that was closing. It is
+                then not retried again for that reason.
 
         Raises:
             UpstreamError: no connection can be opened.
         """
-        if client is None:
+        if client is None:  # It makes one request at a time, so there is nothing to share.
             return Http2Upstream(await self._handshake(backend, timeout_s), reused=False)
-        while (place := take_own(backend, client, reused=not fresh)) is None:
+        # Without a free slot, wait for a connection that this client is already opening, or else
+        # open one.
+        while (stream_slot := take_own(backend, client, reused=not fresh)) is None:
             openings = self._openings.get((backend, client), ())
-            opening = next((each for each in openings if each.places > 0), None)
+            opening = next((candidate for candidate in openings if candidate.places > 0), None)
             if opening is None:
                 return await self._open(backend, client, timeout_s)
             opening.places -= 1
@@ -84,18 +87,20 @@ class Http2Connector:
                     may_be_restart=error.may_be_restart,
                     outcome=error.outcome,
                 )
-        return place
+        return stream_slot
 
     async def _open(self, backend: Backend, client: ClientKey, timeout_s: float) -> Http2Upstream:
-        places = STREAMS_MAX
-        for full in backend.reserved.get(client, ()):
-            assert isinstance(full, SharedConnection)
-            places = full.places_max
-        opening = _Opening(places - 1)
+        """Open a connection for `client`, and let its other requests wait for the result."""
+        # If the client has full connections, expect the same limit of streams as there.
+        expected_slots = STREAMS_MAX
+        for full_connection in backend.reserved.get(client, ()):
+            assert isinstance(full_connection, SharedConnection)
+            expected_slots = full_connection.places_max
+        opening = _Opening(expected_slots - 1)  # One slot is for this request.
         openings = self._openings.setdefault((backend, client), [])
         openings.append(opening)
         try:
-            place = Http2Upstream(await self._handshake(backend, timeout_s), reused=False)
+            stream_slot = Http2Upstream(await self._handshake(backend, timeout_s), reused=False)
         except UpstreamError as error:
             opening.error = error
             raise
@@ -104,29 +109,33 @@ class Http2Connector:
             if not openings:
                 del self._openings[backend, client]
             opening.done.set()
-        reserve(place, client)
-        return place
+        reserve(stream_slot, client)
+        return stream_slot
 
     async def _handshake(self, backend: Backend, timeout_s: float) -> SharedConnection:
+        """Connect, and wait until the backend's SETTINGS allow at least one request."""
         sock = await self._open_socket(backend, timeout_s)
-        shared = SharedConnection(self._reactor, sock, backend, self._parser, self._heads)
+        connection = SharedConnection(self._reactor, sock, backend, self._parser, self._heads)
         try:
             with own_time.move_on_after(timeout_s):
-                await shared.ready.wait()
+                await connection.ready.wait()
         except BaseException:
-            shared.close()
+            connection.close()
             raise
-        where = describe_address(backend.address)
-        if shared.fault:
-            fault = f"{where}: no HTTP/2: {shared.fault}"
+
+        address_text = describe_address(backend.address)
+        if connection.fault:
+            fault = f"{address_text}: no HTTP/2: {connection.fault}"
             raise UpstreamError(
-                502, fault, may_be_restart=shared.has_broken_off, outcome=shared.outcome
+                502, fault, may_be_restart=connection.has_broken_off, outcome=connection.outcome
             )
-        if not shared.ready.is_set():
-            has_settings = shared.session.has_settings
-            shared.close()
+        if not connection.ready.is_set():  # The wait has timed out.
+            has_settings = connection.session.has_settings
+            connection.close()
             reason = "it allows no requests" if has_settings else "no HTTP/2"
             raise UpstreamError(
-                504, f"{where}: {reason} within {timeout_s:g} s", outcome=Reason.CONNECT_TIMEOUT
+                504,
+                f"{address_text}: {reason} within {timeout_s:g} s",
+                outcome=Reason.CONNECT_TIMEOUT,
             )
-        return shared
+        return connection

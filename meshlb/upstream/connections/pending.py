@@ -13,7 +13,7 @@ from meshlb.upstream.outcome import UNUSED
 
 
 class PendingConnection:
-    """One connection that is being opened."""
+    """Watches one backend connection until it is established, fails or times out."""
 
     __slots__ = ("_on_end", "_reactor", "_since", "_tick", "_upstream", "abort")
 
@@ -24,9 +24,12 @@ class PendingConnection:
         on_end: Callable[[Upstream | None, float], None],
         owner: Abortable,
     ) -> None:
-        """Call `on_end` with `upstream`, or None after a failure, and with the seconds it took.
+        """Start waiting for `upstream` to connect.
 
-        If that raises, `owner` is aborted.
+        Args:
+            on_end: called with `upstream`, or with None after a failure, and with the seconds that
+                the wait took.
+            owner: the object that is aborted if `on_end` raises.
         """
         self._reactor = reactor
         self._upstream = upstream
@@ -34,23 +37,24 @@ class PendingConnection:
         self._since = reactor.now
         self.abort = owner.abort
         self._tick = reactor.schedule(self, reactor.now + upstream.connect_s)
+        """Identifies the scheduled time-out, so that it can be cancelled."""
         reactor.register(upstream.fd, self, WRITE)
 
     def __call__(self, event: int) -> None:
-        """End the wait, which has succeeded if the socket is writable and not broken."""
+        """Handle the socket's event: the connect has succeeded if it is writable and not broken."""
         reactor = self._reactor
         upstream = self._upstream
         if event == WRITE:
             reactor.deadlines.forget(self, self._tick)
-            upstream.connect_s = 0.0
-            upstream.open()
+            upstream.connect_s = 0.0  # This marks it as connected.
+            upstream.open()  # It receives the socket's events again.
         else:
             self.cancel()
         self._on_end(None if upstream.closed else upstream, reactor.now - self._since)
 
     def check_deadline(self, now: float) -> None:
         """Give up, because the backend has not answered."""
-        self(0)
+        self(0)  # Any event other than `WRITE` counts as a failure.
 
     def cancel(self) -> None:
         """Close the connection, without a call of `on_end`."""

@@ -1,48 +1,51 @@
-"""Decides whether a connection to a backend carries another request.
+"""Decides whether a connection to a backend is reused for another request.
 
-The fast path follows the same rules for the simplest cases (`is_ready` and `release` in C).
+The C fast path follows the same rules for the simplest cases (`is_ready` and `release` in C).
 
 After an exchange (`release`), the first case that applies decides:
 
 1. The exchange has not ended cleanly: the connection is closed. Clean means that the backend has
    taken the whole request, that its response is complete and allows keep-alive, and that no byte
    follows it. It is not clean if the backend has ignored `Expect: 100-continue`, or if its stated
-   time-out may have run while the client was slow. With HTTP/2, see 13 and 14.
-2. The backend takes no more requests, or has `IDLE_CONNECTIONS_MAX` idle connections: it is closed.
-3. It serves only one client, because of a PROXY header or a login: that client keeps it. A client
-   that needs another one gives one of these up, so it keeps no more than it has used at a time.
-4. Otherwise it becomes idle, and any client may use it.
+   idle time-out may have been running while the client was slow. With HTTP/2, see 13 and 14.
+2. The backend accepts no more requests, or has `IDLE_CONNECTIONS_MAX` idle connections: the
+   connection is closed.
+3. The connection serves only one client, because of a PROXY header or a login (NTLM, Negotiate):
+   that client keeps it. A client that needs another connection gives one of these up, so it keeps
+   no more than it has used at a time.
+4. Otherwise the connection becomes idle, and any client may use it.
 
-While it is idle, it is closed:
+An idle connection is closed:
 
-5. as soon as the backend closes it, sends anything on it, or stops taking requests;
+5. as soon as the backend closes it, sends anything on it, or stops accepting requests;
 6. after `IDLE_S_MAX` (`IdleReaper`).
 
 A backend may close an idle connection just when a request is sent on it, and nobody can tell then
-whether the request was processed. So before a request (the functions `take_…`):
+whether the request was processed. So the functions `take_…` check a connection before each request:
 
 7. It has been idle for as long as the backend has stated in `Keep-Alive`: it is closed.
-8. The request can be sent again, and the reactor has only just reported all closed connections: it
-   is used without further checks. This is the usual case, and it saves a system call.
-9. The kernel knows that the backend has closed it, or has sent something: it is closed.
+8. The request can be sent again, and the reactor has only just reported all closed connections: the
+   connection is used without further checks. This is the usual case, and it saves a system call.
+9. The kernel knows that the backend has closed the connection, or has sent something: it is closed.
 10. The request cannot be sent again, the backend states no time-out, and `UNSTATED_IDLE_S` has
-    passed: it is closed. A connection with a login is exempt, because on another one the client
-    would have to log in again.
-11. Otherwise it is used.
+    passed: the connection is closed. A connection with a login is exempt, because on another one
+    the client would have to log in again.
+11. Otherwise the connection is used.
 
-An upgrade and a second attempt take no idle connection. Nor does a request to a backend that gets a
-PROXY header, which names one client. If the server name for TLS is the request's host, only
-connections with that name are considered (`take_named`).
+A request with an upgrade, and the second attempt of a request, use no idle connection. Nor does a
+request to a backend that gets a PROXY header, which names one client. If the server name for TLS is
+the request's host, only connections with that name are considered (`take_named`).
 
-An HTTP/2 connection carries many requests at a time, but those of one client only. Servers take a
-connection for a client: they limit how many of its requests run, and end it if it misbehaves.
+An HTTP/2 connection carries many requests at a time, but those of one client only. The reason is
+that servers treat a connection as one client: they limit how many of its requests run, and end it
+if it misbehaves.
 
-12. While it has a request, it is reserved for that client, whose further requests join it as long
-    as it has room (`take_own`). A client is one connection, and behind a trusted proxy one address
-    on that connection.
-13. Only its last exchange makes it idle, and so free for any client.
-14. If a request was reset on it, it is closed instead. The server may still be working on that
-    request, and holds the reset against the connection.
+12. While the connection has a request, it is reserved for that client, whose further requests share
+    it as long as it has a free stream slot (`take_own`). A client here is one downstream
+    connection or, behind a trusted proxy, one client address on that connection.
+13. Only the end of its last exchange makes the connection idle, and so free for any client.
+14. If a request was reset on the connection, it is closed instead. The server may still be working
+    on that request, and counts the reset against the connection.
 """
 
 from collections.abc import Callable, Iterable
@@ -61,7 +64,8 @@ IDLE_CONNECTIONS_MAX: Final = 1_024
 IDLE_S_MAX: Final = 50.0
 """How long a backend connection may be idle.
 
-Many servers allow 60 or 75 s; the others close it first.
+This is below the 60 or 75 s that many servers allow. Servers with a shorter time-out close the
+connection first.
 """
 
 UNSTATED_IDLE_S: Final = 0.75
@@ -74,17 +78,22 @@ PROXY_HEADER_UPSTREAMS_MAX: Final = 128
 it may have; further ones are closed."""
 
 REAP_EVERY_S: Final = 5.0
+"""How often `IdleReaper` looks for connections that have been idle for too long."""
 
 ClientKey = tuple[int, bytes] | None
-"""The descriptor of a client's connection, and its address behind any trusted proxies. None stands
-for a client that makes one request at a time, and so has nothing to share a connection with."""
+"""Identifies a client, so that its requests can share HTTP/2 connections to backends.
+
+The parts are the descriptor of the client's connection, and its address behind any trusted proxies.
+None stands for a client that makes one request at a time, and so has nothing to share.
+"""
 
 
 def release(upstream: Upstream, outcome: BackendOutcome, *, reusable: bool) -> None:
     """End the exchange on `upstream` with `outcome`; then keep the connection, or close it.
 
-    `reusable`: the exchange has ended cleanly, as far as the caller knows.
+    `reusable` says whether the exchange has ended cleanly, as far as the caller knows.
     """
+    # Read the client first, because `end_exchange` clears it.
     client = upstream.client
     backend = upstream.backend
     if (
@@ -100,56 +109,58 @@ def release(upstream: Upstream, outcome: BackendOutcome, *, reusable: bool) -> N
     elif client is not None:
         client.on_private_upstream_idle(upstream)
     else:
-        upstream.close()
+        upstream.close()  # No other client may use a private connection.
 
 
-def _release_place(place: Http2Upstream) -> None:
-    """Make the connection of `place` idle, if it may serve another client now."""
-    shared = place.shared
-    if len(shared.occupancy.places) > 1:
-        shared.put_aside(place)
-    elif shared.occupancy.has_had_reset:
-        place.close()  # The connection closes with its last place.
+def _release_place(stream_slot: Http2Upstream) -> None:
+    """Free a stream slot; after the last one, make its connection idle or close it."""
+    connection = stream_slot.shared
+    if len(connection.occupancy.places) > 1:
+        connection.put_aside(stream_slot)
+    elif connection.occupancy.has_had_reset:
+        stream_slot.close()  # Rule 14. The connection closes with its last stream slot.
     else:
-        shared.reserve(None)
-        place.backend.idle.append(place)
+        connection.reserve(None)
+        stream_slot.backend.idle.append(stream_slot)
 
 
 def reserve(upstream: Upstream, client: ClientKey) -> None:
-    """Let further requests of `client` join `upstream`, which was idle or is new, if they can."""
+    """Reserve a new or formerly idle connection for the requests of `client`, if it is HTTP/2."""
     if isinstance(upstream, Http2Upstream):
         upstream.shared.reserve(client)
 
 
 def take_own(backend: Backend, client: ClientKey, *, reused: bool) -> Http2Upstream | None:
-    """Return a place on a connection that is reserved for `client`, if one has room.
+    """Return a stream slot on an HTTP/2 connection that is reserved for `client`, if any is free.
 
-    It is not counted as in use yet. For `reused` see `Http2Upstream`.
+    The caller has to count it with `Backend.enter`. For `reused` see `Http2Upstream`.
     """
-    for shared in backend.reserved.get(client, ()):
-        assert isinstance(shared, SharedConnection)
-        if shared.has_room:
-            return shared.take_place(reused=reused)
+    for connection in backend.reserved.get(client, ()):
+        assert isinstance(connection, SharedConnection)
+        if connection.has_room:
+            return connection.take_place(reused=reused)
     return None
 
 
 def take_idle(
     backend: Backend, now: float, *, client: ClientKey = None, is_repeatable: bool, has_waited: bool
 ) -> Upstream | None:
-    """Return an open connection to `backend`, now in use; None if a new one is needed.
+    """Return an open connection to `backend`, counted as in use; None if a new one is needed.
 
     Args:
-        client: the sender of the request, whose own connections come before the idle ones.
-        is_repeatable: whether the request can be sent again.
-        has_waited: whether time has passed since the reactor handled its events.
+        client: the sender of the request, whose reserved connections come before the idle ones.
+        is_repeatable: whether the request can safely be sent again.
+        has_waited: whether time has passed since the reactor handled its events, so that the
+            backend may have closed a connection unnoticed.
     """
-    if backend.reserved and (place := take_own(backend, client, reused=True)) is not None:
+    if backend.reserved and (stream_slot := take_own(backend, client, reused=True)) is not None:
         backend.enter()
-        return place
+        return stream_slot
     while backend.idle:
         upstream = backend.idle.pop()
         assert isinstance(upstream, Upstream)
         idle_s = now - upstream.progress_at
+        # Rules 7 to 9 above: is the connection past its time-out, or already closed?
         if idle_s >= upstream.idle_s_max or (
             (has_waited or not is_repeatable) and not upstream.is_quiet()
         ):
@@ -166,7 +177,10 @@ def take_idle(
 
 
 def take_named(backend: Backend, name: str, now: float, *, is_repeatable: bool) -> Upstream | None:
-    """Do as `take_kept`, with the latest idle connection that has the server name `name`."""
+    """Return the latest idle connection with the TLS server name `name`, or None.
+
+    The connection is checked, and counted as in use, by `take_kept`.
+    """
     for upstream in reversed(backend.idle):
         assert isinstance(upstream, Upstream)
         if server_name_of(upstream) == name:
@@ -184,9 +198,10 @@ def server_name_of(upstream: Upstream) -> str:
 def take_kept(
     upstream: Upstream, backend: Backend, now: float, *, is_repeatable: bool
 ) -> Upstream | None:
-    """Return `upstream`, which a client has kept, now in use; or close it and return None.
+    """Check an idle connection that is outside the backend's idle list, such as a private one.
 
-    It is only of use if the client's next request goes to the same `backend`.
+    Return it, counted as in use, if it is still usable and leads to `backend`, where the next
+    request goes. Otherwise close it and return None.
     """
     idle_s = now - upstream.progress_at
     if (
@@ -205,15 +220,19 @@ def take_kept(
 def take_proxy_header_upstream(
     proxy_header_upstreams: list[Upstream], backend: Backend, now: float, *, is_repeatable: bool
 ) -> Upstream | None:
-    """Do as `take_kept`, with the latest of `proxy_header_upstreams` to `backend`."""
+    """Return the latest of a client's idle PROXY-header connections to `backend`, or None.
+
+    The connection is checked, and counted as in use, by `take_kept`.
+    """
     if not proxy_header_upstreams:
         return None
-    latest = next(
-        (each for each in reversed(proxy_header_upstreams) if each.backend is backend),
+    # If none leads to `backend`, pick the oldest, which `take_kept` closes; see rule 3 above.
+    candidate = next(
+        (upstream for upstream in reversed(proxy_header_upstreams) if upstream.backend is backend),
         proxy_header_upstreams[0],
     )
-    proxy_header_upstreams.remove(latest)
-    return take_kept(latest, backend, now, is_repeatable=is_repeatable)
+    proxy_header_upstreams.remove(candidate)
+    return take_kept(candidate, backend, now, is_repeatable=is_repeatable)
 
 
 def close_proxy_header_upstreams(proxy_header_upstreams: list[Upstream]) -> None:
@@ -231,7 +250,7 @@ class IdleReaper:
     """Closes idle backend connections, from `watch` until `stop`."""
 
     def __init__(self, reactor: Reactor, backends: Callable[[], Iterable[Backend]]) -> None:
-        """Check the `backends` that the function returns each time."""
+        """Check the backends that `backends` returns, which is called anew for each check."""
         self._reactor = reactor
         self._backends = backends
         self._stopped = False
@@ -245,7 +264,7 @@ class IdleReaper:
         self._stopped = True
 
     def check_deadline(self, now: float) -> float | None:
-        """Close connections that have been idle for too long."""
+        """Close connections that have been idle for too long; return when to check again."""
         if self._stopped:
             return None
         for backend in self._backends():
