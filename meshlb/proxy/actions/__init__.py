@@ -1,1 +1,1 @@
-"""What answers the requests of a route: one module for each action, listed in `choice`."""
+"""The actions that answer a route's requests, one per module; `choice` lists them."""

@@ -31,19 +31,22 @@ class AcmeChallenge(Action):
     left_to_python = Count.OWN_ANSWER
 
     def proof(self, request: RequestHead) -> bytes:
-        """Return the proof that answers an ACME challenge for the host; empty: it is not ours.
+        """Return the key authorisation that answers an ACME challenge; empty: it is not ours.
 
-        A proof is `token.thumbprint`; its digest shows whether the token is ours. Other challenges
-        are left to applications, which may also obtain certificates for the host.
+        A key authorisation is `token.thumbprint`; its digest shows whether the token is ours. Other
+        challenges are left to applications, which may also obtain certificates for the host.
         """
         token = token_of(request)
-        for thumbprint, digest in self.responses if token else ():
-            proof = b"%b.%b" % (token, thumbprint.encode())
-            if not digest or sha256(proof).digest() == digest:
-                return proof
+        if token:
+            for thumbprint, digest in self.responses:
+                proof = b"%b.%b" % (token, thumbprint.encode())
+                # Releases up to 0.2.0.dev0 report no digest; then any token is answered.
+                if not digest or sha256(proof).digest() == digest:
+                    return proof
         return b""
 
     def skip_reason(self, request: RequestHead, *, secure: bool) -> str:
+        # The reason is shown to operators: this route has no answers for that challenge.
         return "" if self.proof(request) else "answers"
 
     def skip_facts(self) -> list[Piece]:

@@ -16,11 +16,11 @@ from meshlb.upstream.pool import Pool
 
 
 class Action(ABC):
-    """What answers the requests of one route.
+    """The base class of the actions; each route has one.
 
     Attributes:
-        pool: answers the requests; None: this node does, unless there is a `split`.
-        split: chooses a pool for each request.
+        pool: the pool that answers the requests; None: this node does, unless there is a `split`.
+        split: chooses one of several pools for each request, by their weights.
         status: the status of this node's response if there are no pools.
         refuses: the requests are refused, and `status` is an error.
         takes_all: the action never passes a request on to the next route; see `skip_reason`.
@@ -37,7 +37,7 @@ class Action(ABC):
     left_to_python: ClassVar[Count | None] = None
 
     def plan(self, draft: PlanDraft) -> None:
-        """Add the action's fast-path steps, except for forwarding, which all actions share."""
+        """Add the action's steps for the C fast path; those that forward a request are common."""
         return
 
     @abstractmethod

@@ -1,4 +1,4 @@
-"""Lists the actions that settings can ask for, and chooses the one of a route."""
+"""Lists the actions that a route's settings can select, and creates the one of a route."""
 
 from typing import Final
 
@@ -20,10 +20,11 @@ _MAKERS: Final = (
     FixedAnswer.of,
     StatusPage.of,
 )
+"""Each returns its action if the route's settings select it, and otherwise None."""
 
 
 def action_of(settings: RouteSettings, source: RouteSource) -> Action:
-    """Return the action of a route."""
+    """Return the action of a route; one that answers with 404 if its settings select none."""
     for make in _MAKERS:
         if (action := make(settings, source)) is not None:
             return action

@@ -29,25 +29,29 @@ class Files(Action):
 
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Action | None:
+        """Return `Files`, or `FilesFirst` if the route has a pool too; None without `files`."""
         if not settings.files or (folder := source.own_pool_of(settings)) is None:
             return None
-        otherwise = ToSplit.of(settings, source) or ToPool.of(settings, source)
-        return cls(folder) if otherwise is None else FilesFirst(folder, otherwise)
+        fallback = ToSplit.of(settings, source) or ToPool.of(settings, source)
+        return cls(folder) if fallback is None else FilesFirst(folder, fallback)
 
     def explain(self) -> str:
         return "serves files"
 
 
 class FilesFirst(Action):
-    """Serves a file from `folder` if the rewritten target exists there, and otherwise forwards."""
+    """Serves a static file if the rewritten target exists, and otherwise forwards the request.
+
+    `folder` is the internal pool that stands for the folder of files.
+    """
 
     __slots__ = ("_otherwise", "folder", "pool", "split")
 
-    def __init__(self, folder: Pool, otherwise: Action) -> None:
+    def __init__(self, folder: Pool, fallback: Action) -> None:
         self.folder = folder
-        self._otherwise = otherwise
-        self.pool = otherwise.pool
-        self.split = otherwise.split
+        self._otherwise = fallback
+        self.pool = fallback.pool
+        self.split = fallback.split
 
     @property
     def _server(self) -> "FileServer":

@@ -19,6 +19,7 @@ class ToPool(Action):
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
         if (name := settings.pool) is None:
             return None
+        # All routes to a pool share one instance.
         return source.shared((cls, name), cls, source.pools[name])
 
     def explain(self) -> str:

@@ -2,10 +2,10 @@
 
 The `Location` may contain parts of the request, so the code guards against three dangers:
 
-- An open redirect (*leads away*): `/{1}` becomes `//other.example`. Leading slashes are merged.
-- Path traversal (*leads up*): a capture contains `..`. The dots of such segments are removed.
-- A redirect loop (*leads back*): the `Location` is the request's own URL. `skip_reason` reports
-  this, and the request goes to the next route.
+- An open redirect: `/{1}` becomes `//other.example`. Leading slashes are merged.
+- Path traversal: a capture contains `..`. The dots of such segments are removed.
+- A redirect loop: the `Location` is the request's own URL. `skip_reason` reports this, and the
+  request goes to the next route.
 """
 
 import re
@@ -49,48 +49,52 @@ class Redirect(Action):
     takes_all = False  # A request that would loop skips this route.
 
     def __init__(self, url: bytes, status: int, place: RoutePlace = ANYWHERE) -> None:
-        """In `url`, `{1}`, `{2}`, … stand for what the path pattern `place` has captured."""
+        """In `url`, `{1}`, `{2}`, … stand for what the path pattern of `place` has captured."""
         self.url = url
         self.status = status
         self._place = place
         self._parts = redirect_parts(url.decode()) if b"{" in url else ()
+        """`url` split into literal text and placeholders; empty if it has no placeholders."""
 
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> "Redirect | None":
         if settings.redirect is None:
             return None
-        place = place_in(settings) if settings.path or settings.path_regex else ANYWHERE
-        kind = UnconditionalRedirect if settings.redirect_always else cls
-        return kind(settings.redirect.encode(), settings.redirect_status, place)
+        host_path = place_in(settings) if settings.path or settings.path_regex else ANYWHERE
+        redirect_class = UnconditionalRedirect if settings.redirect_always else cls
+        return redirect_class(settings.redirect.encode(), settings.redirect_status, host_path)
 
     def answer(self, request: RequestHead) -> OwnAnswer:
         return OwnAnswer(self.status, self.location(request))
 
     def location(self, request: RequestHead) -> bytes:
         """Return the URL to which `request` is redirected."""
-        site = self.url  # The URL so far: scheme and authority, a path, or both.
+        location = self.url  # So far it has a scheme and an authority, a path, or both.
         if parts := self._parts:
-            url = self._place.parts_of(request.target, request.host)
-            site = b"".join(
-                [each if isinstance(each, bytes) else each.value(url) for each in parts]
+            request_url = self._place.parts_of(request.target, request.host)
+            location = b"".join(
+                [part if isinstance(part, bytes) else part.value(request_url) for part in parts]
             )
-            # `starred` holds the captures of the route's path pattern.
-            if url.starred and any(b".." in each for each in url.starred) and self._may_lead_up:
-                path, *rest = _split_at_query(site, 1)
-                site = b"".join((without_double_dots(path), *rest))
+            # Prevent path traversal by the captures of the route's path pattern.
+            captures = request_url.starred
+            if captures and any(b".." in capture for capture in captures) and self._may_lead_up:
+                path, *query_and_fragment = _split_at_query(location, 1)
+                location = b"".join((without_double_dots(path), *query_and_fragment))
+
         if not self._keeps_target:
-            return _leads_away.sub(b"/", site)
-        return site if request.target == WHOLE_SITE else site + request.target
+            return _leads_away.sub(b"/", location)  # Prevent an open redirect.
+        return location if request.target == WHOLE_SITE else location + request.target
 
     @property
     def _keeps_target(self) -> bool:
-        """Whether `url` has no path, so that the client's target follows it."""
+        """Whether `url` has no path, so that the client's path and query are appended to it."""
         return _has_path(self.url) is None
 
     @property
     def _may_lead_up(self) -> bool:
         """Whether `url` includes a capture from the client's path, which could contain `..`."""
-        return any(isinstance(each, UrlSlot) and each.name[1].isdigit() for each in self._parts)
+        # A capture is a placeholder with a digit after its brace, such as `{1}`.
+        return any(isinstance(part, UrlSlot) and part.name[1].isdigit() for part in self._parts)
 
     def skip_reason(self, request: RequestHead, *, secure: bool) -> str:
         """Return why `request` has to skip this route: "redirect" for a loop, else empty."""
@@ -110,8 +114,8 @@ class Redirect(Action):
         location = self.location(request)
         if location.startswith(b"/"):
             return location == request.target
-        scheme, _, rest = location.partition(b"://")
-        authority, slash, path = rest.partition(b"/")
+        scheme, _, after_scheme = location.partition(b"://")
+        authority, slash, path = after_scheme.partition(b"/")
         return (
             scheme == (b"https" if secure else b"http")
             and _host_and_port(authority, scheme) == _host_and_port(request.host, scheme)
@@ -120,9 +124,9 @@ class Redirect(Action):
 
     @property
     def _names_site(self) -> bool:
-        """Whether `url` names a site without a path, so `leads_back` ignores the target."""
-        site = self.url.partition(b"://")[2].replace(HOST.encode(), b"host")
-        return bool(site) and b"/" not in site and b"{" not in site
+        """Whether `url` is only a scheme and a host, so that the loop check ignores the target."""
+        after_scheme = self.url.partition(b"://")[2].replace(HOST.encode(), b"host")
+        return bool(after_scheme) and b"/" not in after_scheme and b"{" not in after_scheme
 
     @property
     def _may_lead_away(self) -> bool:
@@ -135,8 +139,8 @@ class Redirect(Action):
         A `LEAVE` step hands the request to Python instead. That is needed for ACME challenges,
         for a possible path traversal or open redirect, and for URLs that C cannot build.
         """
-        unusual = CHALLENGES_PATH, *(DOUBLE_DOTS if self._may_lead_up else ())
-        draft.admit.append(Step(Do.LEAVE_IF_LINE_HAS, unusual, Count.OWN_ANSWER))
+        suspicious_texts = CHALLENGES_PATH, *(DOUBLE_DOTS if self._may_lead_up else ())
+        draft.admit.append(Step(Do.LEAVE_IF_LINE_HAS, suspicious_texts, Count.OWN_ANSWER))
         if self._may_lead_away or (location := self._template()) is None:
             draft.admit.append(Step(Do.LEAVE, Count.OWN_ANSWER))
         else:
@@ -174,5 +178,7 @@ class UnconditionalRedirect(Redirect):
 
 
 def _host_and_port(authority: bytes, scheme: bytes) -> tuple[bytes, bytes]:
+    """Return the host and the port of `authority`; the port defaults to that of `scheme`."""
+    # Skip an IPv6 address in brackets, which has colons of its own.
     port = authority.rpartition(b"]")[2].partition(b":")[2]
     return host_of(authority), port or (b"443" if scheme == b"https" else b"80")

@@ -16,7 +16,7 @@ from meshlb.upstream.pool import Pool
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ToSplit(Action):
-    """Has `split` choose a pool; the request continues on the route's copy for that pool."""
+    """Lets `split` choose a pool; the request continues on the route's copy for that pool."""
 
     split: Split[Pool]
 
@@ -28,6 +28,5 @@ class ToSplit(Action):
         return ToPool(pool)
 
     def explain(self) -> str:
-        return (
-            f"splits sessions among the pools {', '.join(each.name for each in self.split.pools)}"
-        )
+        pool_names = ", ".join(pool.name for pool in self.split.pools)
+        return f"splits sessions among the pools {pool_names}"

@@ -19,14 +19,15 @@ from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 
 READER: Final = "Meshlb-Reader"
-"""The field that tells the dashboard that its browser has read-only access."""
+"""The header field that tells the dashboard that its browser has read-only access."""
 
 _SHOWN: Final = (
     *("/", "/v1/status", "/v1/members", "/v1/pools", "/v1/pins", "/v1/traffic", "/v1/explain"),
     *("/v1/events", "/v1/listeners"),
 )
+"""The paths of the admin API that a status page exposes."""
 _OF_BROWSERS: Final = ("Cookie", "Origin", "Sec-Fetch-Site")
-"""Fields by which the API recognises requests from other sites, which it refuses.
+"""The fields by which the admin API recognises requests from other sites, which it refuses.
 
 Read-only requests are harmless, so the fields are removed.
 """
@@ -55,21 +56,34 @@ def with_status_pages(
         if not route.status_page:
             yield route
             continue
+
         prefix = (route.path or "").rstrip("/")
         if prefix and route.status_page != METRICS:
-            slashed = {"redirect": f"{prefix}/", "redirect_status": 307, "status_page": False}
-            yield route.model_copy(update={"path": prefix, "exact": True, **slashed})
-        added = [("Host", "127.0.0.1"), (READER, "1")]
+            # Redirect `/status` to `/status/`, where the dashboard is.
+            redirect_options = {
+                "redirect": f"{prefix}/",
+                "redirect_status": 307,
+                "status_page": False,
+            }
+            yield route.model_copy(update={"path": prefix, "exact": True, **redirect_options})
+
+        added_fields = [("Host", "127.0.0.1"), (READER, "1")]
         if admin.token_file is not None:
-            with contextlib.suppress(ValueError):  # The page says that the token is missing.
-                added.append(("Authorization", f"Bearer {read_token(admin.token_file)}"))
+            # If the token cannot be read, the page itself says that it is missing.
+            with contextlib.suppress(ValueError):
+                added_fields.append(("Authorization", f"Bearer {read_token(admin.token_file)}"))
         headers = route.headers.model_copy(
-            update={"set_request": HeaderFields(added), "remove_request": _OF_BROWSERS}
+            update={"set_request": HeaderFields(added_fields), "remove_request": _OF_BROWSERS}
         )
-        own = {"headers": headers, "method": ("GET", "HEAD"), "map_locations": False}
+        common_options = {"headers": headers, "method": ("GET", "HEAD"), "map_locations": False}
+
         if route.status_page == METRICS:
-            yield route.model_copy(update={"rewrite": "/metrics", **own})
+            yield route.model_copy(update={"rewrite": "/metrics", **common_options})
             continue
         for path in _SHOWN:
-            place = {"path": f"{prefix}{path}", "exact": True, "strip_prefix": prefix or None}
-            yield route.model_copy(update=place | own)
+            path_options = {
+                "path": f"{prefix}{path}",
+                "exact": True,
+                "strip_prefix": prefix or None,
+            }
+            yield route.model_copy(update=path_options | common_options)

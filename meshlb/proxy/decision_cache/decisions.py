@@ -1,14 +1,16 @@
 """Caches the routing decisions that Python has made for the requests of one listener.
 
-Suppose Python has unsealed a cookie and found its pin to web1. The next request with that cookie
-can skip this work. As in the megaflow cache of Open vSwitch, the key consists of all *facts*
-(request properties; here the cookie) that the decision depended on. A decision on a session expires
-when its pin or cookie is due for renewal, or when the pin moves to another backend.
+Suppose Python has decrypted a cookie, and has found that its pin (its entry in the stick table)
+leads to web1. The next request with that cookie can skip this work. As in the megaflow cache of
+Open vSwitch, the cache key consists of all facts (request properties; here the cookie) that the
+decision depended on. A decision on a session expires when its pin or cookie is due for renewal, or
+when the pin moves to another backend.
 
 `SessionFacts` builds the key, `Decisions.recall` looks it up, and `Decisions.remember` stores the
-decision after a miss. The C fast path reads the same tables. To notice a moved pin without a
-look-up, a cached session keeps the value of its pin's change counter in
-`StickTable.change_counters`, and is stale once that value differs.
+decision after a miss. The C fast path reads the same tables.
+
+A moved pin is noticed without a look-up in the stick table. A cached session keeps the value of its
+pin's counter in `StickTable.change_counters`, and is stale once that value differs.
 """
 
 import math
@@ -40,36 +42,40 @@ from meshlb.upstream.session_meter import SessionMeter
 T = TypeVar("T")
 
 DECISIONS_MAX: Final = 131_072
-"""The most sessions, and the most other decisions, that a listener remembers.
+"""The most sessions, and the most other decisions, that a listener caches.
 
-Beyond that, or beyond the budget of its process, a random one is dropped for each new one, and is
-made again when it is needed.
+Beyond that, or beyond the process's memory budget for caches, each new decision evicts a random
+one, which is made again when it is needed.
 """
 
 KNOWN_SESSION_BYTES: Final = 1_000
 """The approximate size of a cached session, with its pin and cookie but without its key."""
 
 ANSWER_S_MAX: Final = 300.0
-"""How long decisions that are not about sessions are cached; their clients may have left.
+"""The longest time for which a callback's result is cached, since its client may have left.
 
-A decision on a session lasts no longer, because it expires when its pin is due for renewal.
+A decision on a session needs no such limit, because it expires when its pin is due for renewal.
 """
 
 SAMPLED: Final = 32
 """How many random decisions one sample checks for expiry."""
 
 SAMPLES_MAX: Final = 64
-"""How many samples are drawn before clients are served again: some milliseconds of work."""
+"""The most samples that are drawn before clients are served again: some milliseconds of work."""
 
 SESSION_BYTES_MAX: Final = 2_048
-"""The longest key of a remembered session; most of it is cookies."""
+"""The longest cache key of a session; most of it is cookies."""
 
 ANSWER_BYTES_MAX: Final = 512
-"""The longest key of any other decision; it is shorter since any client can invent such keys."""
+"""The longest cache key of a callback's result. It is shorter, as any client can invent them."""
 
 
 class KnownSession(NamedTuple):
-    """The decision on the backend of a request. The C code reads the fields in this order."""
+    """The decision on the backend of a request, in the form that the session cache stores.
+
+    The C code reads the fields in this order. The fields from `until` on show whether a cached
+    decision is still valid.
+    """
 
     backend: Backend
     """The backend that gets the request; for a host name, the address behind it."""
@@ -82,30 +88,35 @@ class KnownSession(NamedTuple):
     counted: Count
     """The counter to which a request with this decision adds, such as `PINS_HIT`."""
     cookie_lines: bytes = b""
-    """The lines that set the load-balancer cookie; empty in a decision that is remembered."""
+    """The header lines that set the load-balancer cookie; empty in a cached decision."""
     check_logins_from: float = -math.inf
     """From this time on, a response that may begin a login has to renew the cookie."""
     until: float = -math.inf
     """When a new decision is needed, on the reactor's clock."""
     place: int = 0
+    """The index of the pin's counter in `StickTable.change_counters`."""
     change_count: int = 0
-    """The pin's index in `StickTable.change_counters`, and the result of `change_count_of` when
-    this was cached."""
+    """The result of `change_count_of` when this was cached; it changes when the pin moves."""
     has_many_endpoints: bool = False
     """The value of `Backend.has_many_endpoints` when this was cached."""
     other_place: int = 0
-    """The `place` of a second pin that the decision depends on, and that `change_count` includes;
-    or 0."""
+    """The counter index of a second pin that the decision depends on; 0 if there is none.
+
+    `change_count` includes that counter.
+    """
     pinned_name: bytes = b""
-    """The field or SOAP element whose value in the request is known to have a pin; for a rule
-    with `learn`, its label; or empty."""
+    """The name of the header field or SOAP element whose value in the request has a pin.
+
+    A response that only repeats this value needs no new pin. For a sticky rule with the option
+    `learn`, this is the rule's label. It may be empty.
+    """
 
 
 class Remembered(dict[bytes, T]):
     """A cache of at most `DECISIONS_MAX` values, with random eviction. Implements `Budgeted`.
 
-    If more clients than that take turns, random eviction still gives some hits. Evicting the oldest
-    value, or all values at once, would give none.
+    If more clients than that send requests in rotation, random eviction still gives some hits.
+    Evicting the oldest value, or all values at once, would give none.
     """
 
     __slots__ = (
@@ -127,47 +138,55 @@ class Remembered(dict[bytes, T]):
         """The keys, for random picks. A key that left the dict stays here until it is picked."""
         self._most = self.size_bytes = 0
         self.room_bytes = GRANT_BYTES
+        """This cache's quota of the memory budget that all caches of the process share."""
 
-    def keep(self, key: bytes, thing: T) -> None:
-        """Remember `thing` under `key`."""
+    def keep(self, key: bytes, value: T) -> None:
+        """Store `value` under `key`; evict random values if the cache is full."""
         if key not in self:
             size = self.size_bytes = self.size_bytes + self._entry_bytes + len(key)
+            # Ask for a larger quota first, and evict only if that is refused.
             if size > self.room_bytes and not budget.grant(self, size):
                 self.shrink(size - self.room_bytes)
             elif len(self._keys) >= DECISIONS_MAX:
                 self.shrink(1)
             self._keys.append(key)
-        self[key] = thing
+        self[key] = value
 
     def shrink(self, by_bytes: float) -> None:
-        """Drop random values."""
-        wanted_bytes = self.size_bytes - by_bytes
-        while self._keys and self.size_bytes > wanted_bytes:
+        """Evict random values, until the cache has shrunk by `by_bytes` or is empty."""
+        target_bytes = self.size_bytes - by_bytes
+        while self._keys and self.size_bytes > target_bytes:
             self._drop(int(random() * len(self._keys)))
 
     def age(self, now: float) -> float:
         """Drop expired values by sampling, as Redis does; return when to call this again."""
         self._most = max(self._most, len(self))
+        # Sampling goes on while more than an eighth of each sample has expired. If that holds for
+        # all samples, more work is waiting, so the next call is due at once.
         if all(self._drop_ended(now) > SAMPLED // 8 for _ in range(SAMPLES_MAX)):
             return now
-        if len(self) <= self._most // 8:  # A dict does not shrink when keys are deleted.
-            kept = dict(self)
+
+        # A dict does not free memory when keys are deleted, so refill one that is mostly empty.
+        if len(self) <= self._most // 8:
+            remaining = dict(self)
             self._most = len(self)
             self.clear()
-            self.update(kept)
+            self.update(remaining)
         return now + 1 if self._keys else math.inf
 
     def _drop_ended(self, now: float) -> int:
+        """Check a random sample of keys; drop the expired ones, and return their number."""
         keys = self._keys
-        before = len(self._keys)
-        for _ in range(min(SAMPLED, before)):
-            place = int(random() * len(keys))
-            if (thing := self.get(keys[place])) is None or self._until(thing) <= now:
-                self._drop(place)
-        return before - len(keys)
+        count_before = len(self._keys)
+        for _ in range(min(SAMPLED, count_before)):
+            index = int(random() * len(keys))
+            if (value := self.get(keys[index])) is None or self._until(value) <= now:
+                self._drop(index)
+        return count_before - len(keys)
 
-    def _drop(self, place: int) -> None:
-        key, self._keys[place] = self._keys[place], self._keys[-1]
+    def _drop(self, index: int) -> None:
+        # Move the last key into the gap, so that the removal takes constant time.
+        key, self._keys[index] = self._keys[index], self._keys[-1]
         self._keys.pop()
         self.pop(key, None)
         self.size_bytes -= self._entry_bytes + len(key)
@@ -177,8 +196,8 @@ class SessionFacts:
     """Builds the cache keys for the sessions of one pool or split, whichever route leads there.
 
     Attributes:
-        pieces: the facts that its rules read.
-        template: makes the key of a session from them.
+        pieces: the facts (request properties) that its sticky rules read.
+        template: the template that makes a session's cache key from these facts.
         template_with_ids: the same for a request with a session id that a backend has issued.
     """
 
@@ -186,26 +205,36 @@ class SessionFacts:
 
     def __init__(self, target: Pool | Split[Pool]) -> None:
         pools = pools_of(target)
-        # Use serial numbers, so that a new pool does not inherit the decisions of its namesake.
-        name = b"+".join(b"%d" % pool.serial for pool in pools) + b"+" * isinstance(target, Split)
-        # A split's pools share their rules, but one that also serves TCP or UDP skips the last.
+        # Use serial numbers, so that a new pool does not inherit the decisions of its namesake. The
+        # suffix tells a split with a single pool from that pool.
+        name = b"+".join(b"%d" % pool.serial for pool in pools)
+        if isinstance(target, Split):
+            name += b"+"
+
+        # A split's pools have the same rules, but a pool that also serves TCP or UDP skips the last
+        # rule for HTTP requests. So take the longest list.
         rules = max((pool.chooser.rules_asked for pool in pools), key=len)
         self.pieces = list(filter(None, map(fact_of_rule, rules)))
-        for old in filter(None, (pool.chooser.old_proxy.cookie for pool in pools)):
-            if (piece := Piece(Fact.COOKIE, old.name)) not in self.pieces:
+        # The sticky cookie of the proxy that meshlb has replaced can decide on the backend too.
+        for old_cookie in filter(None, (pool.chooser.old_proxy.cookie for pool in pools)):
+            if (piece := Piece(Fact.COOKIE, old_cookie.name)) not in self.pieces:
                 self.pieces.append(piece)
         if soap_names := pools[0].chooser.issued_keys.soap_names:
             self.pieces.append(Piece(Fact.SOAP_ELEMENTS, soap_names))
-        ids = filter(None, map(fact_of_rule, pools[0].chooser.sessions.id_rules))
+        issued_id_facts = filter(None, map(fact_of_rule, pools[0].chooser.sessions.id_rules))
+
         self._name = name + b"\n"
         self._readers = [(READERS[piece.fact], piece.argument) for piece in self.pieces]
         self._is_by_cookie = self.pieces == [Piece(Fact.LB_COOKIES)]
         self.template = key_template(name, self.pieces)
-        self.template_with_ids = key_template(name + b"?", [*ids, *self.pieces])
+        self.template_with_ids = key_template(name + b"?", [*issued_id_facts, *self.pieces])
 
     def key_of(self, request: RequestHead, address: bytes) -> bytes:
-        """Fill in `template`; return nothing if no rule can find a session key in `request`."""
-        if self._is_by_cookie:  # This is the most common pool, and takes half the time so.
+        """Return the cache key of a request; empty if no sticky rule can find a session key in it.
+
+        The result is the same as when the C code fills in `template`; see `Escape.KEY`.
+        """
+        if self._is_by_cookie:  # This shortcut halves the time for the most common kind of pool.
             cookies = b";".join(request.lb_cookies)
             return cookies and b"%b%b\r\n" % (self._name, cookies)
         key = self._name
@@ -223,11 +252,15 @@ def pools_of(target: Pool | Split[Pool]) -> tuple[Pool, ...]:
 
 
 class _FactsByPool(dict[Pool | Split[Pool], SessionFacts]):
+    """The `SessionFacts` of each pool or split, created at the first use."""
+
     def __missing__(self, target: Pool | Split[Pool]) -> SessionFacts:
         return self.setdefault(target, SessionFacts(target))
 
 
 class _CookieNamesByHost(HostMemo[bytes]):
+    """The `packed_names` of the load-balancer cookies for each Host field, cached on demand."""
+
     def __init__(self, pools: ListenerPools) -> None:
         super().__init__()
         self._pools = pools
@@ -240,18 +273,22 @@ class _CookieNamesByHost(HostMemo[bytes]):
 
 @c_struct
 class Decisions:
-    """The remembered decisions of one listener, and all else that the C code needs to know of it.
+    """The cached decisions of one listener, and the routes and settings that the C code needs.
 
     Attributes:
-        sessions: the decisions on sessions, by `SessionFacts.template`.
-        facts: the facts that these depend on, by pool or split.
-        answers: all other decisions by `Question.key`, as (expiry time, decision) pairs.
-        change_counters: see `StickTable.change_counters`.
-        counts: by `Count`, since `take_counts`.
-        only, nowhere, hosts, closes: see `RouteTable`.
-        cookie_names: the names of the load-balancer cookies, see `packed_names`; at a listener with
-            sites, a mapping to them from the host as clients write it.
-        has_proxies: some clients are trusted proxies.
+        sessions: the decisions on sessions, under keys from `SessionFacts`.
+        facts: the builders of these keys, by pool or split.
+        answers: the results of the C code's other callbacks, as (expiry time, decision) pairs
+            under the keys from `Question.key`.
+        change_counters: the counters that show when pins move; see `StickTable.change_counters`.
+        counts: the C code's counters since the last `take_counts`, indexed by `Count`.
+        only: the route that takes all requests, if there is such a route.
+        nowhere: the route that answers with 404 when no other route matches.
+        hosts: the routes to search for each Host field; see `RouteTable`.
+        closes: some routes refuse requests, or require a login or a client certificate.
+        cookie_names: the names of the load-balancer cookies; see `packed_names`. At a listener with
+            Kubernetes sites, it maps each Host field to these names.
+        has_proxies: the listener has `trusted_proxies`.
     """
 
     sessions: Remembered[KnownSession]
@@ -302,7 +339,7 @@ class Decisions:
         self.facts = _FactsByPool()
 
     def use_routes(self, pools: ListenerPools) -> None:
-        """Use other routes; the decisions of routes and pools that stay are still found."""
+        """Switch to the routes of `pools`; the cached decisions of unchanged routes stay valid."""
         routes = pools.routes
         self.only = routes.only
         self.hosts = routes.hosts
@@ -313,9 +350,10 @@ class Decisions:
         )
 
     def recall(self, key: bytes, now: float) -> KnownSession | None:
-        """Return the cached session for `key` if it is still valid, like `session_holds` in C.
+        """Return the cached session for `key`; None if there is none, or if it is stale.
 
-        `other_place` is ignored: only keys with backend-issued ids have one, and only C uses those.
+        The C code makes the same checks in `session_holds`. `other_place` is ignored here: only
+        keys with backend-issued ids have one, and only C uses those.
         """
         session = self.sessions.get(key)
         counters = self._ordered_counters
@@ -342,11 +380,11 @@ class Decisions:
         table_ahead_s: float,
         with_id: bool = False,
     ) -> KnownSession | None:
-        """Remember and return the decision on a session; None: it is only good for one request.
+        """Cache and return the decision on a session; None if it is only good for one request.
 
         Args:
             backend: the backend that gets the request; for a host name, the address behind it.
-            table_ahead_s: by how much table time is ahead of `now`, the reactor's clock.
+            table_ahead_s: by how much the stick table's clock is ahead of `now`, the reactor's.
             with_id: `key` is from `SessionFacts.template_with_ids`.
         """
         validity = pool.chooser.cache_policy.validity(
@@ -356,13 +394,18 @@ class Decisions:
             self.sessions.pop(key, None)
             return None
         until, check_logins_from, change_count = validity
+        # With several addresses, the session also has a pin to one of them, which may be due first.
         if has_many_endpoints := backend.configured_backend.has_many_endpoints:
             until = min(until, pool.connector.endpoints.stays_until(decision, backend))
+
+        # The request may have a second key, such as a session id next to a cookie. If backends tend
+        # to repeat that key in their responses, its rule is the one for `pinned_name`.
         rule = decision.rule
-        other_place = 0
+        other_counter_index = 0
         for other_rule, other_key in decision.other_keys:
-            other_place = counter_index_of(self.change_counters, other_key)
-            rule = other_rule if other_rule.kind.is_echoed else rule
+            other_counter_index = counter_index_of(self.change_counters, other_key)
+            if other_rule.kind.is_echoed:
+                rule = other_rule
         session = KnownSession(
             backend,
             pool.connector,
@@ -370,20 +413,20 @@ class Decisions:
             decision,
             decision.key,
             Count.PINS_HIT,
-            b"",
+            b"",  # `cookie_lines`
             check_logins_from - table_ahead_s,
             until - table_ahead_s,
             counter_index_of(self.change_counters, decision.key),
             change_count,
             has_many_endpoints,
-            other_place,
+            other_counter_index,
             b"" if rule is None else _pinned_name(rule),
         )
         self.sessions.keep(key, session)
         return session
 
     def take_counts(self) -> dict[Count, int]:
-        """Return what the C code has counted since the last call."""
+        """Return what the C code has counted since the last call, and reset its counters."""
         taken = {count: self.counts[count] for count in Count}
         for count in Count:
             self.counts[count] = 0
@@ -391,11 +434,15 @@ class Decisions:
 
 
 def _pinned_name(rule: KeyRule) -> bytes:
+    """Return the `KnownSession.pinned_name` of a session that `rule` has found."""
     if rule.learn:
         return rule.label.encode()
     return rule.token if rule.kind.is_echoed else b""
 
 
 def packed_names(cookies: Sequence[bytes]) -> bytes:
-    """Return each name with and without a prefix such as `__Host-`, as NUL-terminated strings."""
+    """Return cookie names for the C code, as a sequence of NUL-terminated strings.
+
+    Each name is there twice: as it is, and without a prefix such as `__Host-`.
+    """
     return b"".join([b"%b\0%b\0" % (name, plain_name(name)) for name in cookies])

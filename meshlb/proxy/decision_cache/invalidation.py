@@ -1,7 +1,7 @@
 """Decides when a listener's cache of routing decisions (see `decisions`) is flushed.
 
-A reload, new secrets or another stick table flush it. Changes of Kubernetes sites do so only once
-they have outdated more than `OUTDATED_ROUTES_MAX` routes.
+A reload, new secrets or another stick table flush it. A change of sites (the routes that Kubernetes
+objects give a host) does not, until more than `OUTDATED_ROUTES_MAX` routes have been replaced.
 """
 
 from collections.abc import Callable
@@ -17,17 +17,20 @@ from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.upstream.pool import Pool
 
 OUTDATED_ROUTES_MAX: Final = 4_096
-"""How many routes may be replaced before all decisions are dropped. Those of a replaced route are
-never found again, but they keep it and its pools in memory."""
+"""The most routes that may be replaced before the cache is flushed.
+
+The decisions of a replaced route are never found again, but they keep it and its pools in memory.
+"""
 
 
 @c_struct
 class DecisionCache:
-    """The decisions in force at one listener.
+    """Owns the cached decisions of one listener, and replaces them when they become invalid.
 
     Attributes:
         decisions: the decisions that further requests may follow; `clear` replaces the object.
-        takes_plans: the C code may carry requests; those of a forward proxy have another syntax.
+        takes_plans: the C fast path may serve this listener's requests. It does not serve a
+            forward proxy, whose requests have another syntax.
     """
 
     decisions: Decisions
@@ -52,16 +55,22 @@ class DecisionCache:
         table_ahead_s: Callable[[], float],
         on_dropped: Callable[[Decisions], None],
     ) -> None:
-        """Call `apply` next. `on_dropped` gets each flushed cache, to collect its counts."""
+        """Create the cache, which is not usable before the first `apply`.
+
+        Args:
+            table_ahead_s: returns by how much the stick table's clock is ahead of the reactor's.
+            on_dropped: is called with the decisions that are flushed, to collect their counters.
+        """
         self._table = table
         self._table_ahead_s = table_ahead_s
         self._on_dropped = on_dropped
         self._pools: ListenerPools | None = None
         self._picks: dict[Pool | Split[Pool], PreparedPicks] = {}
         self._outdated = 0
+        """The number of routes that have been replaced since `apply` last flushed the cache."""
 
     def holds_with(self, pools: ListenerPools) -> bool:
-        """Return whether the decisions are kept when `pools` are applied."""
+        """Return whether `apply` would keep the cached decisions: only a few sites have changed."""
         return (
             self._pools is not None
             and self._pools.lineage is pools.lineage
@@ -69,12 +78,12 @@ class DecisionCache:
         )
 
     def apply(self, settings: ListenerSettings, pools: ListenerPools) -> None:
-        """Decide by other settings and routes from now on."""
-        is_kept = self.holds_with(pools)
+        """Use new settings and routes from now on, and flush the cache if that is necessary."""
+        keeps_decisions = self.holds_with(pools)
         self._settings = settings
         self._pools = pools
         self.takes_plans = settings.protocol == "http"
-        if is_kept:
+        if keeps_decisions:
             self._outdated += pools.outdated
             self.decisions.use_routes(pools)
         else:
@@ -85,7 +94,7 @@ class DecisionCache:
     def clear(self) -> None:
         """Flush the cache, because something that the decisions depend on has changed."""
         assert self._pools is not None, "`apply` comes first"
-        if hasattr(self, "decisions"):
+        if hasattr(self, "decisions"):  # It is not set before the first `apply`.
             self._on_dropped(self.decisions)
         self.decisions = Decisions(
             self._pools,
@@ -95,7 +104,7 @@ class DecisionCache:
         )
 
     def picks_of(self, target: Pool | Split[Pool]) -> PreparedPicks:
-        """Return the next backends of a pool or a split, which all routes to it share."""
+        """Return the backends picked in advance for a pool or split, which its routes share."""
         if target not in self._picks:
             self._picks[target] = PreparedPicks(target, self._table_ahead_s)
         return self._picks[target]

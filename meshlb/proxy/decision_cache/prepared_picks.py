@@ -1,9 +1,9 @@
 """Chooses backends in advance for the C fast path, for requests that have no session key.
 
-Balancing runs in Python. While requests arrive in quick succession, it prepares a batch of choices
-(web1, web2, web1, …), which takes a third of the time per choice. Each includes a new cookie if the
-pool has a `cookie` rule. No pin is stored until that cookie comes back (decision 52), so an unused
-choice is easy to undo: its backend just gets its turn in the rotation back.
+Balancing runs in Python. While requests arrive in quick succession, it prepares a batch of picks
+(web1, web2, web1, …), which takes a third of the time per pick. Each includes a new cookie if the
+pool has a `cookie` rule. The stick table gets no entry until that cookie comes back (decision 52
+in docs/adr), so an unused pick is easy to undo: the balancer just picks its backend again.
 """
 
 import math
@@ -17,10 +17,10 @@ from meshlb.proxy.plans.steps import Count
 from meshlb.upstream.pool import Pool
 
 PREPARED_MAX: Final = 32
-"""The most choices that are made at once; more would not make them cheaper."""
+"""The most picks in one batch; more would not make them cheaper."""
 
 PREPARED_S: Final = 0.01
-"""How long a choice may wait for its request; a cookie states when it was made."""
+"""How long a pick may wait for its request. It is short, as its cookie has a creation time."""
 
 _NEW: Final = Count.PINS_NEW
 _UNPINNED: Final = Count.UNPINNED
@@ -28,10 +28,10 @@ _UNPINNED: Final = Count.UNPINNED
 
 @c_struct
 class PreparedPicks:
-    """The next backends of one pool or split, for one listener.
+    """A batch of backends that are picked in advance from one pool or split, for one listener.
 
     Attributes:
-        prepared: the decisions for one request each. The C code takes them from the end.
+        prepared: the picks, each for one request. The C code takes them from the end.
         until: when they become too old, on the reactor's clock.
         secure: their cookies are for clients that use TLS.
     """
@@ -52,7 +52,7 @@ class PreparedPicks:
     )
 
     def __init__(self, target: Pool | Split[Pool], table_ahead_s: Callable[[], float]) -> None:
-        """Choose backends of `target`. `table_ahead_s()` is table time minus reactor time."""
+        """Pick from `target`. `table_ahead_s()` is the stick table's time minus the reactor's."""
         self.prepared = []
         self.until = -math.inf
         self.secure = False
@@ -61,34 +61,43 @@ class PreparedPicks:
         self._balancers = {pool.connector: pool.chooser.balancer for pool in pools}
         self._table_ahead_s = table_ahead_s
         self._count = 1
-        follows_load = any(each.may_wait or each.follows_load for each in self._balancers.values())
-        hashes = any(pool.settings.hash_by for pool in pools)
-        self._count_max = 1 if follows_load or hashes else PREPARED_MAX
+        # A pick cannot be made in advance if it depends on the current load, on `max_connections`
+        # (`may_wait`), or on the request's URL.
+        depends_on_load = any(
+            balancer.may_wait or balancer.follows_load for balancer in self._balancers.values()
+        )
+        hashes_url = any(pool.settings.hash_by for pool in pools)
+        self._count_max = 1 if depends_on_load or hashes_url else PREPARED_MAX
 
     def prepare(self, now: float, secure: bool, url: bytes = b"") -> None:
-        """Replace the prepared decisions; none are left if Python has to carry the request.
+        """Prepare a new batch of picks. It is empty if Python has to serve the current request.
 
         `url` is the target of that request, which a pool with `hash_by` needs.
         """
-        were_used = not self.prepared and now < self.until
-        self._count = min(2 * self._count, self._count_max) if were_used else 1
+        # The batches double in size for as long as each is used up before it expires.
+        was_used_up = not self.prepared and now < self.until
+        self._count = min(2 * self._count, self._count_max) if was_used_up else 1
+
+        # `draw` and `take_back_picks` first undo the rest of the last batch, through `put_back`.
         target = self._target
         table_now = now + self._table_ahead_s()
         if isinstance(target, Split):
             self._choose(target.draw(self._count), now, table_now, secure, url)
-            target.put_back(self._count - len(self.prepared))
+            target.put_back(self._count - len(self.prepared))  # The draws that got no backend.
         else:
             target.chooser.balancer.take_back_picks()
             self._choose([target] * self._count, now, table_now, secure, url)
+
         self.until = now + PREPARED_S
         self.secure = secure
+        # Each balancer can now have the unused picks undone, so that its policy keeps its order.
         for balancer in self._balancers.values():
             balancer.undo_picks = self.put_back
 
     def _choose(
         self, pools: list[Pool], now: float, table_now: float, secure: bool, url: bytes
     ) -> None:
-        """Prepare a decision in each of `pools`, up to the first one that needs Python."""
+        """Pick a backend in each of `pools`, and stop at the first pick that needs Python."""
         prepared = self.prepared
         for pool in pools:
             chooser = pool.chooser
@@ -102,13 +111,14 @@ class PreparedPicks:
                 if configured_backend.endpoints
                 else configured_backend
             )
-            if backend is None:
+            if backend is None:  # No address of its host name can be chosen without waiting.
                 chooser.balancer.put_back(configured_backend)
                 break
+            # These are the fields of `KnownSession` up to `check_logins_from` (infinity: never).
             if decision.cookie is None:
                 fields = (backend, connector, meter, decision, b"", _UNPINNED, b"", math.inf)
             else:
-                lines = chooser.cookies.first_visit_lines(decision, secure)
+                cookie_lines = chooser.cookies.first_visit_lines(decision, secure)
                 fields = (
                     backend,
                     connector,
@@ -116,22 +126,24 @@ class PreparedPicks:
                     decision,
                     decision.key or b"",
                     _NEW,
-                    lines,
+                    cookie_lines,
                     math.inf,
                 )
-            # This takes a third of the time of `KnownSession(*fields)`.
+            # This takes a third of the time of `KnownSession(...)`. The remaining fields, from
+            # `until` on, only matter for cached sessions.
             prepared.append(tuple.__new__(KnownSession, (*fields, now, 0, 0, False, 0, b"")))
-        prepared.reverse()
+        prepared.reverse()  # The C code takes the picks from the end.
 
     def put_back(self, *unused: KnownSession) -> None:
-        """Drop the prepared decisions and an `unused` one, and give their backends the next turns.
+        """Undo all prepared picks and an `unused` one, so that their backends are picked next.
 
-        Otherwise a backend that the C code cannot reach might lose each of its turns.
+        Otherwise a backend that the C code cannot reach might lose each of its picks.
         """
         self.prepared += unused
         for session in self.prepared:
             configured_backend = session.backend.configured_backend
             self._balancers[session.connector].put_back(configured_backend)
+            # Without a session key, the rotation among the backend's addresses has advanced too.
             if not session.key:
                 session.connector.endpoints.put_back(configured_backend)
         if self.prepared:

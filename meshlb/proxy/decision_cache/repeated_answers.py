@@ -1,7 +1,7 @@
 """Turns this node's own responses into templates that the C fast path can send repeatedly.
 
-Python renders a response once a second, with random marks in place of per-request values such as
-the client's address. It then splits the text at the marks, and C fills in the real values. So a
+Python renders a response once a second, with random markers in place of per-request values such as
+the client's address. It then splits the text at the markers, and C fills in the real values. So a
 redirect, or a 429 during a flood, costs less than a forwarded request.
 """
 
@@ -22,13 +22,17 @@ _MARKS: Final[Mapping[bytes, Template]] = {
     new_request_id(): (Piece(fact),)
     for fact in (Fact.ADDRESS, Fact.HOST, Fact.REQUEST_ID, Fact.USER)
 }
-"""Maps a random mark for each field of `RequestVariables` to the template that replaces it. No
-configured text contains a mark, no page escapes it, and it is as long as a request id.
+"""Maps a random marker for each field of `RequestVariables` to the template that replaces it.
+
+A marker has the form of a request id. So no configured text contains it, no page escapes it, and it
+is as long as a real request id.
 """
 
 _ADDRESS, _HOST, _REQUEST_ID, _USER = _MARKS
 _VARIABLES: Final = RequestVariables(_ADDRESS, _HOST, _REQUEST_ID, _USER)
+"""The variables with which a response is rendered: each has its marker as its value."""
 _LOCATION: Final = new_request_id()
+"""The marker for the `Location` of a redirect."""
 
 _split_at_marks = re.compile(b"(%b)" % b"|".join([*_MARKS, _LOCATION])).split
 
@@ -38,8 +42,9 @@ class Tally:
 
     Attributes:
         refusal: the response, if a limit such as a rate limit caused it; otherwise None.
-        client, logged: the last client whose refusal was logged, and how many were logged already.
-        times: one number, which the C code increments.
+        client: the last client whose refusal was logged.
+        logged: how many of the counted refusals have been logged already.
+        times: an array with a single counter, which the C code increments.
     """
 
     def __init__(self, route: Route, refusal: OwnAnswer | None) -> None:
@@ -51,28 +56,38 @@ class Tally:
 
 
 class RepeatedAnswer(NamedTuple):
-    """A whole response of HTTP/1.1. The C code reads the fields in this order."""
+    """A complete HTTP/1.1 response as a template. The C code reads the fields in this order."""
 
     text: Template
     status: int
     body_bytes: int
     times: memoryview
-    """See `Tally`."""
+    """The counter that the C code increments each time that it sends this; see `Tally`."""
 
 
 def render(
-    route: Route, request: RequestHead, own: OwnAnswer, location: Template
+    route: Route, request: RequestHead, response: OwnAnswer, location: Template
 ) -> tuple[Template, bytes]:
-    """Return the template for this node's `own` response on `route`, and its marked body."""
-    say = route.render(
-        replace(own, location=_LOCATION) if location else own, request, lambda: _VARIABLES
+    """Return the template for a response of this node on `route`, and its body with the markers.
+
+    `location` is the template for the `Location` of a redirect; empty for other responses.
+    """
+    render_response = route.render(
+        replace(response, location=_LOCATION) if location else response, request, lambda: _VARIABLES
     )
-    rendered = say(close=False)
-    marks = {**_MARKS, _LOCATION: location}
-    parts = [piece for part in _split_at_marks(rendered) for piece in marks.get(part, (part,))]
+    rendered = render_response(close=False)
+    templates_by_marker = {**_MARKS, _LOCATION: location}
+    parts = [
+        piece
+        for part in _split_at_marks(rendered)
+        for piece in templates_by_marker.get(part, (part,))
+    ]
     return template(*parts), rendered.partition(b"\r\n\r\n")[2]
 
 
 def shows_request_id(body: bytes) -> bool:
-    """Return whether a body from `render` shows the request id, and so assumes a generated one."""
+    """Return whether a body from `render` contains the request id.
+
+    The length of such a body is right only for an id that this node has generated.
+    """
     return _VARIABLES.request_id in body

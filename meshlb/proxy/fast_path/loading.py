@@ -1,25 +1,25 @@
-"""The fast path forwards exchanges from socket to socket in C, by the plans that Python has made.
+"""Loads the fast path: C code that forwards ordinary exchanges from socket to socket.
 
-The code in `native/` implements it, for clients and backends of HTTP/1.1 and HTTP/2, with and
-without TLS. If no C compiler was available when meshlb was installed, everything goes through
-`http1`, `http2`, `exchange` and `upstream.connections`, with the same result at a higher cost.
+The code is in `native/`. It serves clients and backends of HTTP/1.1 and HTTP/2, with and without
+TLS. If no C compiler was available when meshlb was installed, everything goes through `http1`,
+`http2`, `exchange` and `upstream.connections`, with the same result at a higher cost.
 
-- `plan` compiles a route into `steps`.
-- Steps read `facts` about the exchange. C asks Python `questions`, and remembers the answers in
-  `decision_cache`, under all facts that they depend on. `prepared_picks` has backends for requests
-  without a key.
-- Python carries a request whose session moves, or that waits for a file or a login, and one that
-  this node answers itself. It also gets what C does not read: a head that arrives in pieces,
-  `Expect`, upgrades to other protocols than WebSocket, and chunks with extensions.
+- `plan` compiles each route into a plan: a list of `steps` that the C code runs.
+- Steps read properties of the exchange (`facts`). For a decision, C calls back into Python. The
+  result is stored in `decision_cache`, under all facts that it depends on. For requests without a
+  session key, `prepared_picks` chooses backends in advance.
+- Python serves a request whose session moves, or that waits for a file or a login, and one that
+  this node answers itself. It also gets the syntax that C does not parse: a head that arrives in
+  pieces, `Expect`, upgrades to other protocols than WebSocket, and chunks with extensions.
 - An exchange that C cannot finish goes to `resume_exchange` of its connection, which brings all
   objects into the state that they would have reached in Python; see `fast_path_handoff`.
 
-The fast path also accepts clients, drives their TLS handshakes, and carries tunnels and flows. Most
-of these have no Python objects; see `net.native_clients`.
+The fast path also accepts clients, drives their TLS handshakes, and relays tunnels and UDP flows.
+Most of these have no Python objects; see `net.native_clients`.
 
 There is only one definition of a valid request: the C code knows a part of the grammar of
-`core.protocols`, and forwards the same bytes for it. The fuzzers `tests/fuzz/fast_*.py`
-compare the two.
+`core.protocols`, and forwards the same bytes for it. The fuzzers `tests/fuzz/fast_*.py` compare the
+two.
 """
 
 from functools import cache
@@ -41,15 +41,15 @@ def speed_up(reactor: Reactor) -> None:
 
 def speed_up_tls(channel: TlsChannel) -> None:
     """Let the fast path read and write the records of `channel`; see `TlsChannel.records`."""
-    compiled = _with_openssl()
-    if compiled is not None:
-        channel.records = compiled.TlsRecords(channel.tls, channel.fileno())
+    c_module = _with_openssl()
+    if c_module is not None:
+        channel.records = c_module.TlsRecords(channel.tls, channel.fileno())
 
 
 def tls_callbacks() -> Callbacks | None:
-    """Return the compiled callbacks for handshakes, if there are any."""
-    compiled = _with_openssl()
-    return None if compiled is None else Callbacks(*compiled.tls_callbacks())
+    """Return the C code's OpenSSL callbacks for handshakes; None if it cannot use OpenSSL."""
+    c_module = _with_openssl()
+    return None if c_module is None else Callbacks(*c_module.tls_callbacks())
 
 
 @cache

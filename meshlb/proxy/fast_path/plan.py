@@ -1,8 +1,9 @@
-"""Compiles a route into a plan: a short list of steps that the C code carries out.
+"""Compiles a route into a plan: a short list of steps that the C fast path runs for each request.
 
-Filters and actions contribute their own steps to a `PlanDraft`. This module has the steps that find
-a request's backend, and the facts on which conditions depend. A route gets its plan with its first
-request, because a cluster may have thousands of routes that change often.
+Filters and actions contribute their own steps to a `PlanDraft`. This module adds the steps that
+find a request's backend and that notice new sessions. It also lists the facts (request properties)
+under which the result of a route's conditions is cached. A route is compiled at its first request,
+because a cluster may have thousands of routes that change often.
 
 For example, take this route, whose pool is sticky by the application's cookie `SID`:
 
@@ -16,7 +17,8 @@ Its plan has these steps, which `Do` explains:
     learning    LEARN_IF_COOKIE_SET b"sid"    from `_look_for_session`
     switching   ASK_IF_COOKIE_SET b"sid"      from `_look_at_switch`
 
-A route that the C code cannot serve has a plan too, whose only step is `LEAVE`.
+A route that the C code cannot serve has a plan too. Its only step is `LEAVE`, which hands the
+request over to Python.
 """
 
 import math
@@ -45,9 +47,9 @@ from meshlb.upstream.pool import Pool
 
 
 def plan_of(context: ListenerContext, route: Route) -> Plan:
-    """Return the plan for `route`, one of the routes of `context`."""
+    """Return the plan for `route`, one of the routes of `context`; compile it at the first use."""
     if route.plan is None:
-        object.__setattr__(route, "plan", _compile(context, route))
+        object.__setattr__(route, "plan", _compile(context, route))  # `Route` is frozen.
     assert route.plan is not None
     return route.plan
 
@@ -56,11 +58,11 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
     # Every plan has the conditions, so that the C code can pass a request on to the next route.
     conditions = None if route.is_final else question(_facts_of_skipping(route), questions.takes)
     pool = route.pool
-    log = _log_template(context, route)
+    log_template = _log_template(context, route)
 
     # Only Python can carry out the route's action, such as serving files.
-    if counted_as := _python_only_action(context, route):
-        return Plan(conditions=conditions, request=(Step(Do.LEAVE, counted_as),))
+    if fallback_reason := _python_only_action(context, route):
+        return Plan(conditions=conditions, request=(Step(Do.LEAVE, fallback_reason),))
 
     # Only Python implements one of the options. The plan names it, for operators to see.
     if option := _python_only_option(context, route):
@@ -70,31 +72,35 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
     # This node responds itself, as with a redirect, so no step is needed for a backend.
     draft = _draft(context, route)
     if not route.pools:
-        return Plan(conditions=conditions, request=tuple(draft.admit), log=log)
+        return Plan(conditions=conditions, request=tuple(draft.admit), log=log_template)
 
-    if names := _soap_names(route.pools[0]):
+    # A sticky rule reads the SOAP Header, which is in the body. (A split's pools share their
+    # rules.)
+    if soap_names := _soap_names(route.pools[0]):
         waits_for_body = route.pools[0].rules[0].by is StickyBy.SOAP
-        draft.admit.insert(0, Step(Do.READ_SOAP, names, waits_for_body))
-    request = (*draft.admit, *draft.request, *draft.count, *_send(context, route))
+        draft.admit.insert(0, Step(Do.READ_SOAP, soap_names, waits_for_body))
+    request_steps = (*draft.admit, *draft.request, *draft.count, *_send(context, route))
 
-    # The route splits. The response follows the plan of the route to the pool that is chosen.
+    # The route splits its traffic among several pools. For the response, the C code uses the plan
+    # of the route's copy for the chosen pool; see `Route.versions`.
     if pool is None:
-        return Plan(conditions=conditions, request=request, log=log)
+        return Plan(conditions=conditions, request=request_steps, log=log_template)
 
     # The route has one pool, so the steps and time-outs for the response are known too.
     idle_s = context.settings.timeouts.idle_s
     return Plan(
         conditions=conditions,
-        request=request,
+        request=request_steps,
         response=(*_look_at_response(pool), *draft.inspect, *draft.response),
         learning=tuple(_look_for_session(pool)),
         switching=(*_look_at_switch(pool), *draft.switch),
+        # A route's own time limit replaces the pool's `response_timeout`.
         response_s=math.inf if route.time_limit else pool.settings.response_timeout_s,
         limit_s=_limit_s(route),
         # After the shorter time-out Python takes over, and may find that the longer one applies.
         idle_s=min(idle_s, pool.settings.stream_timeout_s or idle_s),
         recheck_s=min(context.recheck_s, recheck_s_of(pool.needs)),
-        log=log,
+        log=log_template,
     )
 
 
@@ -109,33 +115,46 @@ def _log_template(context: ListenerContext, route: Route) -> Template | None:
 
 
 def _limit_s(route: Route) -> float:
-    """Return the age at which Python takes over an exchange of `route`."""
+    """Return the age at which Python takes an exchange of `route` over from the C code."""
     limit_s = route.time_limit.shortest_s if route.time_limit else math.inf
-    return min(limit_s, IN_C_S_MAX) if any(pool.has_rooms for pool in route.pools) else limit_s
+    # A room is a session that many clients share. Only Python can register a long-running exchange
+    # as one of the connections of its room.
+    has_rooms = any(pool.has_rooms for pool in route.pools)
+    return min(limit_s, IN_C_S_MAX) if has_rooms else limit_s
 
 
 def _draft(context: ListenerContext, route: Route) -> PlanDraft:
     """Return the steps of the route's filters and of its action."""
-    target = route.split or route.pool
+    destination = route.split or route.pool
     tracer = context.recorder.tracer
-    fields = [name for each in route.filters.all for name in each.answer_fields]
+    response_depends_on = [
+        name for route_filter in route.filters.all for name in route_filter.answer_fields
+    ]
     draft = PlanDraft(
-        destination=target,
+        destination=destination,
         sampling=None if tracer is None else tracer.sampling,
-        session_facts=None if target is None else context.cache.decisions.facts[target].pieces,
-        answer_facts=[Piece(Fact.METHOD), *(Piece(Fact.FIELD, name) for name in fields)],
+        session_facts=None
+        if destination is None
+        else context.cache.decisions.facts[destination].pieces,
+        answer_facts=[
+            Piece(Fact.METHOD),
+            *(Piece(Fact.FIELD, name) for name in response_depends_on),
+        ],
     )
+    # Hosts differ in the client certificates that they require, so a request must not be for a host
+    # with other requirements than the SNI name of its connection.
     if context.routes.tls_hosts is not None:
         draft.admit.append(Step(Do.LEAVE_UNLESS, questions.IS_FOR_CONNECTION, Count.OWN_ANSWER))
-    for each in route.filters.all:
-        each.plan(draft)
+    for route_filter in route.filters.all:
+        route_filter.plan(draft)
     route.action.plan(draft)
     return draft
 
 
 def _python_only_action(context: ListenerContext, route: Route) -> Count | None:
-    """Return the counter for requests to `route` if its action needs Python; else None."""
-    if route.settings is None:  # This node has added the route. C serves only that for "no route".
+    """Return the reason for falling back if the route's action needs Python; else None."""
+    # A route without settings is built in. Of these, C serves only the 404 for "no route matches".
+    if route.settings is None:
         return None if route is context.routes.nowhere else Count.OWN_ANSWER
     return route.action.left_to_python
 
@@ -153,14 +172,18 @@ def _python_only_option(context: ListenerContext, route: Route) -> str:
     return ""
 
 
-# Whether a route takes a request
+# The cache key for whether a route accepts a request
 
 
 def _facts_of_skipping(route: Route) -> list[Piece] | None:
-    """Return the facts that `skip_reason` reads; None: they are unknown, so nothing is cached."""
-    if route.settings is None:
+    """Return the facts that decide whether a request skips `route`; see `skip_reason`.
+
+    Return None if they are unknown, so that the result is not cached.
+    """
+    if route.settings is None:  # The route is built in.
         return None
-    if any(each.partition(".")[0] in CONDITIONS for each in options_in_python(route.settings)):
+    # A condition that only Python implements may read anything.
+    if any(option.partition(".")[0] in CONDITIONS for option in options_in_python(route.settings)):
         return None
     facts = [] if route.conditions is None else list(_facts_of_conditions(route.conditions))
     return facts + route.action.skip_facts()
@@ -171,23 +194,25 @@ def _facts_of_conditions(conditions: RouteConditions) -> Iterator[Piece]:
         yield Piece(Fact.ADDRESS)
     if conditions.scheme is not None:
         yield Piece(Fact.SCHEME)
-    if conditions.methods or any(each.methods for each in conditions.unless):
+    if conditions.methods or any(exclusion.methods for exclusion in conditions.unless):
         yield Piece(Fact.METHOD)
+    # A CORS preflight also matches by the method that it announces.
     if conditions.cors is not None:
         yield from (Piece(Fact.FIELD, name) for name in PREFLIGHT_FIELDS)
     yield from _facts_of_fields(conditions.on_fields)
-    for each in conditions.unless:
-        yield from (Piece(Fact.HOST), Piece(Fact.PLACE, each.place.paths))
-        yield from _facts_of_fields(each.on_fields)
+    for exclusion in conditions.unless:
+        yield from (Piece(Fact.HOST), Piece(Fact.PLACE, exclusion.place.paths))
+        yield from _facts_of_fields(exclusion.on_fields)
 
 
-def _facts_of_fields(on_fields: FieldConditions) -> Iterator[Piece]:
-    yield from (Piece(Fact.FIELD, name) for name, _ in on_fields.fields)
-    yield from (Piece(Fact.COOKIE, name) for name, _ in on_fields.cookies)
-    yield from (Piece(Fact.PARAMETER, name.encode()) for name, _ in on_fields.query)
-    if on_fields.certificate:
+def _facts_of_fields(field_conditions: FieldConditions) -> Iterator[Piece]:
+    yield from (Piece(Fact.FIELD, name) for name, _ in field_conditions.fields)
+    yield from (Piece(Fact.COOKIE, name) for name, _ in field_conditions.cookies)
+    yield from (Piece(Fact.PARAMETER, name.encode()) for name, _ in field_conditions.query)
+    if field_conditions.certificate:
         yield FINGERPRINT
-    if on_fields.query:
+    # A parameter may also be sent with percent-escapes in its name.
+    if field_conditions.query:
         yield Piece(Fact.ESCAPED_PARAMETERS)
 
 
@@ -196,24 +221,28 @@ def _facts_of_fields(on_fields: FieldConditions) -> Iterator[Piece]:
 
 def _send(context: ListenerContext, route: Route) -> Iterator[Step]:
     """Yield the last steps for a request, which find its backend and send it there."""
-    target = route.split or route.pools[0]
-    facts = context.cache.decisions.facts[target]
-    if rules := route.pools[0].chooser.sessions.id_rules:
-        places = IdPlaces(
-            tuple(rule.token for rule in rules if rule.by is StickyBy.HEADER),
-            tuple(rule.token + b"=" for rule in rules if rule.by is StickyBy.QUERY),
+    destination = route.split or route.pools[0]
+    session_facts = context.cache.decisions.facts[destination]
+    # A session id that a backend has issued, such as Socket.IO's, may outrank the request's
+    # cookies.
+    if id_rules := route.pools[0].chooser.sessions.id_rules:
+        id_locations = IdPlaces(
+            tuple(rule.token for rule in id_rules if rule.by is StickyBy.HEADER),
+            tuple(rule.token + b"=" for rule in id_rules if rule.by is StickyBy.QUERY),
             _has_issued_id_in(route.pools),
         )
-        yield Step(Do.LOOK_FOR_ID, facts.template_with_ids, places)
+        yield Step(Do.LOOK_FOR_ID, session_facts.template_with_ids, id_locations)
     recheck_s = min(_limit_s(route), *(recheck_s_of(pool.needs) for pool in route.pools))
+    # A short time-out or `ttl` may be due before the connection's next regular check.
     if recheck_s < RECHECK_S_MAX:
         yield Step(Do.CHECK_WITHIN, recheck_s)
     if route.split is not None:
         yield Step(Do.SPLIT, route.versions)
-    yield Step(Do.SEND, facts.template, context.cache.picks_of(target))
+    yield Step(Do.SEND, session_facts.template, context.cache.picks_of(destination))
 
 
 def _has_issued_id_in(pools: Sequence[Pool]) -> Callable[[bytes], bool]:
+    """Return a function that checks a request line for an id that one of `pools` has issued."""
     if len(pools) == 1:
         return pools[0].connector.learner.has_issued_id_in
     return lambda line: any(pool.connector.learner.has_issued_id_in(line) for pool in pools)
@@ -223,7 +252,7 @@ def _has_issued_id_in(pools: Sequence[Pool]) -> Callable[[bytes], bool]:
 
 
 def _look_at_response(pool: Pool) -> Iterator[Step]:
-    """Yield the steps that show Python the responses which may affect their session."""
+    """Yield the steps that involve Python in the responses which may affect their session."""
     if pool.chooser.issued_keys.has_protocol_ids:
         yield Step(Do.WATCH_EVENTS, SESSION_STATUS)
     if any(rule.by is StickyBy.COOKIE for rule in pool.rules):
@@ -232,22 +261,28 @@ def _look_at_response(pool: Pool) -> Iterator[Step]:
 
 
 def _look_for_old_cookie(pool: Pool) -> Iterator[Step]:
-    if (old := pool.chooser.old_proxy.cookie) is not None and old.is_edited:
-        yield Step(Do.ASK_IF_COOKIE_SET, old.name.lower())
+    """Yield a step for the sticky cookie of the proxy that meshlb has replaced, if one is needed.
+
+    When a backend sets that cookie, Python may have to write the backend's name into it.
+    """
+    if (old_cookie := pool.chooser.old_proxy.cookie) is not None and old_cookie.is_edited:
+        yield Step(Do.ASK_IF_COOKIE_SET, old_cookie.name.lower())
 
 
 def _look_for_session(pool: Pool) -> Iterator[Step]:
-    """Yield the steps that find the responses which may begin a session."""
-    keys = pool.chooser.issued_keys
-    yield from (Step(Do.LEARN_IF_FIELD, name) for name in keys.key_fields)
-    yield from (Step(Do.LEARN_IF_COOKIE_SET, name) for name in keys.key_cookies)
-    if keys.has_protocol_ids:
+    """Yield the steps that find the responses in which a backend may issue a new session key."""
+    issued_keys = pool.chooser.issued_keys
+    yield from (Step(Do.LEARN_IF_FIELD, name) for name in issued_keys.key_fields)
+    yield from (Step(Do.LEARN_IF_COOKIE_SET, name) for name in issued_keys.key_cookies)
+    if issued_keys.has_protocol_ids:
+        # `dict.fromkeys` drops duplicate steps, and keeps the order.
         yield from dict.fromkeys(
-            Step(Do.LEARN_IF_TARGET_HAS, each.hint, each.continues) for each in PROTOCOLS
+            Step(Do.LEARN_IF_TARGET_HAS, protocol.hint, protocol.continues)
+            for protocol in PROTOCOLS
         )
-    if keys.creation_rules:
+    if issued_keys.creation_rules:
         yield Step(Do.LEARN_IF_CREATED)
-    yield from (Step(Do.LEARN_IF_POST, rule.label.encode()) for rule in keys.learning_rules)
+    yield from (Step(Do.LEARN_IF_POST, rule.label.encode()) for rule in issued_keys.learning_rules)
     if names := _soap_names(pool):
         yield Step(Do.LEARN_IF_SOAP, names)
 
@@ -257,9 +292,9 @@ def _soap_names(pool: Pool) -> tuple[bytes, ...]:
 
 
 def _look_at_switch(pool: Pool) -> Iterator[Step]:
-    """Yield the steps that find fields of a 101 which may begin a session."""
-    keys = pool.chooser.issued_keys
-    if keys.key_fields:
-        yield Step(Do.ASK_IF_FIELD, tuple(keys.key_fields))
-    yield from (Step(Do.ASK_IF_COOKIE_SET, name) for name in keys.key_cookies)
+    """Yield the steps that find a new session key in the fields of a 101 (protocol upgrade)."""
+    issued_keys = pool.chooser.issued_keys
+    if issued_keys.key_fields:
+        yield Step(Do.ASK_IF_FIELD, tuple(issued_keys.key_fields))
+    yield from (Step(Do.ASK_IF_COOKIE_SET, name) for name in issued_keys.key_cookies)
     yield from _look_for_old_cookie(pool)

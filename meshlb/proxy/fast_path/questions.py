@@ -1,11 +1,14 @@
-"""The callbacks by which the C fast path asks Python for a decision or a head, and then continues.
+"""The callbacks by which the C fast path gets a decision or a head from Python, and then continues.
 
-For example, `who_asks` finds the real client behind a trusted proxy. A decision is a pair of its
-expiry in the cache and its value, such as `(ALWAYS, True)`.
+For example, `who_asks` finds the real client behind a trusted proxy. A decision is returned as a
+pair: the time until which it is valid, and its value. So `(ALWAYS, True)` stays valid, and
+`(ONCE, True)` is not cached. The callbacks about sessions have a module of their own.
 
-Each answer comes from the code that plain Python uses for the same purpose. None of these calls
-has an effect that would be repeated if Python carries the exchange after all. The C code passes
-requests as their heads in HTTP/1.1, with the address and the scheme of their connection.
+Each result comes from the code that Python uses when it serves a request itself. None of these
+calls has a side effect that would be repeated if the exchange falls back to Python after all.
+
+The C code passes a request as `head`, in HTTP/1.1 syntax, with the address at the other end of its
+connection (`peer`), and whether that connection has TLS (`secure`).
 """
 
 import time
@@ -45,12 +48,12 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.waits import Waits
 
 UPGRADE_LOGGED_S: Final = 1.0
-"""How long the fast path reports no further dropped upgrade; the log limits such lines anyway."""
+"""How long after one dropped `Upgrade` the C code reports no other; the log limits them anyway."""
 
 
 @dataclass(slots=True)
 class AskedRequest:
-    """A request about which the C code asks; implements `PlanRequest`."""
+    """The parsed request that a callback decides on; implements `PlanRequest`."""
 
     context: ListenerContext
     route: Route
@@ -70,18 +73,29 @@ class AskedRequest:
         facts = self.context.cache.decisions.facts[self.route.split or self.route.pools[0]]
         return bool(facts.key_of(self.request, self.client.address))
 
-    def repeated(self, answer: OwnAnswer, location: Template = ()) -> Decided:
-        """Return a `RepeatedAnswer`, valid until its Date changes; None: Python answers."""
+    def repeated(self, response: OwnAnswer, location: Template = ()) -> Decided:
+        """Render a response of this node as a `RepeatedAnswer`, which C can send many times.
+
+        Return its expiry time and that response, or None in its place if Python has to respond.
+
+        Args:
+            location: the template for the `Location` of a redirect.
+        """
         context = self.context
-        until = self.now + 1 - time.time() % 1
-        text, body = render(self.route, self.request, answer, location)
+        # The response's `Date` field changes with the next full second.
+        expires_at = self.now + 1 - time.time() % 1
+        response_template, body = render(self.route, self.request, response, location)
         if context.cache.decisions.has_proxies and shows_request_id(body):
-            return until, None  # A trusted proxy's id may have another length, or need escapes.
-        refusal = answer if answer.limit else None
-        times = context.recorder.count_of(
-            self.route, answer.status, len(body), refusal, self.client.address
+            # The body's length is fixed, but a request id from a trusted proxy may have another
+            # length, or need escapes.
+            return expires_at, None
+        refusal = response if response.limit else None
+        sent_counter = context.recorder.count_of(
+            self.route, response.status, len(body), refusal, self.client.address
         )
-        return until, RepeatedAnswer(text, answer.status, len(body), times)
+        return expires_at, RepeatedAnswer(
+            response_template, response.status, len(body), sent_counter
+        )
 
 
 def answer(
@@ -94,26 +108,31 @@ def answer(
     key: bytes | None,
     elements: bytes | None = None,
 ) -> Any:
-    """Call `decide` on the parsed request, and cache the result under `key` unless it is None.
+    """Call `decide` on the parsed request, and return its decision; C calls this on a cache miss.
 
-    For `elements`, see `Fact.SOAP_ELEMENTS`.
+    Args:
+        key: the key under which the decision is cached; None: it is not cached.
+        elements: the request's SOAP Header, if C has read it; see `Fact.SOAP_ELEMENTS`.
     """
     request = context.heads.parser.parse(head)
     if elements:
         names = route.pools[0].chooser.issued_keys.soap_names
         request = with_soap_header(request, unpack_elements(names, elements))
     client = context.forwarding.facts(peer, request, secure=secure)
-    until, decision = decide(AskedRequest(context, route, request, client))
-    if key is not None and until != ONCE and len(key) <= ANSWER_BYTES_MAX:
-        until = min(until, context.reactor.now + ANSWER_S_MAX)
-        context.cache.decisions.answers.keep(key, (until, decision))
+    expires_at, decision = decide(AskedRequest(context, route, request, client))
+    if key is not None and expires_at != ONCE and len(key) <= ANSWER_BYTES_MAX:
+        expires_at = min(expires_at, context.reactor.now + ANSWER_S_MAX)
+        context.cache.decisions.answers.keep(key, (expires_at, decision))
     return decision
 
 
 def who_asks(asked: AskedRequest) -> Decided:
-    """Identify the client; with both Forwarded and X-Forwarded-For, earlier requests matter."""
-    is_disputed = {b"forwarded", b"x-forwarded-for"} <= dict(asked.request.forwarded).keys()
-    return ONCE if is_disputed else ALWAYS, asked.client
+    """Identify the real client, which may be behind trusted proxies."""
+    has_both_fields = {b"forwarded", b"x-forwarded-for"} <= dict(asked.request.forwarded).keys()
+    # With both fields, the result depends on which of them this proxy has sent alone in earlier
+    # requests, so it is not cached.
+    expires_at = ONCE if has_both_fields else ALWAYS
+    return expires_at, asked.client
 
 
 WHO_ASKS: Final = Question(
@@ -122,17 +141,24 @@ WHO_ASKS: Final = Question(
         [
             *(Piece(Fact.ADDRESS), Piece(Fact.SCHEME), Piece(Fact.FIELDS_FROM, b"x-forwarded-")),
             *(Piece(Fact.FIELD, name) for name in (b"host", b"forwarded")),
+            # The other fields by which a proxy reports that its client uses TLS.
             *(Piece(Fact.FIELD, name) for name in TELL_OF_TLS if b"forwarded" not in name),
             *(FINGERPRINT, Piece(Fact.SERVER_NAME)),
         ],
     ),
     who_asks,
 )
-"""The first question at a listener with trusted proxies; until then, the client is the peer."""
+"""The first callback for each request at a listener with trusted proxies.
+
+Until it has run, the C code takes the connection's peer for the client.
+"""
 
 
 def which_route(asked: AskedRequest) -> Decided:
-    """Choose the route of a request whose host is not cached, or whose path is ambiguous."""
+    """Choose the route of a request for which the C code cannot search the routes itself.
+
+    Its host is not in `RouteTable.hosts` yet, for example, or its path is ambiguous.
+    """
     routes = asked.context.routes
     client = asked.client
     return ONCE, routes.answering(asked.request, client=client.address, secure=client.secure)
@@ -142,7 +168,11 @@ WHICH_ROUTE: Final = Question(None, which_route)
 
 
 def log_upgrade(asked: AskedRequest) -> Decided:
-    """Log that an upgrade is not passed on. Java's client asks for one with each request."""
+    """Log that a request's `Upgrade` field is dropped instead of being forwarded.
+
+    The empty result is cached briefly to limit these calls, because Java's HTTP client asks for an
+    upgrade with each request.
+    """
     context = asked.context
     request = asked.request
     client = asked.client
@@ -156,7 +186,7 @@ LOG_UPGRADE: Final = Question(key_template(b"@upgrade", []), log_upgrade)
 
 
 def takes(asked: AskedRequest) -> Decided:
-    """Decide whether a route whose host and path match also accepts the request otherwise."""
+    """Decide whether a route whose host and path match accepts the request, or is skipped."""
     route = asked.route
     request = asked.request
     client = asked.client
@@ -165,7 +195,7 @@ def takes(asked: AskedRequest) -> Decided:
 
 
 def is_for_connection(asked: AskedRequest) -> Decided:
-    """Decide whether the host of a request may be served on its connection."""
+    """Decide whether the request's host may be served on a TLS connection with its SNI name."""
     return ALWAYS, not asked.context.routes.is_misdirected(asked.request, asked.client.address)
 
 
@@ -183,7 +213,7 @@ def request_head(
     request_id: bytes,
     user: bytes,
 ) -> bytes:
-    """Return the head for the backend, without the final empty line."""
+    """Return the edited head for the backend, without the final empty line, for a `Do.ASK` step."""
     state = RequestState(context, peer, secure=secure)
     request = context.heads.parser.parse(head)
     state.take_over(request, route, request_id=request_id, user=user)
@@ -199,28 +229,33 @@ def response_head(
     request_id: bytes,
     user: bytes,
     session: KnownSession,
-    received_head: bytes,
+    raw_response_head: bytes,
     body: bytes,
-    is_whole: bool,
+    is_body_complete: bool,
 ) -> tuple[int, bytes, bytes]:
     """Return the status, the head without its final empty line, and the body for the client.
 
+    The C code calls this if a step such as `Do.ASK` has Python edit the response.
+
     Args:
+        head: the head of the request.
         received_head, body: the head of the response, and as much of its body as has arrived.
-        is_whole: that is all of a body with a stated length, so it may be changed.
+        is_body_complete: `body` is all of a body with a `Content-Length`, so filters may change it.
     """
     state = RequestState(context, peer, secure=secure)
     request = context.heads.parser.parse(head)
     state.take_over(request, route, request_id=request_id, user=user)
     state.decision = session.decision
     backend = session.backend
-    response = context.heads.response_parser.parse(received_head, method=request.method)
-    if response.body.kind is CLOSE:
+    response = context.heads.response_parser.parse(raw_response_head, method=request.method)
+    if response.body.kind is CLOSE:  # The backend ends this body by closing the connection.
         response = response.in_chunks
-    if is_whole and (changed := route.filters.changed_body(request, backend.address)) is not None:
-        response, body = changed.begin(response, body)
-    response, added = response_editing.head_for_client(state, response, body, session)
-    return response.status, response.line + response.forward + added, body
+    if is_body_complete:
+        body_editor = route.filters.changed_body(request, backend.address)
+        if body_editor is not None:
+            response, body = body_editor.begin(response, body)
+    response, added_lines = response_editing.head_for_client(state, response, body, session)
+    return response.status, response.line + response.forward + added_lines, body
 
 
 def take_sample(
@@ -231,11 +266,14 @@ def take_sample(
     secure: bool,
     session: KnownSession,
     status: int,
-    lines: bytes,
+    response_lines: bytes,
 ) -> None:
-    """Sample an exchange whose response the C code forwards with these field `lines`."""
+    """Add an exchange that the C code forwards to the samples of how requests use sessions.
+
+    `status` and `response_lines` are the status and the header lines of its response.
+    """
     samples = session.connector.samples
-    at = time.monotonic()
+    sampled_at = time.monotonic()
     samples.charge(session.meter, context.reactor.now)
 
     def add() -> None:
@@ -243,9 +281,11 @@ def take_sample(
         state.take_over(context.heads.parser.parse(head), route, request_id=b"", user=b"")
         state.take_over_record(session, b"", Waits())
         state.connector = session.connector
-        session_samples.add_sample(state, status, lines, at)
+        session_samples.add_sample(state, status, response_lines, sampled_at)
 
-    if context.cache.decisions.has_proxies:  # The listener learns from the order of their requests.
+    # Parsing the request is deferred, except behind trusted proxies: the listener learns from the
+    # order of their requests which forwarding header they write.
+    if context.cache.decisions.has_proxies:
         add()
     else:
         samples.unmade.add(add)
@@ -275,7 +315,13 @@ def end_sampled(
     first_byte_s: float,
     total_s: float,
 ) -> None:
-    """Make the span and the log line of an exchange that has ended in the C code."""
+    """Record the span and the access-log line of a traced exchange that has ended in the C code.
+
+    Args:
+        session: None if this node has responded without a backend.
+        pin_s, queue_s, connect_s: how long the request has waited for the cluster to agree on its
+            backend, in a queue, and for a connection.
+    """
     state = RequestState(context, peer, secure=secure)
     request = (context.heads.http2_parser if is_http2 else context.heads.parser).parse(head)
     state.take_over(request, route, request_id=request_id, user=user)

@@ -1,8 +1,11 @@
-"""The callbacks by which the C fast path asks Python about sessions; `questions` has all others.
+"""The callbacks by which the C fast path has Python find and pin the backend of a session.
 
-For example, C calls `which_session` for a cookie that is not in the decision cache. The answers
-come from the code that plain Python uses. A pin is claimed only for an exchange that can wait for
-it in C, so no claim is repeated if Python takes the exchange over.
+For example, C calls `which_session` for a cookie that is not in the decision cache. The results
+come from the code that Python uses when it serves a request itself.
+
+A pin is the stick table's entry for a session. To claim a pin is to have the cluster agree on it. A
+pin is claimed here only for an exchange that can wait for that in C, so no claim is repeated if
+Python takes the exchange over.
 """
 
 from functools import partial
@@ -27,7 +30,7 @@ from meshlb.upstream.pool import Pool
 
 
 class UnparsedHead(RequestHead):
-    """A head that C has validated. It is parsed only if a sticky rule reads further attributes.
+    """A request head that C has validated, and that is parsed only if a sticky rule needs that.
 
     Most decisions on sessions read one field or the cookies, and take less time than the parser.
     """
@@ -35,7 +38,7 @@ class UnparsedHead(RequestHead):
     __slots__ = ("_head", "_parser")
 
     def __init__(self, parser: RequestParser, head: bytes, lb_cookies: bytes) -> None:
-        """Describe `head`; `lb_cookies` is its `Fact.LB_COOKIES`."""
+        """Wrap the raw `head`; `lb_cookies` has its load-balancer cookies, joined by `;`."""
         self._parser = parser
         self._head = head
         self.method, self.target, _ = head.split(b" ", 2)
@@ -43,12 +46,13 @@ class UnparsedHead(RequestHead):
         self.soap_elements = NO_IDS
 
     def field(self, name: bytes) -> bytes | None:
-        """Do as `RequestHead.field`."""
+        """Return the value of the field with the lower-case `name`, or None, without the parser."""
         return field_value(self._head, name)
 
     def __getattr__(self, name: str) -> Any:
         """Parse the head for an attribute that `__init__` has not set."""
-        if name == "upgrade" and self.field(b"upgrade") is None:  # Each new session asks for it.
+        # Each new session reads `upgrade`, so the usual case does without the parser.
+        if name == "upgrade" and self.field(b"upgrade") is None:
             return b""
         return getattr(self._parser.parse(self._head), name)
 
@@ -61,14 +65,19 @@ class _PlainXml(Memo[bool | None]):
 
 
 PLAIN_XML: Final = _PlainXml()
-"""The results of `is_plain_xml`."""
+"""The cached results of `is_plain_xml` by Content-Type, for the C code's SOAP reader."""
 
 
 def soap_elements(
     context: ListenerContext, route: Route, head: bytes, peer: bytes, body: bytes
 ) -> bytes | None:
-    """Return `Fact.SOAP_ELEMENTS` for a body that the C code cannot read; None: more is needed."""
+    """Return the value of `Fact.SOAP_ELEMENTS` for a body that the C code cannot parse.
+
+    `body` is the part that has arrived. Return None if Python has to take the request over, for
+    example because that part does not have the entire SOAP Header.
+    """
     request = context.heads.parser.parse(head)
+    # The stick table pauses during a hot upgrade, and only Python can wait for it.
     if context.table.is_paused:
         return None
     for pool in route.pools:
@@ -84,77 +93,107 @@ def which_session(
     route: Route,
     head: bytes,
     lb_cookies: bytes,
-    elements: bytes | None,
+    packed_soap_elements: bytes | None,
     client: bytes,
     secure: bool,
-    key: bytes | None,
-    has_id: bool,
-    is_last: bool,
+    cache_key: bytes | None,
+    has_issued_id: bool,
+    is_last_request: bool,
 ) -> KnownSession | Literal[False] | None:
-    """Choose the backend for a request with a session key; cache it under `key` if reusable.
-
-    If the key is new, the decision has `Count.PINS_CLAIMED`, and `claim_for_request` comes next.
-    Return None if the session has to move, or if the cluster has to be asked about an id.
-    Return False if the request counts as one without keys: it has only ids that nobody has issued,
-    or only cookies of other pools and is to get no session.
+    """Choose the backend for a request with a session key, and cache that choice if it is reusable.
 
     Args:
-        elements: see `Fact.SOAP_ELEMENTS`.
-        client, secure: see `ClientFacts`.
-        has_id: the request may have a session id that a backend has issued, which is part of `key`.
-        is_last: the session is unlikely to send more requests, so nothing is remembered.
+        lb_cookies, elements: the values of `Fact.LB_COOKIES` and `Fact.SOAP_ELEMENTS`.
+        client, secure: the real client's address, and whether it uses TLS; see `ClientFacts`.
+        cache_key: the key in the session cache; None: the choice is not cached.
+        has_issued_id: the request may have a session id that a backend has issued, which is part of
+            `cache_key`.
+        is_last_request: the session is unlikely to send more requests, so nothing is cached.
+
+    Returns:
+        A `KnownSession` with the backend. If the session key is new, it is marked with
+        `Count.PINS_CLAIMED`, and the C code calls `claim_for_request` next.
+
+        None if Python has to take the request over: the session has to move, or the cluster has to
+        be asked about an id.
+
+        False if the request is to be balanced like one without a session key: it has only ids that
+        nobody has issued, or only cookies of other pools and is to get no session.
     """
     pool = route.pool
     split = route.split
     now = context.table_now
     request = UnparsedHead(context.heads.parser, head, lb_cookies)
-    if context.table.is_paused:
+    if context.table.is_paused:  # It pauses during a hot upgrade, and only Python can wait for it.
         return None
-    if elements:
+    if packed_soap_elements:
         request.soap_elements = unpack_elements(
-            route.pools[0].chooser.issued_keys.soap_names, elements
+            route.pools[0].chooser.issued_keys.soap_names, packed_soap_elements
         )
-    is_learning = bool(route.pools[0].chooser.issued_keys.learning_rules)
-    may_inquire = has_id or is_learning
-    if split is not None and not (may_inquire and split.inquiry(request, now)):
+
+    # Find the pool. If a backend-issued id has no pin here, another node may have pinned it; Python
+    # then has to ask the cluster (an inquiry). A route that splits has no `pool` so far.
+    has_learning_rules = bool(route.pools[0].chooser.issued_keys.learning_rules)
+    may_need_inquiry = has_issued_id or has_learning_rules
+    if split is not None and not (may_need_inquiry and split.inquiry(request, now)):
         pool = split.follow(request, client, now)
-    if pool is None or (may_inquire and pool.chooser.inquiry(request, now)):
+    if pool is None or (may_need_inquiry and pool.chooser.inquiry(request, now)):
         return None
+
     decision = pool.chooser.follow(request, client, now, may_begin=split is None)
-    if decision is None:
-        is_first_visit = is_learning and not lb_cookies and pool.chooser.old_proxy.cookie is None
-        only_follows = not any(rule.cookie.begins_sessions for rule in pool.rules)
-        may_be_keyless = split is None and not has_id and (is_first_visit or only_follows)
+    if decision is None:  # No pin leads to a backend.
+        may_have_only_unissued_ids = (
+            has_learning_rules and not lb_cookies and pool.chooser.old_proxy.cookie is None
+        )
+        pool_begins_no_sessions = not any(rule.cookie.begins_sessions for rule in pool.rules)
+        may_be_keyless = (
+            split is None
+            and not has_issued_id
+            and (may_have_only_unissued_ids or pool_begins_no_sessions)
+        )
         if may_be_keyless and pool.chooser.sessions.find(request, client, now) is None:
             return False
         return None
-    if (proposal := decision.proposal) is not None:
+    if (proposal := decision.proposal) is not None:  # The key is new, and has to be claimed.
         proposed = pool.backends[proposal.backend]
         return _for_one_request(pool, proposed, decision, proposal.key, Count.PINS_CLAIMED)
     if decision.key is None or (backend := _address_of(pool, decision)) is None:
         return None
-    # If there are several ids, one without a pin may get one later, and outrank the others.
-    if key and not is_last and not (has_id and len(pool.chooser.sessions.ids_in(request)) > 1):
-        session = context.remember(key, pool, decision, backend, with_id=has_id)
+
+    # A request with several ids is not cached: an id without a pin may get one later, and then
+    # outrank the others.
+    if (
+        cache_key
+        and not is_last_request
+        and not (has_issued_id and len(pool.chooser.sessions.ids_in(request)) > 1)
+    ):
+        session = context.remember(cache_key, pool, decision, backend, with_id=has_issued_id)
         if session is not None:
             return session
-    lines = pool.chooser.cookies.lines(decision, request, secure=secure)
-    return _for_one_request(pool, backend, decision, decision.key, Count.PINS_HIT, lines)
+    cookie_lines = pool.chooser.cookies.lines(decision, request, secure=secure)
+    return _for_one_request(pool, backend, decision, decision.key, Count.PINS_HIT, cookie_lines)
 
 
 def _for_one_request(
     pool: Pool,
     backend: Backend,
     decision: Decision[Backend],
-    key: bytes,
-    counted: Count,
-    lines: bytes = b"",
+    session_key: bytes,
+    counter: Count,
+    cookie_lines: bytes = b"",
 ) -> KnownSession:
+    """Return a `KnownSession` that is valid for one request, and is not cached."""
     connector = pool.connector
-    return KnownSession(backend, connector, connector.meter, decision, key, counted, lines)
+    return KnownSession(
+        backend, connector, connector.meter, decision, session_key, counter, cookie_lines
+    )
 
 
 def _address_of(pool: Pool, decision: Decision[Backend]) -> Backend | None:
+    """Return the chosen backend or, if it has a host name, the endpoint (address) to connect to.
+
+    Return None if there is no backend, or if no endpoint can be chosen at once.
+    """
     backend = decision.backend
     if backend is not None and backend.endpoints:
         return pool.connector.endpoints.find_now(decision)
@@ -172,14 +211,19 @@ def claim_for_request(
     head: bytes,
     session: KnownSession,
     fd: int,
-    after: AfterClaim,
+    after_claim: AfterClaim,
     lb_cookies: bytes,
     secure: bool,
 ) -> AwaitedClaim:
-    """Claim the pin that `session` proposes, for a request that waits in C."""
+    """Claim the pin that `session` proposes, for a request that waits in C meanwhile.
+
+    Args:
+        fd: the descriptor of the client's connection.
+        after_claim: resumes the exchange in C when the claim has ended.
+    """
     request = UnparsedHead(context.heads.parser, head, lb_cookies)
-    result = partial(_agreed_session, route.pools[0], session.decision, request, secure)
-    claim = AwaitedClaim(context.reactor, fd, after, result)
+    get_result = partial(_agreed_session, route.pools[0], session.decision, request, secure)
+    claim = AwaitedClaim(context.reactor, fd, after_claim, get_result)
     session.connector.claim_soon(session.decision, claim)
     return claim
 
@@ -187,13 +231,22 @@ def claim_for_request(
 def _agreed_session(
     pool: Pool, decision: Decision[Backend], request: RequestHead, secure: bool
 ) -> KnownSession | None:
-    agreed = decision.backend
-    if agreed is None or agreed.has_many_endpoints or pool.backends.get(agreed.name) is not agreed:
+    """Return the session for the backend on which the cluster has agreed, once a claim has ended.
+
+    Return None if Python has to take the request over: there is no such backend, it has several
+    addresses, or the pool no longer has it.
+    """
+    agreed_backend = decision.backend
+    if (
+        agreed_backend is None
+        or agreed_backend.has_many_endpoints
+        or pool.backends.get(agreed_backend.name) is not agreed_backend
+    ):
         return None
     if decision.key is None or (backend := _address_of(pool, decision)) is None:
         return None
-    lines = pool.chooser.cookies.lines(decision, request, secure=secure)
-    return _for_one_request(pool, backend, decision, decision.key, Count.PINS_CLAIMED, lines)
+    cookie_lines = pool.chooser.cookies.lines(decision, request, secure=secure)
+    return _for_one_request(pool, backend, decision, decision.key, Count.PINS_CLAIMED, cookie_lines)
 
 
 def claim_for_response(
@@ -202,55 +255,70 @@ def claim_for_response(
     head: bytes,
     session: KnownSession,
     fd: int,
-    after: AfterClaim | None,
+    after_claim: AfterClaim | None,
     received: bytes,
     head_bytes: int,
-    is_over: bool,
+    is_body_complete: bool,
 ) -> AwaitedClaim | bool:
     """Pin the session that a response begins, if it begins one; see `SessionLearner`.
 
-    Return the claim for which the response has to wait, or else whether the C code may forward it.
-
     Args:
-        after: None if this response cannot wait in C.
+        head: the head of the request.
+        after_claim: resumes the exchange in C when the claim has ended; None if this response
+            cannot wait in C.
         received: the response's head of `head_bytes`, and as much of its body as has arrived.
-        is_over: that is all of the body.
+        is_body_complete: `received` has all of the body.
+
+    Returns:
+        The claim for which the response has to wait, True if the C code may forward the response
+        at once, or False if Python has to take the exchange over.
     """
     chooser = route.pools[0].chooser
     body = received[head_bytes:]
-    keys = chooser.issued_keys
+    issued_keys = chooser.issued_keys
     learner = session.connector.learner
     request = UnparsedHead(context.heads.parser, head, b"")
-    # A head with a new id is in no cache, and most ids are found without the parser.
-    parse = partial(
+    # A head with a new id misses the parser's cache, and most ids are found without the parser. So
+    # the response is parsed only on demand.
+    parse_response = partial(
         context.heads.response_parser.parse, received[:head_bytes], method=request.method
     )
-    lines = received[received.index(b"\n") + 1 : head_bytes - len(b"\r\n")]
+    header_lines = received[received.index(b"\n") + 1 : head_bytes - len(b"\r\n")]
+
+    # Look for a new id in the body: that of a protocol such as Socket.IO, in a SOAP Header, or in
+    # the JSON that answers a POST.
     scanner = None
-    if keys.has_protocol_ids and may_ask_for_id(request):
-        scanner = begins_session(request, parse())
-    if scanner is not None and not is_over:
-        return False  # The id has to be kept alive for as long as the response lasts.
-    if scanner is None and keys.soap_names:
-        scanner = soap_scanner(parse(), keys.soap_names)
-    if scanner is None and keys.learning_rules and request.method == b"POST":
-        if after is not None and is_over:
-            scanner = learner.json_scanner(request, parse())
+    if issued_keys.has_protocol_ids and may_ask_for_id(request):
+        scanner = begins_session(request, parse_response())
+    if scanner is not None and not is_body_complete:
+        return False  # Python has to keep the id's pin alive for as long as the response lasts.
+    if scanner is None and issued_keys.soap_names:
+        scanner = soap_scanner(parse_response(), issued_keys.soap_names)
+    if scanner is None and issued_keys.learning_rules and request.method == b"POST":
+        if after_claim is not None and is_body_complete:
+            scanner = learner.json_scanner(request, parse_response())
         elif chooser.sessions.rules_to_learn(request, context.table_now):
             return False
     if scanner is not None and not scanner.feed(body):
-        return False
+        return False  # The scanner needs more of the body.
     new_ids = NO_IDS if scanner is None else scanner.found
-    if keys.reads_locations and field_value(received[:head_bytes], b"location"):
-        response = parse()
+
+    # Look for a new id in the `Location`, as the client will see it.
+    if issued_keys.reads_locations and field_value(received[:head_bytes], b"location"):
+        response = parse_response()
         if (prefix := route.filters.find(Prefix)) is not None:
             response = prefix.edit_switch(request, response, session.backend.address)
         new_ids = {
             **new_ids,
-            **keys.location_in(response.status, response.forward, request.target),
+            **issued_keys.location_in(response.status, response.forward, request.target),
         }
-    if after is None:
-        return not keys.propose_pins(lines, session.backend, context.table_now, new_ids)
-    claim = AwaitedClaim(context.reactor, fd, after, lambda: received)
-    claim.response = lambda: (parse(), body)
-    return claim if learner.learn(lines, session.backend, claim, new_ids) else True
+
+    # A response that cannot wait in C stays there only if it needs no new pin.
+    if after_claim is None:
+        return not issued_keys.propose_pins(
+            header_lines, session.backend, context.table_now, new_ids
+        )
+    claim = AwaitedClaim(context.reactor, fd, after_claim, lambda: received)
+    claim.response = lambda: (parse_response(), body)
+    must_wait = learner.learn(header_lines, session.backend, claim, new_ids)
+    return claim if must_wait else True

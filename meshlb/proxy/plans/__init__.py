@@ -1,1 +1,1 @@
-"""The language of plans: the steps that the C code can take, and the facts that they read."""
+"""The instruction set of the C fast path: its steps, and the request properties they read."""

@@ -1,8 +1,11 @@
-"""Defines *facts*, the request and response properties that the fast path reads, and templates.
+"""Defines the properties of an exchange that the C fast path can read, and templates of them.
 
-A `Template` joins literal text and facts: `template(b"https://", Piece(Fact.HOST))` may yield
-`https://shop.example`. Cache keys, header values, rewritten targets and access-log lines are all
-templates. Add a new fact here and in `read_fact` of `native/plan/facts.c`.
+Such a property, like the client's address or a header field, is called a fact. A `Template` joins
+literal text and facts, and the C code fills it in for each request:
+`template(b"https://", Piece(Fact.HOST))` may yield `https://shop.example`. Cache keys, header
+values, rewritten targets and access-log lines are all templates.
+
+Add a new fact here and in `read_fact` of `native/plan/facts.c`.
 """
 
 import re
@@ -20,12 +23,16 @@ from meshlb.model import StickyBy
 
 
 class Fact(IntEnum):
-    """What a piece of a template stands for. A fact may have an argument, and may be absent."""
+    """The value that a `Piece` of a template stands for.
+
+    "The argument" and "the given …" refer to `Piece.argument`. A fact may be absent, like a header
+    field that the request does not have.
+    """
 
     TEXT = 0
-    """The argument itself."""
+    """Literal text, which is the argument itself."""
 
-    # The client; see `forwarded.ClientFacts`.
+    # Facts about the client; see `forwarded.ClientFacts`.
     ADDRESS = auto()
     SCHEME = auto()
     """Present if the client uses TLS."""
@@ -33,9 +40,9 @@ class Fact(IntEnum):
     CERTIFICATE = auto()
     """The `ClientIdentity` field with the given index; absent without a client certificate."""
     SERVER_NAME = auto()
-    """See `TlsClient.server_name`."""
+    """The host name that the client has sent by SNI; see `TlsClient.server_name`."""
 
-    # The request.
+    # Facts about the request.
     REQUEST_ID = auto()
     METHOD = auto()
     HOST = auto()
@@ -56,26 +63,34 @@ class Fact(IntEnum):
     PARAMETER = auto()
     """All `name=value` pairs of the query with the given name."""
     ESCAPED_PARAMETERS = auto()
-    """All pairs of the query whose names have an escape, and so may stand for any name."""
+    """All `name=value` pairs of the query with a percent-escape in the name, which may hide any."""
     PATH_PARAMETER = auto()
-    """The first value behind a text such as `;jsessionid=` in the path."""
+    """The first value that follows the given text, such as `;jsessionid=`, in the path."""
     PATH = auto()
     """The target without its query, as the client has spelt it."""
     RULE_KEY = auto()
-    """The key that a sticky rule finds, in hexadecimal digits, as it may have line breaks. The
-    argument is the `Piece` that the rule reads, a function that makes the digits, and the rule."""
-    PATH_BELOW = auto()
-    """The plain path without a prefix of the given length; it still begins with a slash."""
-    STAR = auto()
-    """The part of the plain path that a star or a group matches; the argument is a pattern or an
-    `Expression`, and an index."""
-    PLACE = auto()
-    """Present if the given `Paths` match the normalised path."""
-    SOAP_ELEMENTS = auto()
-    """The texts of the elements with some names in the SOAP Header; see `pack_elements`. They may
-    have line breaks, so a key has this fact only once."""
+    """The session key that a sticky rule extracts, hex-encoded because it may have line breaks.
 
-    # The end of the exchange.
+    The argument is a tuple: the `Piece` that the rule reads, a function that turns the value of
+    that piece into the hex-encoded key, and the rule.
+    """
+    PATH_BELOW = auto()
+    """The normalised path without a prefix of the given length; it still begins with a slash."""
+    STAR = auto()
+    """The part of the normalised path that a wildcard `*` or a regex group has captured.
+
+    The argument is a pair: the wildcard pattern or `Expression`, and the index of the capture.
+    """
+    PLACE = auto()
+    """Present if the normalised path matches a route's path, which is given as `Paths`."""
+    SOAP_ELEMENTS = auto()
+    """The texts of the given elements of the SOAP Header, joined by `pack_elements`.
+
+    They may contain line breaks, which separate the facts of a cache key. A key therefore has this
+    fact only once.
+    """
+
+    # Facts that are known when the exchange has ended, for the access log.
     BACKEND = auto()
     SESSION_KEY = auto()
     """The hash of the session key, in hexadecimal digits."""
@@ -86,50 +101,58 @@ class Fact(IntEnum):
     SECOND = auto()
     """The Unix second in which the response began, formatted by the given function."""
     MILLISECOND = auto()
-    """The three digits that follow that second."""
+    """The milliseconds that belong to `SECOND`, as three digits."""
     PIN_MS = auto()
     QUEUE_MS = auto()
     CONNECT_MS = auto()
     PIN = auto()
-    """The argument's text at the index of the session's `Count`; absent if this node answered."""
+    """A label for how the stick table was used; absent if this node has responded itself.
+
+    The argument has a label for each `Count`, such as `PINS_HIT`; `KnownSession.counted` picks one.
+    """
 
 
 class Escape(IntEnum):
-    """How the value of a fact is written."""
+    """How the value of a fact is encoded when a template is filled in."""
 
     NONE = 0
     KEY = auto()
-    """The fact is followed by a CR if it is present, and then by an LF. No fact has either."""
+    """For cache keys: the value and a CR if the fact is present, and then always an LF.
+
+    Values contain neither character, so different facts give different keys.
+    """
     JSON = auto()
     """The fact is written as a JSON string, in which each byte is a character."""
     COMBINED = auto()
-    """As `access_line.escaped` writes it."""
+    """The fact is escaped for the combined log format, as by `access_line.escaped`."""
 
 
 class Piece(NamedTuple):
-    """A part of a template. The C code reads the fields in this order."""
+    """Literal text or one fact, as part of a template. The C code reads the fields in order."""
 
     fact: Fact
     argument: Any = None
     escape: Escape | Callable[[bytes], bytes] = Escape.NONE
+    """The encoding of the value, or a function that encodes it."""
     default: bytes = b""
-    """What is written in place of a value that is empty or absent."""
+    """The text that is written in place of a value that is empty or absent."""
 
 
 Template = tuple[Piece, ...]
 
 IDENTITY: Final = "identity"
 SERVER_NAME: Final = "server_name"
-"""The attributes of a `TlsClient` that the C code reads."""
+"""The names of the attributes of a `TlsClient` that the C code reads."""
 
 FINGERPRINT: Final = Piece(Fact.CERTIFICATE, ClientIdentity._fields.index("fingerprint"))
 """The fingerprint, which represents a client's whole certificate in cache keys."""
 
 VERIFIED: Final = Piece(Fact.CERTIFICATE, ClientIdentity._fields.index("verify"))
+"""The result of verifying the client's certificate; absent if it has presented none."""
 
 
 def template(*parts: Piece | bytes) -> Template:
-    """Return the template that consists of `parts`."""
+    """Return the template that consists of `parts`; adjacent literal texts are merged."""
     pieces: list[Piece] = []
     for part in parts:
         if isinstance(part, Piece):
@@ -142,19 +165,26 @@ def template(*parts: Piece | bytes) -> Template:
 
 
 def key_template(name: bytes, facts: Sequence[Piece]) -> Template:
-    """Return the template for the keys of the decisions called `name`, which depend on `facts`."""
+    """Return a template for cache keys, which consist of `name` and the values of `facts`.
+
+    `name` keeps the keys of different kinds of decision apart.
+    """
     return template(name + b"\n", *(piece._replace(escape=Escape.KEY) for piece in facts))
 
 
-# The facts that decide on a session. Plain Python remembers sessions too, so it reads these itself.
+# The facts that identify a request's session. Requests that Python serves use the session cache
+# too, so Python has its own readers for these facts.
 
 _is_plain_name = re.compile(rb"[\w.~-]+").fullmatch
 
 
 def fact_of_rule(rule: KeyRule) -> Piece | None:
-    """Return a fact that determines the key that `rule` finds; None if the head does not."""
+    """Return a fact that determines the session key that the sticky `rule` extracts.
+
+    Return None if the key is in the body, so that the request's head does not determine it.
+    """
     carrier = KeyCarrier.FIELD if rule.cookie.is_in_header else rule.kind.carrier
-    whole = {
+    carrier_fact = {
         KeyCarrier.LB_COOKIE: Piece(Fact.LB_COOKIES),
         KeyCarrier.COOKIE: Piece(Fact.COOKIE, rule.token),
         KeyCarrier.FIELD: Piece(Fact.FIELD, rule.token),
@@ -163,13 +193,17 @@ def fact_of_rule(rule: KeyRule) -> Piece | None:
         KeyCarrier.CERTIFICATE: FINGERPRINT,
         KeyCarrier.BODY: None,
     }[carrier]
+    # These rules derive the key from the value, so the fact is the derived key.
     if rule.regex is not None or rule.is_by_host:
-        return Piece(Fact.RULE_KEY, (whole, partial(_rule_key, rule), rule))
-    return _part_of_target(rule) or whole
+        return Piece(Fact.RULE_KEY, (carrier_fact, partial(_rule_key, rule), rule))
+    return _part_of_target(rule) or carrier_fact
 
 
 def _part_of_target(rule: KeyRule) -> Piece | None:
-    """Return a narrower fact than the whole target, if any, so that the cache hits more often."""
+    """Return a fact for just the part of the target that `rule` reads; None if there is none.
+
+    Such a fact gives more cache hits than the entire target.
+    """
     if rule.by is StickyBy.URL_PATH:
         return Piece(Fact.PATH)
     if rule.by is StickyBy.QUERY and _is_plain_name(rule.token):
@@ -180,45 +214,50 @@ def _part_of_target(rule: KeyRule) -> Piece | None:
 
 
 def _rule_key(rule: KeyRule, text: bytes) -> bytes:
-    """Return `Fact.RULE_KEY` for the value of a field, or for a target."""
+    """Return the value of `Fact.RULE_KEY`; `text` is the target or the field that it reads."""
     if rule.kind.carrier is KeyCarrier.TARGET:
         return hexlify(key_in_target(rule, text))
     return hexlify(rule.form.key_in(text))
 
 
 def pack_elements(names: Sequence[str], texts: Mapping[str, bytes]) -> bytes:
-    """Return the `texts` in the order of `names`. Zero bytes, which XML lacks, separate them."""
+    """Join the `texts` of SOAP elements in the order of `names`, with NULs, which XML forbids."""
     return b"\0".join([texts.get(name, b"") for name in names]).rstrip(b"\0")
 
 
 def unpack_elements(names: Sequence[str], packed: bytes) -> dict[str, bytes]:
-    """Return the texts that `pack_elements` has packed."""
+    """Return the non-empty texts that `pack_elements` has joined, by element name."""
     return {name: text for name, text in zip(names, packed.split(b"\0"), strict=False) if text}
 
 
 def _cookie(name: bytes, request: RequestHead, address: bytes) -> bytes | None:
-    pairs = [pair.partition(b"=") for each in request.cookies for pair in each.split(b";")]
+    """Return the values of all cookies called `name`, joined by `;`; None if there are none."""
+    pairs = [
+        pair.partition(b"=") for field_value in request.cookies for pair in field_value.split(b";")
+    ]
     values = [value.strip(b" \t") for key, _, value in pairs if key.strip(b" \t") == name]
     return b";".join(values) if values else None
 
 
 def _parameter(name: bytes, request: RequestHead, address: bytes) -> bytes | None:
+    """Return all `name=value` pairs of the query with this `name`; None if there are none."""
     pairs = request.target.partition(b"?")[2].split(b"&")
     return b"&".join([pair for pair in pairs if pair.partition(b"=")[0] == name]) or None
 
 
-def _path_parameter(start: bytes, request: RequestHead, address: bytes) -> bytes | None:
-    after_start = request.target.partition(b"?")[0].split(start)[1:]
-    return next(
-        filter(None, (each.partition(b";")[0].partition(b"/")[0] for each in after_start)), None
-    )
+def _path_parameter(marker: bytes, request: RequestHead, address: bytes) -> bytes | None:
+    """Return the first non-empty value that follows `marker`, such as `;sid=`, in the path."""
+    tails = request.target.partition(b"?")[0].split(marker)[1:]
+    values = (tail.partition(b";")[0].partition(b"/")[0] for tail in tails)
+    return next(filter(None, values), None)
 
 
 READERS: Final[Mapping[Fact, Callable[[Any, RequestHead, bytes], bytes | None]]] = {
     Fact.ADDRESS: lambda _, request, address: address,
-    Fact.CERTIFICATE: lambda at, request, address: identity_of(address)[at] or None,
+    Fact.CERTIFICATE: lambda index, request, address: identity_of(address)[index] or None,
     Fact.TARGET: lambda _, request, address: request.target,
     Fact.PATH: lambda _, request, address: request.target.partition(b"?")[0],
+    # `argument[2]` is the sticky rule.
     Fact.RULE_KEY: lambda argument, request, address: (
         hexlify(extract(argument[2], request, address) or b"") or None
     ),
@@ -231,4 +270,8 @@ READERS: Final[Mapping[Fact, Callable[[Any, RequestHead, bytes], bytes | None]]]
         pack_elements(names, request.soap_elements) or None
     ),
 }
-"""Each fact's reader: `(argument, request, client address) -> value`, or None if absent."""
+"""The functions by which Python reads the facts that identify a session.
+
+Each takes `(Piece.argument, request, client address)`, and returns None if the fact is absent. For
+a TLS client, the address is a `TlsClient`, which also carries the certificate.
+"""

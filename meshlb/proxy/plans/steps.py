@@ -1,8 +1,10 @@
-"""The instruction set of the C fast path. A *plan* is one route, compiled into these steps.
+"""The instruction set of the C fast path. A plan is one route, compiled into these steps.
 
-For example, `max_body` becomes `Step(Do.LIMIT_BODY, 1_000_000)`. To *leave* is to hand the exchange
-over to Python; to *ask* is to call Python for one result and continue in C. The C code has the same
-lists in `native/plan/steps.h`, and is not imported if they differ.
+For example, `max_body` becomes `Step(Do.LIMIT_BODY, 1_000_000)`. The C code can involve Python in
+two ways. A `LEAVE…` step falls back: it hands the exchange over to Python. An `ASK…` or `LEARN…`
+step calls Python for one result, and the exchange continues in C.
+
+The C code has the same enums in `native/plan/steps.h`, and is not imported if they differ.
 """
 
 from collections.abc import Callable
@@ -15,124 +17,187 @@ from meshlb.records import dataclass
 
 
 class Do(IntEnum):
-    """What a step does. The names in parentheses are its arguments."""
+    """The opcode of a step. `first` and `second` are the operands in its `Step`.
 
-    # Admit a request.
+    To fall back is to hand the exchange over to Python. Names of header fields are in lower case.
+    """
+
+    # Steps that decide whether the C code may serve a request.
     LEAVE = 0
-    """Leave the exchange to Python (`Count`). It is also a step for a response."""
+    """Fall back, with the `Count` in `first` as the reason. It is also a step for responses."""
     TRACE = auto()
-    """Continue or begin the trace, and sample it (`Sampling`). `SEND` writes `traceparent`."""
+    """Continue or begin a trace, with the `Sampling` in `first`. `SEND` writes `traceparent`."""
     LIMIT_BODY = auto()
-    """Leave once the body may be too large (bytes)."""
+    """Fall back once the request body may exceed `first` bytes."""
     LEAVE_UNLESS_WHOLE = auto()
-    """Leave unless all of the body has arrived, with a stated length."""
+    """Fall back unless the complete request body has arrived, and is not chunked."""
     LOG_IN = auto()
-    """Find out the user, and leave if there is none (question)."""
+    """Get the logged-in user from the `Question` in `first`, and fall back if there is none."""
     LEAVE_UNLESS = auto()
-    """Leave unless the answer is True (question, `Count`)."""
+    """Fall back unless the `Question` in `first` returns True; `second` is the `Count`."""
     LOOK_FOR_FILE = auto()
-    """Leave unless it is certain that the route has no file for the request."""
+    """Fall back unless it is certain that the route has no static file for the request."""
     LEAVE_IF_LINE_HAS = auto()
-    """Leave if the request line contains one of the texts. A WebSocket handshake stays, since
-    Python sees every response to it except a 101 anyway (texts, `Count`).
+    """Fall back if the request line contains a text in `first`; `second` is the `Count`.
+
+    A WebSocket handshake stays in C, since Python sees every response to it except a 101 anyway.
     """
     READ_SOAP = auto()
-    """Read `Fact.SOAP_ELEMENTS`, or leave if the SOAP Header is incomplete. If the first sticky
-    rule reads SOAP, wait for the start of the body (element names, whether to wait).
+    """Read `Fact.SOAP_ELEMENTS`, or fall back if the SOAP Header is incomplete.
+
+    `first` has the names of the elements. `second` says whether to wait for the start of the body,
+    which is the case if the first sticky rule reads SOAP.
     """
 
-    # Change the head of a request or a response.
+    # Steps that edit the head (the start line and header fields) of a request or a response.
     SET_TARGET = auto()
-    """Replace the target, or ask if its path lacks the first slash or has `/..` (template)."""
-    REMOVE = auto()
-    """Remove fields (lower-case names)."""
-    PREPEND = auto()
-    """Put lines in front of all others (template)."""
-    ADD = auto()
-    """Put lines behind all others (template)."""
-    ADD_IF_MISSING = auto()
-    """Add a line unless there is a field with its name (template, its one name)."""
-    ADD_IF_CERTIFICATE = auto()
-    """Do as `ADD` if the client has a certificate (template)."""
-    CUT_COOKIE_PREFIX = auto()
-    """Remove the start of a cookie's value, up to its first `~` (name)."""
-    BY_STATUS = auto()
-    """Carry out the steps for the status of the response (steps by status)."""
+    """Replace the request target by the template `first`.
 
-    # Ask Python for the whole head, in place of those changes.
+    If the new path lacks its leading slash or contains `/..`, Python writes the head, as with
+    `ASK`.
+    """
+    REMOVE = auto()
+    """Remove the header fields whose names are in `first`."""
+    PREPEND = auto()
+    """Insert the header lines of the template `first` before all others."""
+    ADD = auto()
+    """Append the header lines of the template `first`."""
+    ADD_IF_MISSING = auto()
+    """Append the header line `first`, unless the one field that `second` names is present."""
+    ADD_IF_CERTIFICATE = auto()
+    """Append the header lines of the template `first` if the client has a certificate."""
+    CUT_COOKIE_PREFIX = auto()
+    """Remove the start of the value of the cookie named `first`, up to its first `~`."""
+    BY_STATUS = auto()
+    """Run the steps `first[status]`, where `status` is that of the response."""
+
+    # Steps that may have Python write the entire head, in place of the edits above.
     ASK = auto()
+    """Have Python write the head."""
     ASK_IF_FIELD = auto()
-    """Ask if the head has one of some fields (lower-case names)."""
+    """Have Python write the head if it has one of the fields that `first` names."""
     ASK_IF_COOKIES_REPEAT = auto()
-    """Ask if two cookies of the request may have the same name."""
+    """Have Python write the head if two cookies of the request may have the same name."""
     ASK_IF_COOKIE_SET = auto()
-    """Ask if a Set-Cookie field contains a name (lower-case name)."""
+    """Have Python write the head if a Set-Cookie field contains the lower-case name `first`."""
     ASK_IF_LOGIN = auto()
-    """Ask if the response may begin a login, from `KnownSession.check_logins_from` on."""
+    """Have Python write the head if the response may begin a login, which renews our cookie.
+
+    This applies from the time `KnownSession.check_logins_from` on.
+    """
     COMPRESS = auto()
-    """Compress the response (`ResponseCodings`; the names of the fields on which that depends, and
-    of those that it removes). If another step asks, leave unless the body is complete."""
+    """Compress the response, with the `ResponseCodings` in `first`.
+
+    `second` is a pair: the names of the fields that decide on compression, and of those that it
+    removes. If another step has Python write the head, fall back unless the body is complete.
+    """
     WATCH_EVENTS = auto()
-    """For an event stream that answers a GET, leave if its first event may issue a session id.
-    Leave at once unless the stream is chunked, uncompressed and has the given status (status).
+    """Fall back if the first Server-Sent Event in the response to a GET may issue a session id.
+
+    An event stream falls back at once unless it is chunked, is uncompressed and has the status
+    `first`.
     """
     LEAVE_IF_STREAM = auto()
-    """Leave if the response is incomplete and may be a live stream, other than Server-Sent Events:
-    Python would buffer the rest for a slow client (media type prefixes, lower-case field names).
+    """Fall back if an incomplete response may be a live stream, other than Server-Sent Events.
+
+    The C code would treat it as a download, whose rest Python buffers for a slow client. Such a
+    stream has one of the media type prefixes in `first`, or a field that `second` names.
     """
 
-    # Let Python pin the session that a response may begin; the response waits for that.
+    # Steps that find the responses in which a backend may issue a session id. They call Python to
+    # learn the id, that is, to pin it to that backend. The response waits meanwhile.
     LEARN_IF_FIELD = auto()
-    """Ask if it has a field, unless that repeats the request's key (lower-case name)."""
+    """Learn if the response has the field `first`, unless that repeats the request's key."""
     LEARN_IF_COOKIE_SET = auto()
-    """Ask if a Set-Cookie field contains a name (lower-case name)."""
+    """Learn if a Set-Cookie field contains the lower-case name `first`."""
     LEARN_IF_TARGET_HAS = auto()
-    """Ask if the request may be for a new id (`hint` and `continues` of a `SessionProtocol`)."""
-    LEARN_IF_CREATED = auto()
-    """Ask if the status is 201 or 202, and there is a Location field."""
-    LEARN_IF_POST = auto()
-    """Ask after 200 to 202 to a POST, unless that has followed a pin of a rule (its label)."""
-    LEARN_IF_SOAP = auto()
-    """Ask if its SOAP Header may have an element that does not repeat the request's key (names)."""
+    """Learn if the request may ask for a new session id, as a Socket.IO handshake does.
 
-    # Send a request.
+    Its target then contains `first`, and has no value for the query parameter `second`. These are
+    the `hint` and `continues` of a `SessionProtocol`.
+    """
+    LEARN_IF_CREATED = auto()
+    """Learn if the status is 201 or 202, and there is a Location field."""
+    LEARN_IF_POST = auto()
+    """Learn if a POST gets a status from 200 to 202.
+
+    A request that has followed a pin of the sticky rule with the label `first` is exempt.
+    """
+    LEARN_IF_SOAP = auto()
+    """Learn if the response's SOAP Header may have one of the elements that `first` names.
+
+    An element that only repeats the request's session key is ignored.
+    """
+
+    # Steps that send a request to its backend, or respond to it.
     LIMIT_RATE = auto()
-    """Count the request, or refuse it (question for its key, `Limit` and question for `ANSWER`)."""
+    """Count the request against a rate limit, or refuse it.
+
+    `first` is the `Question` that returns the request's key in the limit. `second` is a pair: the
+    `Limit`, and a `Question` that returns the refusal, as for `ANSWER`.
+    """
     LOOK_FOR_ID = auto()
-    """Let `SEND` use another template if the request has an issued id (template, `IdPlaces`)."""
+    """Look for a backend-issued session id where the `IdPlaces` in `second` say.
+
+    If the request has one, `SEND` builds its cache key from the template `first`.
+    """
     CHECK_WITHIN = auto()
-    """Bring the connection's next check forward, for a short time-out or `ttl` (seconds)."""
+    """Check the connection again within `first` seconds, for a short time-out or `ttl`."""
     SPLIT = auto()
-    """Let the request continue on the route of the pool that `SEND` finds (routes by connector)."""
+    """Switch to the route's copy for the pool that `SEND` chooses among those of a split.
+
+    `first` maps the connector of each pool to that copy; see `Route.versions`.
+    """
     SEND = auto()
-    """Send the request to its session's backend, or to the next one (template, `PreparedPicks`)."""
+    """Send the request to its session's backend, which is cached under the key template `first`.
+
+    A request without a session key gets the next backend of the `PreparedPicks` in `second`.
+    """
     ANSWER = auto()
-    """Send the client a response of this node's own (question for a `RepeatedAnswer`, the only
-    method that gets it or None)."""
+    """Respond without a backend, with the `RepeatedAnswer` that the `Question` in `first` returns.
+
+    If `second` is not None, only requests with that method get the response.
+    """
 
 
 class Count(IntEnum):
-    """What the C code counts. All from `OPTION` on are reasons for leaving a request to Python."""
+    """The index of a counter that the C code increments.
+
+    The first four say how a request got its backend. All from `OPTION` on are reasons for falling
+    back to Python, which `meshlb_python_requests_total` reports; see docs/performance.md.
+    """
 
     UNPINNED = 0
+    """The request has no session key, and begins no session."""
     PINS_HIT = auto()
+    """The request has followed its session's pin (its entry in the stick table)."""
     PINS_NEW = auto()
+    """The request begins a session, with a new load-balancer cookie."""
     PINS_CLAIMED = auto()
-    """Marks a session whose request has claimed its pin; the stick table counts those."""
+    """The cluster has to agree on a pin for the request's new key.
+
+    This value only marks such a session; the stick table does the counting.
+    """
     OPTION = auto()
+    """The route has an option that only Python implements."""
     OWN_ANSWER = auto()
+    """This node responds itself, and the C code cannot send that response."""
     LOGIN = auto()
     FILE = auto()
     LIMIT = auto()
     BUFFER = auto()
     ISSUED_ID = auto()
+    """The request has a backend-issued session id whose pin this node has to fetch."""
     NEW_PIN = auto()
+    """The session needs a pin that only Python can arrange, for example because it has to move."""
     BACKEND = auto()
+    """The C code cannot get a connection to the chosen backend."""
     RESPONSE = auto()
+    """The response needs handling that only Python has."""
 
 
 class Step(NamedTuple):
-    """One step. The C code reads the fields in this order."""
+    """One instruction of a plan, with its operands. The C code reads the fields in this order."""
 
     do: Do
     first: Any = None
@@ -140,40 +205,49 @@ class Step(NamedTuple):
 
 
 class IdPlaces(NamedTuple):
-    """Where a request may have an issued id. The C code reads the fields in this order."""
+    """Where a request may carry a session id that a backend has issued.
+
+    The C code reads the fields in this order.
+    """
 
     fields: tuple[bytes, ...]
+    """The names of the header fields."""
     parameters: tuple[bytes, ...]
     """The names of the query parameters, each with its equals sign, such as `b"sid="`."""
     is_in_line: Callable[[bytes], bool]
-    """Returns whether such a parameter of a request line may really be an issued id."""
+    """Takes a request line with such a parameter; returns whether it may really be an issued id."""
 
 
 class Question(NamedTuple):
-    """A decision that Python makes. The C code reads the fields in this order."""
+    """A Python function that the C code calls for a decision, and the cache key for its result.
+
+    The C code reads the fields in this order.
+    """
 
     key: Template | None
-    """All facts that the decision depends on; None: it is made again for each request."""
+    """The cache key, with all facts that the decision depends on; None: it is not cached."""
     decide: Any
-    """The function that decides on a `PlanRequest`."""
+    """The function, which takes a `PlanRequest` and returns `(expiry time, decision)`."""
 
 
 @c_struct
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What happens to the requests of one route.
+    """A route, compiled into the steps by which the C code serves its requests.
 
     Attributes:
         conditions: checks the route's conditions other than host and path; None: it has none.
         request: the steps for a request. The last one is `SEND`, `ANSWER` or `LEAVE`.
         response: the steps for the head of its response.
         learning: the steps that find out whether that response may begin a session.
-        switching: the steps for a 101; if a step asks, Python forwards the response.
-        response_s, idle_s: the pool's `response_timeout`, and the listener's `timeouts.idle`.
+        switching: the steps for a 101 (Switching Protocols). If one of them calls for Python,
+            Python forwards the response.
+        response_s: the pool's `response_timeout`.
+        idle_s: the listener's `timeouts.idle`, or the pool's `stream_timeout` if that is shorter.
         limit_s: the age at which Python takes an exchange over, for the route's `timeout`.
-        recheck_s: how often an exchange that lasts is checked.
-        log: the line for the access log; None: there is no log.
-        obstacle: the option because of which Python carries all requests; empty: there is none.
+        recheck_s: how often a long-running exchange is checked.
+        log: the template for the line in the access log; None: there is no log.
+        obstacle: the option because of which Python serves all requests; empty: there is none.
     """
 
     conditions: Question | None = None
@@ -189,7 +263,10 @@ class Plan:
     obstacle: str = ""
 
     def leaves(self, request_line: bytes) -> Count | None:
-        """Return the reason if the request line alone is enough to leave a request to Python."""
+        """Return why a request falls back to Python, if its request line alone shows that.
+
+        None means that the C code may be able to serve it.
+        """
         for do, first, second in self.request:
             if do is Do.LEAVE:
                 return Count(first)

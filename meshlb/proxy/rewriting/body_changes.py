@@ -29,7 +29,7 @@ DECIDING_FIELDS: Final = (b"cache-control", b"content-encoding", b"content-type"
 """Fields that decide whether a body is changed."""
 
 _BODILESS: Final = frozenset((204, 304))
-"""Statuses whose responses to GET have no body either."""
+"""The statuses whose responses have no body, even if the request is a GET."""
 
 _fields = FieldReader(
     (*BODY_FIELDS, *DECIDING_FIELDS),
@@ -38,6 +38,7 @@ _fields = FieldReader(
     too_many=502,
     fault=backend_fault,
 )
+"""Extracts the fields of both lists, and passes on all lines except those of `BODY_FIELDS`."""
 
 
 class BodyChange(Protocol):
@@ -51,68 +52,81 @@ class BodyChange(Protocol):
 
 
 class ChangedBody(ABC):
-    """One response whose body may change. Its pieces arrive without chunk framing."""
+    """Edits one response whose body may change, and frames the result for the client.
+
+    The pieces of the body arrive without chunk framing. Several editors can form a chain, in which
+    only the last one adds that framing.
+    """
 
     __slots__ = ("_accepts_chunked", "_change", "_is_framed", "_next")
 
     def __init__(self, *, accepts_chunked: bool, then: "ChangedBody | None" = None) -> None:
-        """Pass the output on to `then`, if given. `accepts_chunked`: the client accepts chunks."""
+        """Prepare for one response.
+
+        Args:
+            accepts_chunked: the client accepts chunked transfer encoding.
+            then: the next editor in the chain, which gets the output of this one.
+        """
         self._change: BodyChange | None = None
         self._is_framed = False
         self._next = then
         self._accepts_chunked = accepts_chunked and then is None
 
     @abstractmethod
-    def _look_at(self, response: ResponseHead, found: Found) -> tuple[bytes, BodyChange | None]:
-        """Return the lines to add to the head, and the change to the body or None.
+    def _look_at(self, response: ResponseHead, fields: Found) -> tuple[bytes, BodyChange | None]:
+        """Return the header lines to add, and the transformation of the body; None: it stays.
 
-        `found` has the fields that `BODY_FIELDS` and `DECIDING_FIELDS` name.
+        `fields` has the values of the fields that `BODY_FIELDS` and `DECIDING_FIELDS` name.
         """
 
     def begin(self, response: ResponseHead, body: bytes) -> tuple[ResponseHead, bytes]:
-        """Return the head and the start of the body. A complete body is changed at once."""
+        """Return the head and the start of the body to send; `body` is what has arrived so far.
+
+        A complete body is changed at once.
+        """
         if response.body.kind is NONE:
             response = self._without_body(response)
         else:
-            noted, lines = _fields.split(b"\n%b\r\n" % response.forward)
-            added, change = self._look_at(response, by_name(noted))
+            fields, kept_lines = _fields.split(b"\n%b\r\n" % response.forward)
+            added_lines, change = self._look_at(response, by_name(fields))
             if change is None:
-                response, body = self._unchanged(response, added, body)
-            elif len(body) == response.body.length:
+                response, body = self._unchanged(response, added_lines, body)
+            elif len(body) == response.body.length:  # The body is complete.
                 body = change.feed(body) + change.rest()
-                response = response.with_body(added + lines, len(body))
+                response = response.with_body(added_lines + kept_lines, len(body))
             else:
                 self._change = change
                 self._is_framed = self._accepts_chunked
-                response = response.with_body(added + lines, -1)
+                # The new length is unknown, which -1 stands for.
+                response = response.with_body(added_lines + kept_lines, -1)
                 body = self._changed(body)
         return (response, body) if self._next is None else self._next.begin(response, body)
 
     def _without_body(self, response: ResponseHead) -> ResponseHead:
         """Return the head of the response to a HEAD request (RFC 9110 9.3.2).
 
-        It has the fields that the response to GET would have, but for the length of a changed body,
-        which nobody knows.
+        It has the fields that the response to GET would have, except for the length of a changed
+        body, which is unknown.
         """
         length = whole_number(response.field(b"content-length") or b"", at_most=LENGTH_MAX)
         if response.status in _BODILESS or length is None:
             return response
-        noted, lines = _fields.split(b"\n%b\r\n" % response.forward)
-        whole = response.with_body(response.forward, length)
-        added, change = self._look_at(whole, by_name(noted))
-        if change is None and not added:
+        fields, kept_lines = _fields.split(b"\n%b\r\n" % response.forward)
+        response_to_get = response.with_body(response.forward, length)
+        added_lines, change = self._look_at(response_to_get, by_name(fields))
+        if change is None and not added_lines:
             return response
-        return response.carrying(added + (response.forward if change is None else lines))
+        return response.carrying(added_lines + (response.forward if change is None else kept_lines))
 
     def _unchanged(
-        self, response: ResponseHead, added: bytes, body: bytes
+        self, response: ResponseHead, added_lines: bytes, body: bytes
     ) -> tuple[ResponseHead, bytes]:
         """Return the start of a response that is not changed, but may be framed in chunks."""
-        if response.body.length < 0:
+        if response.body.length < 0:  # The body is chunked, or ends with the connection.
             self._is_framed = self._accepts_chunked
             response = response.in_chunks if response.body.kind is CLOSE else response
-        if added:
-            response = response.carrying(added + response.forward)
+        if added_lines:
+            response = response.carrying(added_lines + response.forward)
         return response, self._framed(body)
 
     def feed(self, piece: bytes) -> bytes:
@@ -122,15 +136,16 @@ class ChangedBody(ABC):
 
     def rest(self, trailers: bytes = b"") -> bytes:
         """Return the bytes still held back, and the end of the framing with these trailer lines."""
-        rest = b"" if self._change is None else self._framed(self._change.rest())
+        output = b"" if self._change is None else self._framed(self._change.rest())
         if self._is_framed:
-            rest += b"0\r\n%b\r\n" % trailers
+            output += b"0\r\n%b\r\n" % trailers
         if self._next is None:
-            return rest
-        return (self._next.feed(rest) if rest else b"") + self._next.rest(trailers)
+            return output
+        return (self._next.feed(output) if output else b"") + self._next.rest(trailers)
 
     def _changed(self, piece: bytes) -> bytes:
         return self._framed(piece if self._change is None else self._change.feed(piece))
 
     def _framed(self, piece: bytes) -> bytes:
+        """Return `piece` as a chunk if the output is chunked. An empty chunk would end the body."""
         return b"%x\r\n%b\r\n" % (len(piece), piece) if piece and self._is_framed else piece

@@ -18,29 +18,35 @@ IdentityFields = Mapping[PoolName, Collection[str]]
 
 
 def identity_fields_of(settings: Settings) -> IdentityFields:
-    """Return the fields that any listener or site fills from certificates."""
-    found: dict[PoolName, set[str]] = {}
+    """Return, by pool, the header fields that a listener or site fills from client certificates."""
+    fields_by_pool: dict[PoolName, set[str]] = {}
     sites = (site for site in settings.sites.special.values() if site.client_check)
-    routes = (*(each.routes for each in settings.listeners), *(site.secure for site in sites))
-    owners: Iterator[ListenerSettings | RouteSettings] = chain(settings.listeners, *routes)
-    for owner in owners:
-        if names := set(_names_in(owner.headers)):
-            auth = owner.auth if isinstance(owner, RouteSettings) else None
-            for pool in (*owner.pools, *([auth.pool] if auth else ())):
-                found.setdefault(pool, set()).update(names)
-    return found
+    routes = (
+        *(listener.routes for listener in settings.listeners),
+        *(site.secure for site in sites),
+    )
+    sections: Iterator[ListenerSettings | RouteSettings] = chain(settings.listeners, *routes)
+    for section in sections:
+        if names := set(_names_in(section.headers)):
+            auth = section.auth if isinstance(section, RouteSettings) else None
+            for pool in (*section.pools, *([auth.pool] if auth else ())):
+                fields_by_pool.setdefault(pool, set()).update(names)
+    return fields_by_pool
 
 
 def _names_in(headers: HeaderSettings) -> Iterator[str]:
+    """Yield the names of the request fields that `headers` sets from a client's certificate."""
     for name, value in headers.set_request:
         if names_certificate(value):
-            yield (folded := hyphenated(name.encode()).decode())
-            if folded == "client-cert":
-                yield "client-cert-chain"  # RFC 9440 2.4
+            normalised_name = hyphenated(name.encode()).decode()
+            yield normalised_name
+            # A backend that trusts `Client-Cert` may trust its companion too (RFC 9440 2.4).
+            if normalised_name == "client-cert":
+                yield "client-cert-chain"
 
 
 def withholding(route: RouteSettings, fields: IdentityFields) -> RouteSettings:
-    """Return `route` so that it removes the identity fields of its pools from requests."""
+    """Return a copy of `route` that removes the certificate fields of its pools from requests."""
     names = sorted({name for pool in route.pools for name in fields.get(pool, ())})
     if not names:
         return route
@@ -52,6 +58,8 @@ def for_login_service(route: RouteSettings, fields: IdentityFields) -> HeaderSet
     """Return the header edits that keep forged certificate fields from the login service."""
     assert route.auth is not None
     return HeaderSettings.model_construct(
-        set_request=tuple(each for each in route.headers.set_request if names_certificate(each[1])),
+        set_request=tuple(
+            (name, value) for name, value in route.headers.set_request if names_certificate(value)
+        ),
         remove_request=tuple(sorted(fields.get(route.auth.pool, ()))),
     )

@@ -1,9 +1,11 @@
-"""Limits the cookies of an application to its prefix, of which the application does not know.
+"""Limits the cookies of an application to the path prefix below which it is served unawares.
 
 Two installations of the same application use the same cookie names, and set their cookies for the
 whole site. Below two prefixes, each would overwrite the other's session. `Path=/` therefore becomes
-the prefix. Of several cookies with the same name, an application gets only the one for its own
-path, which browsers send first (RFC 6265 5.4): many applications would use the last one.
+the prefix.
+
+If a request has several cookies with the same name, the application gets only the one for its own
+path, which browsers send first (RFC 6265 5.4). Many applications would otherwise use the last one.
 """
 
 import re
@@ -15,6 +17,7 @@ from meshlb.core.protocols.http.request import RequestHead, find_cookie
 from meshlb.core.protocols.http.set_cookie import read_set_cookie
 
 _path = re.compile(rb"(;[ \t]*+(?i:path)[ \t]*+=[ \t]*+)(/[^; \t]*+)")
+"""Matches the `Path` attribute of a Set-Cookie value: the text before the path, and the path."""
 
 BOUND_TO_SITE: Final = b"__host-"
 """The prefix of cookie names that browsers accept only with `Path=/`."""
@@ -26,51 +29,58 @@ LONG_AGO_S: Final = 946_684_800.0
 def cookies_below(
     prefix: bytes, lines: bytes, request: RequestHead, *, outer: bytes, clears_site: bool
 ) -> bytes:
-    """Return the field `lines` of a response with its cookies limited to `prefix`.
+    """Return the header `lines` of a response with its cookies limited to `prefix`.
 
     Args:
-        prefix: such as `/wiki`.
-        lines: each with its CRLF.
+        prefix: the route's stripped prefix, such as `/wiki`.
+        lines: the header lines, each with its CRLF.
         outer: the prefix that another proxy has removed in front of `prefix`.
-        clears_site: nothing else sets cookies for the whole site. A cookie that is deleted here is
-            therefore deleted there as well, in case it was set before the prefix existed.
+        clears_site: no other backend sets cookies for the whole site. A cookie that is deleted
+            below `prefix` is then deleted for the whole site as well, in case it was set before the
+            prefix existed.
     """
     if b"\nset-cookie:" not in b"\n" + lines.lower():
         return lines
-    placed = []
+    new_lines = []
     for line in lines.split(b"\r\n")[:-1]:
         name, _, value = line.partition(b":")
         if name.lower() == b"set-cookie":
-            below = _placed(prefix, value, request, there=(prefix + b"/", outer + prefix + b"/"))
-            if clears_site and below != value and _deletes_for_site(value, request):
-                placed.append(line + b"\r\n")
-            line = b"%b:%b" % (name, below)
-        placed.append(line + b"\r\n")
-    return b"".join(placed)
+            scoped_value = _placed(
+                prefix, value, request, there=(prefix + b"/", outer + prefix + b"/")
+            )
+            if clears_site and scoped_value != value and _deletes_for_site(value, request):
+                new_lines.append(line + b"\r\n")  # Send the deletion for `Path=/` too.
+            line = b"%b:%b" % (name, scoped_value)
+        new_lines.append(line + b"\r\n")
+    return b"".join(new_lines)
 
 
 def _placed(
     prefix: bytes, value: bytes, request: RequestHead, *, there: tuple[bytes, ...]
 ) -> bytes:
-    """Return a cookie limited to `prefix`, unless its path already begins with one of `there`."""
+    """Return a Set-Cookie `value` whose path is limited to `prefix`.
+
+    A path that begins with one of `there` has the prefix already, and is not changed.
+    """
     if value.lstrip(b" \t").lower().startswith(BOUND_TO_SITE):
         return value
     if _path.search(value) is None:
-        # Without a path, browsers use that of the request up to its last slash.
-        is_bare = plain_path(request.target.partition(b"?")[0]) == prefix
-        return b"%b; Path=%b" % (value, prefix) if is_bare else value
+        # Without a path, browsers use that of the request up to its last slash. For a request to
+        # `/wiki` itself, that would be the whole site.
+        is_bare_prefix = plain_path(request.target.partition(b"?")[0]) == prefix
+        return b"%b; Path=%b" % (value, prefix) if is_bare_prefix else value
 
-    def place(match: re.Match[bytes]) -> bytes:
+    def add_prefix(match: re.Match[bytes]) -> bytes:
         path = match[2]
         if (path + b"/").startswith(there):
             return match[0]
         return match[1] + prefix + (b"" if path == b"/" else path)
 
-    return _path.sub(place, value)
+    return _path.sub(add_prefix, value)
 
 
 def _deletes_for_site(value: bytes, request: RequestHead) -> bool:
-    """Return whether this deletes, for the whole site, a cookie that `request` has sent."""
+    """Return whether a Set-Cookie `value` deletes a site-wide cookie that `request` has sent."""
     cookie = read_set_cookie(value, now=LONG_AGO_S)
     return (
         cookie is not None
@@ -83,9 +93,11 @@ def _deletes_for_site(value: bytes, request: RequestHead) -> bool:
 def with_own_cookies(lines: bytes, request: RequestHead) -> bytes:
     """Return the field `lines` of `request` with only the first cookie of each name."""
     pairs = [pair.strip(b" \t") for value in request.cookies for pair in value.split(b";")]
-    own: dict[bytes, bytes] = {}
+    first_by_name: dict[bytes, bytes] = {}
     for pair in pairs:
-        own.setdefault(pair.partition(b"=")[0].rstrip(b" \t"), pair)
-    if len(own) == len(pairs):
+        first_by_name.setdefault(pair.partition(b"=")[0].rstrip(b" \t"), pair)
+    if len(first_by_name) == len(pairs):
         return lines
-    return without_fields(lines, {b"cookie"}) + b"Cookie: %b\r\n" % b"; ".join(own.values())
+    return without_fields(lines, {b"cookie"}) + b"Cookie: %b\r\n" % b"; ".join(
+        first_by_name.values()
+    )

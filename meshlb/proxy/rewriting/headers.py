@@ -1,6 +1,6 @@
 """Edits header fields of requests and responses as a route's settings say: set, add and remove.
 
-A value may contain the placeholders of `IN_FIELDS`, such as `{client}`; the rest of it is literal.
+A value may contain placeholders such as `{client}` (see `IN_FIELDS`); the rest of it is literal.
 The framing and the hop-by-hop fields belong to the proxy, so no setting can edit them.
 """
 
@@ -28,13 +28,15 @@ OF_ONE_ANSWER: Final = (
     rb"content-(?:encoding|language|length|range|type)|allow|date|etag|last-modified|location"
     rb"|proxy-authenticate|retry-after"
 )
+"""A regex for the fields that describe one particular response, such as its type or location."""
+
 HOW_LONG: Final = (
     rb"(?:.+-)?cache-control|edge-control|expires|pragma|surrogate-control|x-accel-expires"
 )
-"""Fields that describe a single message, and fields that tell caches how long to keep it."""
+"""A regex for the fields that tell caches how long to keep a response."""
 
 Matches = Callable[[bytes], object]
-"""Returns whether a lower-case name belongs to a set of names."""
+"""A predicate on lower-case field names, whose result is truthy for the names in some set."""
 
 _none: Final[Matches] = re.compile(rb"(?!)").fullmatch
 _describes_message: Final[Matches] = re.compile(OF_ONE_ANSWER).fullmatch
@@ -61,10 +63,12 @@ class HeaderEdits:
 
     Attributes:
         removed: the lower-case names of the fields that are removed first.
-        constant: the lines that every message gets.
-        appended: the lower-case names in `constant` that follow a message's fields of that name.
-        varying_lines: lines split into literal text (even indexes) and placeholders (odd indexes).
-        certified_lines: the same for lines that only clients with a certificate get.
+        constant: the added lines without placeholders, which are the same for every message.
+        appended: the lower-case names in `constant` that are not removed. Such a line has to follow
+            the message's own fields of that name.
+        varying_lines: the added lines with placeholders, each split into literal text (even
+            indexes) and placeholders (odd indexes).
+        certified_lines: the same for lines that are added only if the client has a certificate.
         defaults: the same for lines that are added only if their lower-case name is missing.
     """
 
@@ -96,16 +100,22 @@ class HeaderEdits:
         self.varying_lines: list[list[str]] = []
         self.certified_lines: list[list[str]] = []
         self._edited: Memo[tuple[ResponseHead, ResponseHead]] = Memo()
+        """Caches `edit_response`: (original, edited) pairs by the bytes of the original head."""
+
+        # To set a field is to remove it, and then to add it.
         by_name = {name.lower(): (name, value) for name, value in to_set}
         self.removed += [name.encode() for name in by_name if name.encode() not in self.removed]
-        given = by_name.values()
-        by_name = {name.lower(): (name, value) for name, value in defaults}
-        self.defaults = {name.encode(): _parts(*field) for name, field in by_name.items()}
-        for name, value in (*given, *to_add):
+        set_fields = by_name.values()
+
+        defaults_by_name = {name.lower(): (name, value) for name, value in defaults}
+        self.defaults = {name.encode(): _parts(*field) for name, field in defaults_by_name.items()}
+
+        for name, value in (*set_fields, *to_add):
             parts = _parts(name, value)
-            if len(parts) == 1:
+            if len(parts) == 1:  # The value has no placeholder.
                 self.constant += parts[0].encode()
-            elif any(each in OF_CERTIFICATE and each != CERT_VERIFY for each in parts[1::2]):
+            # Of the certificate placeholders, only `CERT_VERIFY` has a value without a certificate.
+            elif any(part in OF_CERTIFICATE and part != CERT_VERIFY for part in parts[1::2]):
                 self.certified_lines.append(parts)
             else:
                 self.varying_lines.append(parts)
@@ -118,8 +128,9 @@ class HeaderEdits:
 
     def edit(self, lines: bytes, variables: RequestVariables) -> bytes:
         """Return the edited field `lines` of a request, each with its CRLF."""
-        kept = without_fields(lines, self.removed, disguised=True)
-        edited = kept + self.constant + self.varying(variables)
+        # Other spellings are removed too, such as `X_User` for `X-User`.
+        kept_lines = without_fields(lines, self.removed, disguised=True)
+        edited = kept_lines + self.constant + self.varying(variables)
         if self.certified_lines and has_certificate(variables.client):
             edited += b"".join([_written(parts, variables) for parts in self.certified_lines])
         return edited + self._missing(edited, variables, hyphenated) if self.defaults else edited
@@ -131,7 +142,10 @@ class HeaderEdits:
     def edit_for_client(
         self, response: ResponseHead, variables: RequestVariables
     ) -> tuple[ResponseHead, bytes]:
-        """Return the edited `response`, and the lines that are added for this client only."""
+        """Return the edited `response`, and the header lines that depend on this request.
+
+        The two are separate because the edited response can be cached.
+        """
         edited = self.edit_response(response)
         added = self.varying(variables)
         if self.defaults:
@@ -139,23 +153,27 @@ class HeaderEdits:
         return edited, added
 
     def edit_response(self, response: ResponseHead) -> ResponseHead:
-        """Return the edited `response`, without the fields from `varying`."""
+        """Return the edited `response`, without the lines that depend on the request."""
         # The same bytes parse differently in response to HEAD, so compare the objects too.
-        known = self._edited.get(response.head)
-        if known is not None and known[0] is response:
-            return known[1]
-        earlier = b""
-        kept = without_fields(response.forward, self.removed)
-        if self.appended and (others := without_fields(kept, self.appended)) != kept:
-            earlier = _only_fields(kept, self.appended)
-            kept = others
+        cached = self._edited.get(response.head)
+        if cached is not None and cached[0] is response:
+            return cached[1]
+        leading_lines = b""
+        kept_lines = without_fields(response.forward, self.removed)
+        # The backend's fields with the name of an added line are moved in front of that line.
+        if (
+            self.appended
+            and (other_lines := without_fields(kept_lines, self.appended)) != kept_lines
+        ):
+            leading_lines = _only_fields(kept_lines, self.appended)
+            kept_lines = other_lines
         # New lines go in front, because the framing field has to stay last.
-        edited = response.carrying(earlier + self.constant + kept)
+        edited = response.carrying(leading_lines + self.constant + kept_lines)
         self._edited.keep(response.head, (response, edited))
         return edited
 
     def edit_answer(self, lines: bytes, variables: RequestVariables) -> bytes:
-        """Return the edited field `lines` of a response of this node's own."""
+        """Return the edited header `lines` of a response that this node generates itself."""
         edited = without_fields(lines, self.removed) + self.constant + self.varying(variables)
         return edited + self._missing(edited, variables, bytes.lower)
 
@@ -164,11 +182,13 @@ class HeaderEdits:
         return b"".join([_written(parts, variables) for parts in self.varying_lines])
 
     def _missing(
-        self, lines: bytes, variables: RequestVariables, fold: Callable[[bytes], bytes]
+        self, lines: bytes, variables: RequestVariables, normalise: Callable[[bytes], bytes]
     ) -> bytes:
-        """Return the defaults whose names, normalised by `fold`, are not in `lines`."""
-        there = _names_in(lines, fold)
-        missing = [parts for name, parts in self.defaults.items() if fold(name) not in there]
+        """Return the default lines whose normalised names are not in `lines`."""
+        present_names = _names_in(lines, normalise)
+        missing = [
+            parts for name, parts in self.defaults.items() if normalise(name) not in present_names
+        ]
         return b"".join([_written(parts, variables) for parts in missing])
 
 
@@ -178,7 +198,7 @@ class StatusEdits(HeaderEdits):
     __slots__ = ("_by_status", "_make")
 
     def __init__(self, make: Callable[[int], HeaderEdits]) -> None:
-        """Take the changes for each status from `make`."""
+        """Use `make(status)` for the changes to the responses with that status."""
         super().__init__((), ())
         self._make = make
         self._by_status: dict[int, HeaderEdits] = {}
@@ -197,19 +217,23 @@ def _parts(name: str, value: str) -> list[str]:
 
 
 def _written(parts: Sequence[str], variables: RequestVariables) -> bytes:
+    """Return the header line that consists of `parts`, with its placeholders filled in."""
     values = IN_FIELDS.values
     return b"".join(
-        [values[part](variables) if at % 2 else part.encode() for at, part in enumerate(parts)]
+        [
+            values[part](variables) if index % 2 else part.encode()
+            for index, part in enumerate(parts)
+        ]
     )
 
 
-def _names_in(lines: bytes, fold: Callable[[bytes], bytes]) -> set[bytes]:
-    return {fold(line.partition(b":")[0]) for line in lines.split(b"\r\n")}
+def _names_in(lines: bytes, normalise: Callable[[bytes], bytes]) -> set[bytes]:
+    return {normalise(line.partition(b":")[0]) for line in lines.split(b"\r\n")}
 
 
 def _only_fields(lines: bytes, names: Sequence[bytes]) -> bytes:
-    each_line = lines.splitlines(keepends=True)
-    return b"".join([line for line in each_line if line.partition(b":")[0].lower() in names])
+    all_lines = lines.splitlines(keepends=True)
+    return b"".join([line for line in all_lines if line.partition(b":")[0].lower() in names])
 
 
 def edits_of(
@@ -227,34 +251,45 @@ def edits_of(
 def edits_for_backends(*levels: HeaderSettings) -> HeaderEdits | None:
     """Return the changes to requests, by the settings of a listener and then of its route."""
     to_set = [field for level in levels for field in level.set_request]
-    # Clients cannot supply these fields themselves, in whatever spelling.
-    forms = [hyphenated(name.encode()).decode() for name, _ in to_set]
+    # Also remove the hyphenated form of each field that is set, which stands for all its spellings,
+    # so that clients cannot supply such a field themselves.
+    hyphenated_names = [hyphenated(name.encode()).decode() for name, _ in to_set]
     return edits_of(
         to_set,
-        [*(name for level in levels for name in level.remove_request), *forms],
+        [*(name for level in levels for name in level.remove_request), *hyphenated_names],
         [field for level in levels for field in level.add_request],
         # The last one applies if two defaults have the same name.
         [field for level in levels for field in level.default_request],
     )
 
 
+# The following functions say which fields of a response a route's header rules must not touch. Each
+# is for one source of responses, and returns a predicate on field names for the given status.
+
+
 def from_backends(status: int) -> Matches:
-    """Return which fields of a backend's response are protected from a route's rules: none."""
+    """Return the protected fields of a backend's response: there are none."""
     return _none
 
 
 def from_files(status: int) -> Matches:
-    """Return which fields are protected in a response from a folder. Errors come from this node."""
+    """Return the protected fields of a response from a folder: none for a success or a 304.
+
+    Any other response is treated like an error response of this node.
+    """
     return _none if status < 300 or status == NOT_MODIFIED else from_node(status)
 
 
 def from_redirection(status: int) -> Matches:
-    """Return which fields are protected in a redirect; its rules may set how long to cache it."""
+    """Return the protected fields of a configured redirect or fixed response.
+
+    Unless it is an error, the route's rules may set how long it is cached.
+    """
     return _describes_message if status < 400 else from_node(status)
 
 
 def from_node(status: int) -> Matches:
-    """Return which fields are protected in an error or a redirect to a login.
+    """Return the protected fields of this node's error response, or of its redirect to a login.
 
     This includes the caching fields, or caches would keep an error as long as the real page.
     """
@@ -266,35 +301,40 @@ def edits_for_clients(
 ) -> HeaderEdits | None:
     """Return the changes to responses, by the settings of a listener and then of its route.
 
+    Return None if there are no changes.
+
     Args:
-        protected: returns which fields are protected, by the status; see `from_backends`.
+        protected: given a status, returns which fields the rules must not touch.
     """
     to_set = [field for level in levels for field in level.set_response]
     to_remove = [name for level in levels for name in level.remove_response]
     to_add = [field for level in levels for field in level.add_response]
     defaults = [field for level in levels for field in level.default_response]
-    same = edits_of(to_set, to_remove, to_add, defaults)
-    by_status = any(level.set_on_status or level.add_on_status for level in levels)
-    if not by_status and (same is None or protected is from_backends):
-        return same
+    status_independent_edits = edits_of(to_set, to_remove, to_add, defaults)
+    has_status_rules = any(level.set_on_status or level.add_on_status for level in levels)
+    if not has_status_rules and (status_independent_edits is None or protected is from_backends):
+        return status_independent_edits
 
-    def make(status: int) -> HeaderEdits:
-        own = protected(status)
-        # A rule that names an error status may well want caches to keep the error for a while.
-        own_there = (
-            _describes_message if own is _describes_message_or_caching and status >= 400 else own
-        )
-        there = [field for level in levels for field in level.set_on_status.at(status)]
-        beside = [field for level in levels for field in level.add_on_status.at(status)]
+    def edits_for_status(status: int) -> HeaderEdits:
+        is_protected = protected(status)
+        # A rule that names an error status may well want caches to keep the error for a while, so
+        # such a rule may set the caching fields.
+        if is_protected is _describes_message_or_caching and status >= 400:
+            is_protected_on_status = _describes_message
+        else:
+            is_protected_on_status = is_protected
+
+        set_on_status = [field for level in levels for field in level.set_on_status.at(status)]
+        add_on_status = [field for level in levels for field in level.add_on_status.at(status)]
         return HeaderEdits(
-            [*_others(to_set, own), *_others(there, own_there)],
-            [name for name in to_remove if not own(name.lower().encode())],
-            [*_others(to_add, own), *_others(beside, own_there)],
-            _others(defaults, own),
+            [*_others(to_set, is_protected), *_others(set_on_status, is_protected_on_status)],
+            [name for name in to_remove if not is_protected(name.lower().encode())],
+            [*_others(to_add, is_protected), *_others(add_on_status, is_protected_on_status)],
+            _others(defaults, is_protected),
         )
 
-    return StatusEdits(make)
+    return StatusEdits(edits_for_status)
 
 
-def _others(fields: Fields, own: Matches) -> Fields:
-    return [field for field in fields if not own(field[0].lower().encode())]
+def _others(fields: Fields, is_protected: Matches) -> Fields:
+    return [field for field in fields if not is_protected(field[0].lower().encode())]

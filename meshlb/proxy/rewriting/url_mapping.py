@@ -1,8 +1,9 @@
 """Maps URLs between a site and a backend that does not know the prefix below which it is served.
 
-Below `/wiki`, the backend's `Location: /login` becomes `/wiki/login`. A URL that is already below
-the prefix stays, because some applications respect `X-Forwarded-Prefix`; so does a relative one.
-Page content is not examined, and `cookie_paths` maps the paths of cookies.
+Below `/wiki`, the backend's `Location: /login` becomes `/wiki/login`, as with nginx's
+`proxy_redirect`. A URL that is already below the prefix is not changed, because some applications
+respect `X-Forwarded-Prefix`; neither is a relative URL. Page content is not examined, and
+`cookie_paths` maps the paths of cookies.
 """
 
 import re
@@ -12,6 +13,7 @@ from typing import Final
 from meshlb.records import dataclass
 
 _WHOLE: Final = re.compile(rb"\A([ \t]*+)([^ \t]++)")
+"""Matches a field value that is just a URL: the leading blanks, and the URL."""
 
 _references: Final = {
     b"location": _WHOLE,
@@ -21,18 +23,20 @@ _references: Final = {
         rb"\A([^;,]*+[;,][ \t]*+(?:(?i:url)[ \t]*+=[ \t]*+)?+[\"']?+)([^\"' \t]++)"
     ),
 }
-"""The pattern for each field, which matches the text before a URL and the URL itself."""
+"""The pattern for each header field with URLs; it captures the text before a URL, and the URL."""
 
 _cookie_domain = re.compile(rb"(;[ \t]*+(?i:domain)[ \t]*+=[ \t]*+)\.?([^; \t]++)")
 
 _names_place = re.compile(rb"(?:^|\n)(?i:set-cookie|%b):" % b"|".join(_references)).search
+"""Finds out quickly whether header lines have a field that may need mapping."""
 
 _tags = re.compile(rb"\([^()]*+\)|<([^<>]++)>")
-"""Finds the resources that an `If` field names before the conditions in parentheses."""
+"""Finds the resource URLs in WebDAV's `If` field, and skips its conditions in parentheses."""
 
 _path_end = re.compile(rb"[?#]")
 
 _read_site = re.compile(rb"(?:(?i:https?):)?//([^/?#]*+)").match
+"""Matches the scheme and the authority at the start of a URL, and captures the authority."""
 
 
 @dataclass
@@ -46,7 +50,7 @@ class SiteMap:
     own: Sequence[bytes]
     """The names that the backend may use for itself, at which clients cannot reach it."""
     there: tuple[bytes, ...] = ()
-    """Path prefixes, such as `/wiki/`, that show that a URL needs no further prefix."""
+    """The path prefixes, such as `/wiki/`, by which a URL shows that it already has the prefix."""
     only_own: bool = False
     """Whether only URLs with one of the backend's `own` names are mapped."""
 
@@ -55,81 +59,90 @@ class SiteMap:
         if _names_place(lines) is None:
             return lines
 
-        def place(match: re.Match[bytes]) -> bytes:
+        def map_url(match: re.Match[bytes]) -> bytes:
             return match[1] + self.map_reference(match[2])
 
-        def domain(match: re.Match[bytes]) -> bytes:
-            is_own = match[2].lower() in [_name(each).lower() for each in self.own]
-            return match[1] + _name(self.host) if is_own else match[0]
+        def map_domain(match: re.Match[bytes]) -> bytes:
+            """Replace a cookie's `Domain` by the requested host if it names the backend."""
+            names_backend = match[2].lower() in [_name(name).lower() for name in self.own]
+            return match[1] + _name(self.host) if names_backend else match[0]
 
-        placed = []
+        mapped_lines = []
         for line in lines.split(b"\r\n")[:-1]:
             name, _, value = line.partition(b":")
-            reference = _references.get(name.lower())
-            if reference is not None:
-                line = b"%b:%b" % (name, reference.sub(place, value))
+            url_pattern = _references.get(name.lower())
+            if url_pattern is not None:
+                line = b"%b:%b" % (name, url_pattern.sub(map_url, value))
             elif name.lower() == b"set-cookie":
-                line = b"%b:%b" % (name, _cookie_domain.sub(domain, value))
-            placed.append(line + b"\r\n")
-        return b"".join(placed)
+                line = b"%b:%b" % (name, _cookie_domain.sub(map_domain, value))
+            mapped_lines.append(line + b"\r\n")
+        return b"".join(mapped_lines)
 
     def map_reference(self, reference: bytes) -> bytes:
-        """Return a path or URL of the site as clients know it, and any other one unchanged."""
-        rest = reference
-        site = b""
-        stated = _read_site(reference)
-        is_own = stated is not None and _plain(stated[1]) in [_plain(each) for each in self.own]
-        if self.only_own and not is_own:
+        """Return a backend's path or URL as clients know it; a URL of another site is unchanged.
+
+        A URL that names the backend itself loses its scheme and host, and so becomes a path.
+        """
+        target = reference
+        url_start = b""
+        origin = _read_site(reference)
+        names_backend = origin is not None and _plain(origin[1]) in [
+            _plain(name) for name in self.own
+        ]
+        if self.only_own and not names_backend:
             return reference
-        if stated is not None:
-            if _plain(stated[1]) == _plain(self.host):
-                site = stated[0]
-            elif not is_own:
+        if origin is not None:
+            if _plain(origin[1]) == _plain(self.host):
+                url_start = origin[0]
+            elif not names_backend:
                 return reference
-            rest = reference[stated.end() :] or b"/"
-        path = _path_end.split(rest, 1)[0]
+            target = reference[origin.end() :] or b"/"
+
+        path = _path_end.split(target, 1)[0]
+        # No path begins with a NUL, so without `there` each absolute path gets the prefix.
         if path.startswith(b"/") and not (path + b"/").startswith(self.there or (b"\0",)):
-            site += self.prefix
-        return site + rest
+            url_start += self.prefix
+        return url_start + target
 
 
 def destined(lines: bytes, *, host: bytes, within: Callable[[bytes], bytes | None]) -> bytes:
-    """Map the URLs in a WebDAV request's Destination and If `lines` to the backend's paths.
+    """Map the URLs in a WebDAV request's `Destination` and `If` fields to the backend's paths.
 
-    A Destination that belongs to another backend of the same site is removed: without it, the
-    request is refused, and nothing is written to a wrong place (RFC 4918 10.3).
+    A `Destination` that belongs to another backend of the same site is removed: without it, the
+    request is refused, and nothing is written to a wrong location (RFC 4918 10.3).
 
     Args:
-        lines: each with its CRLF.
+        lines: the header lines of the request, each with its CRLF.
         host: the host that the client has requested, perhaps with a port.
         within: returns a path as the backend knows it, or None if it is not the backend's.
     """
 
-    def place(reference: bytes) -> bytes | None:
-        stated = _read_site(reference)
-        if stated is None:
+    def map_url(reference: bytes) -> bytes | None:
+        """Return the URL for the backend; None if it belongs to another backend of the site."""
+        origin = _read_site(reference)
+        if origin is None:
             return within(reference)
-        if _plain(stated[1]) != _plain(host):
+        if _plain(origin[1]) != _plain(host):  # The URL is for another site.
             return reference
-        path = within(reference[stated.end() :] or b"/")
-        return None if path is None else stated[0] + path
+        path = within(reference[origin.end() :] or b"/")
+        return None if path is None else origin[0] + path
 
-    def place_tag(match: re.Match[bytes]) -> bytes:
-        reference = match[1]
-        return match[0] if reference is None else b"<%b>" % (place(reference) or reference)
+    def map_resource_tag(match: re.Match[bytes]) -> bytes:
+        reference = match[1]  # It is None for a condition in parentheses.
+        return match[0] if reference is None else b"<%b>" % (map_url(reference) or reference)
 
-    placed = []
+    mapped_lines = []
     for line in lines.split(b"\r\n")[:-1]:
         name, _, value = line.partition(b":")
         if name.lower() == b"destination":
-            there = place(value.strip(b" \t"))
-            if there is None:
+            destination = map_url(value.strip(b" \t"))
+            if destination is None:
                 continue
-            line = b"%b: %b" % (name, there)
+            line = b"%b: %b" % (name, destination)
         elif name.lower() == b"if":
-            line = b"%b:%b" % (name, _tags.sub(place_tag, value))
-        placed.append(line + b"\r\n")
-    return b"".join(placed)
+            line = b"%b:%b" % (name, _tags.sub(map_resource_tag, value))
+        mapped_lines.append(line + b"\r\n")
+    return b"".join(mapped_lines)
 
 
 def stated_prefix(value: bytes) -> bytes:

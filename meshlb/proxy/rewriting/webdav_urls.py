@@ -22,7 +22,9 @@ HELD_BYTES_MAX: Final = 16 << 10
 """The longest `href` that is mapped; a longer one is forwarded unchanged."""
 
 _hrefs = re.compile(rb"(<(?:[\w.-]++:)?href(?:\s[^<>]*+)?>\s*+)([^<\s][^<]*+)(?=<)")
+"""Matches the start tag of an `href` element, and the URL in it up to the next `<`."""
 _may_begin_href = re.compile(rb"<(?:[\w.:-]*+\Z|(?:[\w.-]++:)?href[\s>])").match
+"""Matches a start tag of `href`, or an unfinished tag that may still turn out to be one."""
 _is_xml = re.compile(rb"(?i)(?:text|application)/(?:[\w.-]+\+)?xml\b").match
 
 
@@ -30,28 +32,34 @@ class WebdavUrls:
     """Maps the `href` elements of one response, piece by piece."""
 
     def __init__(self, path: bytes, place: Callable[[bytes], bytes]) -> None:
-        """Map the URLs in a response.
+        """Prepare to map the URLs in one response.
 
         Args:
-            path: the path that the client has requested. If the response has it, the application
-                knows the prefix.
+            path: the path that the client has requested. If the response's first `href` begins with
+                it, the application knows the prefix, and nothing is mapped.
             place: returns a URL as the client knows it.
         """
         self._path = _plain(path)
         self._place = place
         self._knows_prefix: bool | None = None
+        """Whether the application's URLs have the prefix already; None until the first `href`."""
         self._held = b""
 
     def feed(self, piece: bytes) -> bytes:
         """Take `piece`, and return the bytes that can be sent now."""
         text = self._held + piece
-        end = text.rfind(b"<")
-        if end < 0 or len(text) - end > HELD_BYTES_MAX or not _may_begin_href(text, end):
+        # An `href` may continue in the next piece, so hold back the text from its start tag on.
+        last_tag_start = text.rfind(b"<")
+        if (
+            last_tag_start < 0
+            or len(text) - last_tag_start > HELD_BYTES_MAX
+            or not _may_begin_href(text, last_tag_start)
+        ):
             self._held = b""
             return _hrefs.sub(self._map, text)
-        self._held = text[end:]
+        self._held = text[last_tag_start:]
         # The pattern needs the held tag's `<` to see where the previous element's text ends.
-        return _hrefs.sub(self._map, text[:end] + b"<")[:-1]
+        return _hrefs.sub(self._map, text[:last_tag_start] + b"<")[:-1]
 
     def rest(self) -> bytes:
         """Return the bytes still held back when the response has ended."""
@@ -66,11 +74,12 @@ class WebdavUrls:
 
 
 def _plain(path: bytes) -> bytes:
+    """Return a path in comparable form: decoded, and without its query and final slashes."""
     return unquote_to_bytes(path.partition(b"?")[0].strip()).rstrip(b"/")
 
 
 class PlacedAnswer(ChangedBody):
-    """A WebDAV response for a client that sees the server's URLs below a prefix."""
+    """Edits a WebDAV response for a client that sees the server's URLs below a prefix."""
 
     __slots__ = ("_hrefs",)
 
@@ -81,7 +90,7 @@ class PlacedAnswer(ChangedBody):
         super().__init__(accepts_chunked=accepts_chunked, then=then)
         self._hrefs = hrefs
 
-    def _look_at(self, response: ResponseHead, found: Found) -> tuple[bytes, BodyChange | None]:
-        is_plain = set(list_items(found.get(b"content-encoding", ()))) <= {b"identity"}
-        is_xml = _is_xml(found.get(b"content-type", [b""])[0]) is not None
-        return b"", self._hrefs if is_plain and is_xml else None
+    def _look_at(self, response: ResponseHead, fields: Found) -> tuple[bytes, BodyChange | None]:
+        is_uncompressed = set(list_items(fields.get(b"content-encoding", ()))) <= {b"identity"}
+        is_xml = _is_xml(fields.get(b"content-type", [b""])[0]) is not None
+        return b"", self._hrefs if is_uncompressed and is_xml else None

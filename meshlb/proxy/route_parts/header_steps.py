@@ -17,10 +17,11 @@ _IN_FIELDS: Final[Mapping[str, Piece]] = {
     REQUEST_ID: Piece(Fact.REQUEST_ID),
     USER: Piece(Fact.USER),
     **{
-        name: Piece(Fact.CERTIFICATE, at, default=NO_IDENTITY[at])
-        for name, at in OF_CERTIFICATE.items()
+        name: Piece(Fact.CERTIFICATE, index, default=NO_IDENTITY[index])
+        for name, index in OF_CERTIFICATE.items()
     },
 }
+"""The fact (request property) that each placeholder in a header value stands for."""
 
 
 class _StepsByStatus(dict[int, tuple[Step, ...]]):
@@ -37,27 +38,43 @@ class _StepsByStatus(dict[int, tuple[Step, ...]]):
 
 
 def header_steps(edits: HeaderEdits | None, *, is_request: bool) -> Iterator[Step]:
-    """Yield the steps that do as `HeaderEdits.edit`, or as `edit_for_client`."""
+    """Yield the steps by which the C code applies `edits` to the head of a request or response.
+
+    They have the same effect as `HeaderEdits.edit` for a request, or `edit_for_client` otherwise.
+    """
     if edits is None:
         return
     if type(edits) is StatusEdits:
         yield Step(Do.BY_STATUS, _StepsByStatus(edits))
         return
-    varying = [filled(parts, _IN_FIELDS) for parts in edits.varying_lines]
-    certified = [filled(parts, _IN_FIELDS) for parts in edits.certified_lines]
+
+    per_request_lines = [filled(parts, _IN_FIELDS) for parts in edits.varying_lines]
+    certificate_lines = [filled(parts, _IN_FIELDS) for parts in edits.certified_lines]
     defaults = {name: filled(parts, _IN_FIELDS) for name, parts in edits.defaults.items()}
-    if type(edits) is not HeaderEdits or None in (*varying, *certified, *defaults.values()):
+    # Python has to write the head if a subclass has its own logic, or if a line has a placeholder
+    # that the C code cannot fill in (its template is None).
+    if type(edits) is not HeaderEdits or None in (
+        *per_request_lines,
+        *certificate_lines,
+        *defaults.values(),
+    ):
         yield Step(Do.ASK)
         return
+
     if edits.removed:
         yield Step(Do.REMOVE, tuple(edits.removed))
+    # Constant lines go in front of a response's own. If a line has to follow a field of the same
+    # name instead, Python reorders them.
     if edits.appended and not is_request:
         yield Step(Do.ASK_IF_FIELD, edits.appended)
     if edits.constant:
         yield Step(Do.ADD if is_request else Do.PREPEND, template(edits.constant))
-    if varying:
-        yield Step(Do.ADD, tuple(piece for line in varying for piece in line or ()))
-    if certified:
-        yield Step(Do.ADD_IF_CERTIFICATE, tuple(p for line in certified for p in line or ()))
+    if per_request_lines:
+        yield Step(Do.ADD, tuple(piece for line in per_request_lines for piece in line or ()))
+    if certificate_lines:
+        yield Step(
+            Do.ADD_IF_CERTIFICATE, tuple(p for line in certificate_lines for p in line or ())
+        )
     for name, line in defaults.items():
+        # In a request, other spellings of the name count too, such as `X_User` for `X-User`.
         yield Step(Do.ADD_IF_MISSING, line, (hyphenated(name) if is_request else name,))

@@ -1,18 +1,18 @@
-"""Describes a response that this node gives itself, before the route's filters complete it."""
+"""Describes a response that this node generates itself, before the route's filters edit it."""
 
 from meshlb.records import dataclass
 
 Page = tuple[bytes, bytes]
-"""A media type and a text."""
+"""The media type and the content of a response body."""
 
 
 @dataclass(frozen=True, slots=True)
 class OwnAnswer:
-    """The response that an action or a filter gives in place of a backend.
+    """A response that an action or a filter gives in place of a backend, like Envoy's local reply.
 
     Attributes:
         location: the URL to which the client is redirected.
-        page: the body; None: the usual one for the status.
+        page: the body; None: the default page for the status.
         goes_on: further requests may follow on the client's connection.
         limit: the kind of limit that refuses the request, as metrics name it; empty: none does.
         reason: the explanation of that refusal for the log.

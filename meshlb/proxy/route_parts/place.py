@@ -1,7 +1,7 @@
-"""Defines a route's *place*: the host and path that it matches, such as `*.shop.example/api`.
+"""Describes the host and path that a route matches, such as `*.shop.example/api`.
 
-Redirects and rewrites can use what a `*` in the path has matched: with `/old/*`, a request for
-`/old/a` has `a` as `{1}`. `routing.route_matching` matches requests against places.
+Redirects and rewrites can use what a `*` in the path has captured: with `/old/*`, a request for
+`/old/a` has `a` as `{1}`. `routing.route_matching` does the matching of requests.
 """
 
 import re
@@ -24,29 +24,37 @@ from meshlb.proxy.plans.facts import Fact, Piece
 from meshlb.records import dataclass
 
 WHOLE_SITE: Final = b"*"
-"""The target that `OPTIONS` uses instead of a path."""
+"""The request target of `OPTIONS *`, which is about the server instead of a path."""
 
 EXPRESSION_MARK: Final = b"~"
-"""Precedes a regular expression in the `host` or the `path` of a route."""
+"""The prefix that marks the `host` or the `path` of a route as a regular expression."""
 
 _has_whole_labels = re.compile(rb"(?:\*\*?\.)?[^*~]*").fullmatch
+"""Matches a host that is literal, except perhaps for a leading `*.` or `**.`."""
 
 _leads_up = re.compile(rb"(?<=/)(?:\.|%2[Ee]){2}(?=\Z|[/;\\]|%2F|%5C)")
-"""Matches the dots by which `/files../key` would leave the folder of `/public/{1}`."""
+"""Matches the dots of a `..` segment, also if they are percent-encoded.
+
+Without this check, `/files../key` could be rewritten by `/public/{1}` to leave that folder.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoutePlace:
-    """A host and a path.
+    """The host and the path that a route matches.
+
+    If none of the flags is set, `path` is a prefix of whole segments: `/img` matches `/img/a`.
 
     Attributes:
-        host: in lower case, perhaps with `*.` or `**.` in front, or an expression; empty: any.
-        path: the exact path, or the first segments; empty: any.
-        is_exact: `path` is the whole path.
+        host: a name in lower case, perhaps with wildcards, or a regular expression behind
+            `EXPRESSION_MARK`; empty: any host.
+        path: the path, prefix or pattern; empty: any path.
+        is_exact: `path` is the entire path.
         is_beginning: `path` is a prefix that may end within a segment, as for `/img*`.
-        is_pattern: `path` is the whole path, with `*` for any characters, or an expression.
+        is_pattern: `path` is the entire path with `*` for any characters, or a regular expression.
         expression: `path` compiled, if it is a regular expression.
-        stars: the pattern whose stars `redirect` and `rewrite` refer to; see `path_patterns`.
+        stars: the path split at each `*`, from which `redirect` and `rewrite` get `{1}`, `{2}` and
+            so on; see `path_patterns`.
     """
 
     host: bytes = b""
@@ -59,19 +67,22 @@ class RoutePlace:
 
     @property
     def key(self) -> tuple[object, ...]:
-        """A value that is equal for places which match the same requests."""
-        is_literal = self.is_exact or self.is_pattern or self.is_beginning
-        path = self.path if is_literal else self.path.rstrip(b"/")
+        """A value that is equal for routes whose host and path match the same requests."""
+        # Only in a prefix of whole segments does a final slash make no difference.
+        final_slash_matters = self.is_exact or self.is_pattern or self.is_beginning
+        path = self.path if final_slash_matters else self.path.rstrip(b"/")
         return self.host, path, self.is_exact, self.is_beginning, self.is_pattern
 
     def parts_of(self, target: bytes, authority: bytes = b"") -> UrlParts:
-        """Return the parts of the requested URL, for placeholders."""
-        path, mark, query = target.partition(b"?")
+        """Return the host, the query and the path captures of a request, for placeholders."""
+        path, question_mark, query = target.partition(b"?")
         if self.expression is not None:
-            starred = self.expression.groups_in(compared_path(path))
+            captures = self.expression.groups_in(compared_path(path))
         else:
-            starred = path_patterns.starred(self.stars, compared_path(path)) if self.stars else None
-        return UrlParts(host_of(authority), mark + query, starred or ())
+            captures = (
+                path_patterns.starred(self.stars, compared_path(path)) if self.stars else None
+            )
+        return UrlParts(host_of(authority), question_mark + query, captures or ())
 
     def star_facts(self) -> dict[str, Piece]:
         """Return the fast path's template pieces for the placeholders `{1}` to `{9}`."""
@@ -83,14 +94,14 @@ ANYWHERE: Final = RoutePlace()
 
 
 def name_of(settings: RouteSettings) -> str:
-    """Return the name of a route in logs and metrics, which is its place as the file spells it."""
+    """Return a route's name in logs and metrics: its host and path as the file spells them."""
     host = settings.host if settings.host_regex is None else f"~{settings.host_regex}"
     path = settings.path if settings.path_regex is None else f"~{settings.path_regex}"
     return (host or "") + (path or "")
 
 
 def place_in(settings: RouteSettings | UnlessSettings) -> RoutePlace:
-    """Return the place that `settings` describe."""
+    """Return the host and path that `settings` describe."""
     host = (settings.host or "").lower().encode()
     path = settings.path or ""
     if settings.host_regex is not None:
@@ -102,14 +113,15 @@ def place_in(settings: RouteSettings | UnlessSettings) -> RoutePlace:
             is_pattern=True,
             expression=path_expression_of(settings.path_regex),
         )
+
     is_pattern = path_patterns.is_pattern(path) and not settings.exact
-    is_beginning = path.endswith("*") and not (settings.exact or is_pattern)
-    read = plain_pattern if is_pattern else plain_beginning if is_beginning else plain_path
+    is_string_prefix = path.endswith("*") and not (settings.exact or is_pattern)
+    normalise = plain_pattern if is_pattern else plain_beginning if is_string_prefix else plain_path
     return RoutePlace(
         host=host,
-        path=read(path.encode()),
+        path=normalise(path.encode()),
         is_exact=settings.exact,
-        is_beginning=is_beginning,
+        is_beginning=is_string_prefix,
         is_pattern=is_pattern,
         stars=path_patterns.pieces_of(plain_pattern(path.encode())) if "*" in path else (),
     )
@@ -133,7 +145,10 @@ def is_host_pattern(host: bytes) -> bool:
 
 
 def is_for(host: bytes, asked: bytes) -> bool:
-    """Return whether the `host` of a route matches the host that a client has `asked` for."""
+    """Return whether the `host` of a route matches the host that a client has requested.
+
+    `*.` stands for exactly one label, and `**.` for one or more. An empty `host` matches any host.
+    """
     if host.startswith(EXPRESSION_MARK):
         expression = host_expression_of(host[1:].decode())
         return len(asked) <= DNS_NAME_BYTES_MAX and expression.matches(asked)

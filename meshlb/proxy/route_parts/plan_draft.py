@@ -1,8 +1,8 @@
-"""Collects a route's *plan*: the steps by which the C fast path serves its requests.
+"""Collects a route's plan: the steps by which the C fast path serves its requests.
 
 `fast_path.plan` passes a `PlanDraft` to each filter and to the action, which append their steps. A
-step may have a `question`: a Python callback whose result is cached under the request properties
-(*facts*) that it depends on. For example, a login caches the user under `Authorization`.
+step may have a `Question`: a Python function whose result is cached under the facts (request
+properties) that it depends on. For example, a login caches the user under `Authorization`.
 """
 
 import itertools
@@ -22,16 +22,18 @@ from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 
 Decided = tuple[float, Any]
-"""A decision's expiry in the cache (a reactor time, `ALWAYS` or `ONCE`), and its value."""
+"""A callback's result: when it expires in the cache (on the reactor's clock), and its value."""
 
 ALWAYS: Final = math.inf
+"""The expiry time of a result that does not become invalid with time."""
 ONCE: Final = -math.inf
+"""The expiry time of a result that is valid for one request, and so is not cached."""
 
 _numbers = itertools.count()
 
 
 class PlanRequest(Protocol):
-    """A request about which the C code asks."""
+    """The request that a callback gets when the C code calls it for a decision."""
 
     request: RequestHead
     client: ClientFacts
@@ -42,31 +44,37 @@ class PlanRequest(Protocol):
 
     @property
     def table_now(self) -> float:
-        """The time of the stick table."""
+        """The time on the stick table's clock."""
 
     @property
     def has_session_key(self) -> bool:
         """Whether a sticky rule of the route's pools finds a key in the request."""
 
-    def repeated(self, answer: OwnAnswer, location: Template = ()) -> Decided:
-        """Return the decision that lets the C code send `answer`, with `location` filled in."""
+    def repeated(self, response: OwnAnswer, location: Template = ()) -> Decided:
+        """Return a callback result with which the C code sends `response` to the client.
+
+        `location` is the template for the `Location` of a redirect.
+        """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlanDraft:
-    """A plan in the making. The C code carries out its sections in the order given here.
+    """The steps of a plan, while the filters and the action of a route add them.
+
+    The C code runs the lists of steps in the order given here.
 
     Attributes:
         destination: where the route sends requests; None: this node answers them.
         sampling: how the listener samples traces; None: it does not trace.
-        session_facts: the facts that decide on a request's session; None: it has no destination.
+        session_facts: the facts that identify a request's session; None without a `destination`.
         answer_facts: the facts on which this node's own responses depend.
-        admit: the steps that find the requests which Python has to carry.
-        request: the steps that change the head for the backend.
-        count: the steps with an effect, which is undone if the request is not sent after all.
-        inspect: the steps that find the responses which Python has to see, by the unchanged head.
-        response: the steps that change the head for the client.
-        switch: the steps that do as `inspect` for a 101.
+        admit: the steps that decide whether C may serve a request, or falls back to Python.
+        request: the steps that edit the head for the backend.
+        count: the steps with a side effect, such as counting towards a rate limit. The effect is
+            undone if the C code does not send the request after all.
+        inspect: the steps that find the responses which Python has to see, by the unedited head.
+        response: the steps that edit the head for the client.
+        switch: the steps that do as `inspect` for a 101 (Switching Protocols).
     """
 
     destination: Pool | Split[Pool] | None
@@ -81,22 +89,28 @@ class PlanDraft:
     switch: list[Step] = field(default_factory=list)
 
     def answer_with(self, answer: OwnAnswer, location: Template = ()) -> None:
-        """End the plan with a response of this node's own."""
-        asking = question(self.answer_facts, lambda asked: asked.repeated(answer, location))
-        self.admit.append(Step(Do.ANSWER, asking))
+        """End the plan with a response of this node; `location` is the template of a redirect."""
+        callback = question(self.answer_facts, lambda request: request.repeated(answer, location))
+        self.admit.append(Step(Do.ANSWER, callback))
 
 
 Asked = TypeVar("Asked", bound=PlanRequest)
 
 
 def question(facts: Sequence[Piece] | None, decide: Callable[[Asked], Decided]) -> Question:
-    """Return a question whose result is cached under `facts`; with None, it is not cached."""
+    """Return a callback to `decide` whose result is cached under `facts`; None: not cached."""
+    # The serial number keeps the cache keys of different callbacks apart.
     key = None if facts is None else key_template(b"%d" % next(_numbers), facts)
     return Question(key, decide)
 
 
 def filled(parts: Sequence[str], facts: Mapping[str, Piece]) -> Template | None:
-    """Build a template from alternating text and placeholders; None if `facts` lacks one."""
+    """Build a template from `parts`, which are literal text and placeholders in alternation.
+
+    `facts` has the piece for each placeholder. Return None if it lacks one of them.
+    """
     if not facts.keys() >= set(parts[1::2]):
         return None
-    return template(*(facts[part] if at % 2 else part.encode() for at, part in enumerate(parts)))
+    return template(
+        *(facts[part] if index % 2 else part.encode() for index, part in enumerate(parts))
+    )

@@ -21,17 +21,24 @@ T = TypeVar("T")
 _MISSING: Final = object()
 
 MakeOwn = Callable[[RouteSettings, tuple[ErrorPages, ...]], Pool]
-"""Creates a pseudo-pool for a route's static files (with error pages), or for the dashboard."""
+"""Creates an internal pool for a route, given its settings and its error pages.
+
+Such a pool has no real backends: it stands for a folder of static files, or for the dashboard.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RouteSource:
-    """What all routes of one listener share while they are being built.
+    """The inputs that all routes of one listener share while they are being built.
 
     Attributes:
-        make_own: None if routes for files and status pages get no pool.
+        splits: the weighted divisions of sessions among pools, by their weights.
+        make_own: creates the internal pool of a route for files or a status page; None if such
+            routes get no pool.
+        limits: creates or finds the rate limits.
         users: the users in each `users_file`.
         login_pools: the pools that are login services.
+        identity_fields: the header fields by which each pool is told about client certificates.
     """
 
     listener: ListenerSettings
@@ -56,11 +63,11 @@ class RouteSource:
         return tuple(filter(None, (settings.error_pages, self.listener.error_pages)))
 
     def own_pool_of(self, settings: RouteSettings) -> Pool | None:
-        """Make the pool that stands for the files or the status page of a route."""
+        """Create the internal pool that stands for the files or the status page of a route."""
         make = self.make_own
         return None if make is None else make(settings, self.error_pages_of(settings))
 
 
 def has_backends(settings: RouteSettings) -> bool:
-    """Return whether a route sends requests on, if only to a folder or to the admin API."""
+    """Return whether a route forwards requests, if only to a folder or to the admin API."""
     return bool(settings.pool or settings.split or settings.files or settings.status_page)

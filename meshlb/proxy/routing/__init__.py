@@ -1,1 +1,1 @@
-"""Routes: which one takes a request, and what it leads to."""
+"""Builds the routes of a listener, and finds the route for each request."""

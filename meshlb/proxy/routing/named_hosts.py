@@ -1,6 +1,8 @@
-"""Finds the host patterns of routes that match a host, to tell a listener's sites apart.
+"""Finds out which of the hosts and host patterns in a listener's routes match a given host.
 
-`core.protocols.http.public_host` uses them to decide which host a login service judges.
+This tells whether two host names belong to the same site. `core.protocols.http.public_host` uses it
+to decide which host a login service is asked about, if a proxy in front reports another host than
+the `Host` field.
 """
 
 from collections.abc import Iterable, Iterator
@@ -10,7 +12,7 @@ from meshlb.proxy.route_parts.place import EXPRESSION_MARK, is_for, place_in
 from meshlb.proxy.routing.route import Route
 
 _UNLIKE_HOSTS: Final = (b"no-such-site.invalid", b"x1.y2.z3")
-"""A pattern that matches both of these is a catch-all, such as the regex `.+`."""
+"""Two unrelated hosts. A pattern that matches both is a catch-all, such as the regex `.+`."""
 
 
 class NamedHosts:
@@ -22,11 +24,12 @@ class NamedHosts:
         hosts = {host for route in routes for host in _hosts_in(route)}
         patterns = {host for host in hosts if b"*" in host or host.startswith(EXPRESSION_MARK)}
         self._exact = frozenset(hosts - patterns - {b""})
-        self._patterns = tuple(each for each in patterns if not _is_catch_all(each))
+        # A catch-all matches every host, so it tells no hosts apart.
+        self._patterns = tuple(pattern for pattern in patterns if not _is_catch_all(pattern))
 
     def matching(self, host: bytes) -> set[bytes]:
         """Return the names and patterns that match `host`, which is a result of `host_of`."""
-        found = {each for each in self._patterns if is_for(each, host)}
+        found = {pattern for pattern in self._patterns if is_for(pattern, host)}
         if host in self._exact:
             found.add(host)
         return found
@@ -37,7 +40,7 @@ def _is_catch_all(pattern: bytes) -> bool:
 
 
 def _hosts_in(route: Route) -> Iterator[bytes]:
-    if route.settings is None:  # A route for an ACME challenge comes and goes.
+    if route.settings is None:  # A built-in route, as for an ACME challenge, is only temporary.
         return
     yield route.place.host
     for condition in (*route.settings.also, *route.settings.unless):

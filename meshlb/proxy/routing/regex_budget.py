@@ -1,9 +1,9 @@
-"""Bounds the work that regular expressions may do for one request.
+"""Bounds the work that the regular expressions of routes may do for one request.
 
-RE2 takes linear time, but a tenant may write large expressions and a client send long texts. Each
-search is first charged its worst-case cost, and most requests stay within `WORK_MAX`. Beyond that,
-searches are charged their measured CPU time, usually a hundredth of the worst case. A request over
-budget gets 414 or 431. Only the routes that are tried for it count.
+RE2 takes linear time, but a tenant may write large expressions, and a client may send long texts.
+Each search is first charged its worst-case cost, and most requests stay within `WORK_MAX`. Beyond
+that, searches are charged their measured CPU time, usually a hundredth of the worst case. A request
+over budget gets 414 or 431. Only the routes that are tried for a request are charged to it.
 """
 
 from collections.abc import Callable
@@ -18,19 +18,19 @@ from meshlb.proxy.routing.route import Route
 T = TypeVar("T")
 
 WORK_MAX: Final = 2_000_000
-"""The worst-case RE2 instructions of one request; beyond that, its searches are timed.
+"""The most RE2 instructions, in the worst case, for one request; further searches are timed.
 
-A search cannot be interrupted, so a single one that may need more is not begun.
+A search cannot be interrupted, so a single one that may need more than this is not started.
 """
 
 VALUE_WORK: Final = 250
-"""The cost of calling RE2 for one more value. A head may repeat a name thousands of times."""
+"""The cost, in instructions, of one more call of RE2. A head may repeat a name very often."""
 
 INSTRUCTION_S: Final = 8e-9
-"""The most time charged per instruction, so that a garbage collection causes no refusal."""
+"""The most time that is charged per instruction, so that a GC pause causes no refusal."""
 
 FREE_S: Final = 50e-6
-"""The uncharged time of each search, so that many cheap routes cause no refusal."""
+"""The time of each search that is not charged, so that many cheap routes cause no refusal."""
 
 TIMED_S_MAX: Final = 0.02
 """The most CPU time for the timed searches of one request."""
@@ -44,7 +44,7 @@ class TooCostlyError(Exception):
 
 
 class RegexBudget:
-    """The work that is left for one request. Its methods raise `TooCostlyError`."""
+    """The regex work that one request may still cause. Its methods raise `TooCostlyError`."""
 
     __slots__ = ("_left", "_left_s")
 
@@ -54,6 +54,7 @@ class RegexBudget:
 
     def charge_path(self, expression: Expression, path: bytes) -> None:
         """Charge for an expression that is about to read `path`."""
+        # A path without the expression's literal prefix is not searched.
         if expression.may_match(path):
             self._charge(expression.most_work(len(path)), 414, expression.search_path, path)
 
@@ -70,16 +71,23 @@ class RegexBudget:
                 self._charge(work, 431, any, map(expression.matches, texts))
 
     def _charge(self, work: int, status: int, search: Callable[[T], object], text: T) -> None:
-        """Charge a search its worst-case `work`; once over budget, run it and charge its time."""
+        """Charge a search its worst-case `work`; once over budget, run it and charge its time.
+
+        Args:
+            status: the status with which the request is refused if the search is too costly.
+            search, text: `search(text)` runs the search. Its result is not used.
+        """
         self._left -= work
-        most_s = work * INSTRUCTION_S
-        if self._left >= 0 or most_s <= FREE_S:
+        worst_case_s = work * INSTRUCTION_S
+        if self._left >= 0 or worst_case_s <= FREE_S:
             return
         if work > WORK_MAX:
             raise TooCostlyError(status)
-        began_at = thread_time()
+
+        started_at = thread_time()
         search(text)
-        self._left_s -= max(0.0, min(thread_time() - began_at, most_s) - FREE_S)
+        elapsed_s = min(thread_time() - started_at, worst_case_s)
+        self._left_s -= max(0.0, elapsed_s - FREE_S)
         if self._left_s < 0:
             raise TooCostlyError(status)
 
@@ -88,10 +96,10 @@ def sizes_of(route: Route) -> tuple[int, int]:
     """Return the worst-case regex work of `route` per byte of the path, and of the head."""
     expression = route.place.expression
     conditions = route.conditions
-    of_path = 0 if expression is None else expression.size
+    own_path_work = 0 if expression is None else expression.size
     if conditions is None:
-        return of_path, 0
+        return own_path_work, 0
     return (
-        of_path + sum(each.size for each in conditions.path_expressions),
-        sum(each.size for each in conditions.field_expressions),
+        own_path_work + sum(regex.size for regex in conditions.path_expressions),
+        sum(regex.size for regex in conditions.field_expressions),
     )

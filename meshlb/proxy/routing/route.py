@@ -1,7 +1,8 @@
 """Defines a route: which requests it matches, a list of filters, and one action.
 
-For example, a route matches `shop.example/api` (its *place*) for POST only (a condition), applies a
-rate limit (a filter), and forwards to a pool (the action). `route_matching` chooses the route.
+For example, a route matches `shop.example/api` (its host and path) for POST only (a condition),
+applies a rate limit (a filter), and forwards to a pool (the action). `route_matching` chooses the
+route of a request.
 """
 
 import time
@@ -44,17 +45,21 @@ class Route:
     Attributes:
         name: the name in logs, such as `shop.example/api`; empty for any host and path.
         id: tells a listener's routes apart; usually its number, and empty for the first route.
-        conditions: conditions on a request other than its place; None: there are none.
-        pool_filters: (pool name, filters) pairs; a split uses these in place of `filters`.
-        settings: its options; None if this node has added the route.
-        next_at_place: the next route with the same host and path, tried if this one does not match.
-        pool, split: copied from the action, for quick access on each request.
+        place: the host and path that it matches.
+        conditions: conditions on a request other than host and path; None: there are none.
+        pool_filters: (pool name, filters) pairs. Requests that a split sends to such a pool get
+            these in place of `filters`.
+        settings: its options; None for a built-in route, which is not configured.
+        next_at_place: the next route with the same host and path, tried if this one is skipped.
+        pool: the action's pool, copied here for quick access on each request.
+        split: the action's weighted split between several pools, copied likewise.
         pools: the action's pool, or all pools of its split; never the static files of `files`.
         files: the action, if it tries static files before a pool; otherwise None.
-        versions: for each pool of `split`, a copy of this route to that pool, by its connector.
+        versions: for each pool of `split`, a copy of this route that leads to just that pool. The
+            keys are the connectors of the pools.
         time_limit: the `TimeLimit` among the filters, if any, for quick access.
         is_final: a matching host and path suffice, so the search for a route can stop here.
-        plan: the steps for the C code; None until `fast_path.plan` has compiled them.
+        plan: the steps for the C fast path; None until `fast_path.plan` has compiled them.
     """
 
     name: str = ""
@@ -77,38 +82,44 @@ class Route:
 
     def __post_init__(self) -> None:
         action = self.action
-        versions = _NO_VERSIONS
+        routes_by_connector = _NO_VERSIONS
         pools: tuple[Pool, ...] = () if action.pool is None else (action.pool,)
         if action.split is not None:
             pools = action.split.pools
-            own = dict(self.pool_filters)
-            versions = {
-                each.connector: replace(
-                    self, action=action.with_pool(each), filters=own.get(each.name, self.filters)
+            filters_by_pool = dict(self.pool_filters)
+            routes_by_connector = {
+                pool.connector: replace(
+                    self,
+                    action=action.with_pool(pool),
+                    filters=filters_by_pool.get(pool.name, self.filters),
                 )
-                for each in pools
+                for pool in pools
             }
-        is_final = action.takes_all and self.conditions is None and not self.needs_certificate
+        is_unconditional = (
+            action.takes_all and self.conditions is None and not self.needs_certificate
+        )
+
+        # The dataclass is frozen, so its derived fields cannot simply be assigned.
         object.__setattr__(self, "pool", action.pool)
         object.__setattr__(self, "split", action.split)
         object.__setattr__(self, "pools", pools)
         object.__setattr__(self, "files", action if type(action) is FilesFirst else None)
-        object.__setattr__(self, "versions", versions)
+        object.__setattr__(self, "versions", routes_by_connector)
         object.__setattr__(self, "time_limit", self.filters.find(TimeLimit))
-        object.__setattr__(self, "is_final", is_final)
+        object.__setattr__(self, "is_final", is_unconditional)
         object.__setattr__(self, "plan", None)
 
     def explain(self) -> list[str]:
-        """Return a line for each filter, and one for the action."""
+        """Describe each filter and the action in one line each, for `meshlb explain`."""
         return [*(each.explain() for each in self.filters.all), self.action.explain()]
 
-    # Which clients are kept out. The search for a route depends on it; see `RouteTable.closes`.
+    # Access restrictions. The search for a route depends on them; see `RouteTable.closes`.
 
     @property
     def login(self) -> RouteLogin | None:
         """The login that is required; None: there is none."""
-        found = self.filters.find(Login)
-        return None if found is None else found.login
+        route_filter = self.filters.find(Login)
+        return None if route_filter is None else route_filter.login
 
     @property
     def needs_certificate(self) -> bool:
@@ -117,19 +128,19 @@ class Route:
 
     @property
     def closes(self) -> bool:
-        """Whether the route keeps some or all clients out."""
+        """Whether the route refuses requests, or requires a login or a client certificate."""
         return self.action.refuses or self.login is not None or self.needs_certificate
 
-    # What responds
+    # The source of the response
 
     @property
     def backend_host(self) -> bytes:
         """The `Host` that backends get from this route; empty: the client's."""
-        found = self.filters.find(RequestHeaders)
-        return b"" if found is None else found.backend_host
+        route_filter = self.filters.find(RequestHeaders)
+        return b"" if route_filter is None else route_filter.backend_host
 
     def leads_to(self, pool: Pool | None) -> bool:
-        """Return whether `pool` may answer requests for this route."""
+        """Return whether `pool` may answer requests for this route; None stands for this node."""
         if pool is None:
             return not self.pools
         return pool in self.pools or (self.files is not None and pool is self.files.folder)
@@ -137,12 +148,13 @@ class Route:
     def lacks_file(self, method: bytes, target: bytes) -> bool:
         """Return whether no static file can answer, as far as is known without disk I/O.
 
-        `target` is the client's. After False, `chosen` decides.
+        `target` is the client's, before any rewrite. If the result is False, `chosen` has to check
+        the disk.
         """
         return self.files is None or self.files.lacks(method, self.filters.backend_target(target))
 
     async def chosen(self, request: RequestHead) -> "Route":
-        """Return a copy of the route that serves the requested file if it exists, else `self`."""
+        """Return a copy of the route that serves the requested file; `self` if there is none."""
         files = self.files
         filters = self.filters
         if files is None or not await files.has(filters.backend_target(request.target)):
@@ -152,33 +164,41 @@ class Route:
         )
 
     def answered_by(self, pool: Pool) -> "Route":
-        """Return the route for a response of a login service, which `pool` stands for."""
+        """Return a copy of the route for relaying a response of the login service `pool`."""
         filters = self.filters.for_responder(Responder.LOGIN_SERVICE)
         return replace(self, action=ToPool(pool), filters=filters)
 
     def render(
-        self, own: OwnAnswer, request: RequestHead | None, variables: Variables, added: bytes = b""
+        self,
+        response: OwnAnswer,
+        request: RequestHead | None,
+        variables: Variables,
+        extra_lines: bytes = b"",
     ) -> "partial[bytes]":
-        """Return a `RenderAnswer` for this node's `own` response, as the filters complete it.
+        """Return a function that renders a response of this node, as the filters edit it.
 
-        `added`: lines that are not edited, each with its CRLF.
+        That function is a `RenderAnswer`: it still needs to know whether the connection is closed.
+
+        Args:
+            request: None if there is no valid request.
+            extra_lines: header lines that the filters do not edit, each with its CRLF.
         """
-        page = own.page
+        page = response.page
         filters = self.filters.all
-        for each in filters:
-            page = page or each.error_page(own.status, request, variables, self.pool)
+        for route_filter in filters:
+            page = page or route_filter.error_page(response.status, request, variables, self.pool)
 
         def edit(lines: bytes) -> bytes:
-            for each in filters:
-                lines = each.edit_answer(own.status, request, variables, lines)
-            return lines + added
+            for route_filter in filters:
+                lines = route_filter.edit_answer(response.status, request, variables, lines)
+            return lines + extra_lines
 
         return partial(
             answer,
-            own.status,
+            response.status,
             at=time.time(),
-            retry_after_s=own.retry_after_s,
-            location=own.location,
+            retry_after_s=response.retry_after_s,
+            location=response.location,
             head_only=request is not None and request.method == b"HEAD",
             page=page,
             edit=edit,

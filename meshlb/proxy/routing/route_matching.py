@@ -7,11 +7,11 @@ prefix, which consists of whole segments unless it ends with a `*`. Kubernetes' 
 same, and so does nginx with expressions. If no route of a host matches the path, the next less
 specific host is tried.
 
-Several routes may share a *place* (a host and path). If a route's conditions fail, or its redirect
-would loop, the request tries its `next_at_place`, and then the next less specific place.
+Several routes may have the same host and path. If a route's conditions fail, or its redirect would
+loop, the request tries the next of these (`next_at_place`), and then the less specific routes.
 
-A listener may use the order of the file instead, as HAProxy does: then the first route that takes
-the request wins, however specific its place is.
+A listener may use the order of the file instead, as HAProxy does: then the first route that accepts
+the request wins, however specific it is.
 
 Paths are compared without their query. `%` escapes, dot segments and repeated slashes are resolved
 first, so that a path cannot reach another pool than the one whose backend would serve it. Servers
@@ -19,10 +19,9 @@ differ in which other paths they treat as equal, such as `/admin;v=1` and `/admi
 `refuse` refuses all of these, and one with a login protects them all. Some servers do not resolve
 dot segments, so `/admin/../x` is refused if `/admin` is refused, or has a login that `/x` lacks.
 
-A look-up has two stages. `find` uses only host and path, so its result can be cached. That is
-enough for a *final* route, which takes every request at its place. Otherwise `answering` searches
-again, and checks conditions. A route *closes* if it keeps clients out, by a refusal, a login or a
-required certificate. A *reading* is one way in which a server may interpret a path.
+A look-up has two stages. `RouteTable.find` uses only host and path, so its result can be cached.
+That is enough if the route is unconditional, which means that it accepts every request for its host
+and path. Otherwise `RouteTable.answering` searches again, and checks the conditions.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -70,14 +69,16 @@ from meshlb.proxy.routing.route import NOWHERE, Route
 from meshlb.upstream.pool import Pool
 
 PLACES_MAX: Final = 4_096
+"""The most entries in each cache of routes by host and path; a full cache is emptied."""
+
 PLACE_BYTES_MAX: Final = 256
-"""The route cache's most entries (a full cache is emptied), and its longest host plus path."""
+"""The longest host plus path for which routes are cached."""
 
 LABELS_MAX: Final = 128
 """The most labels of a client's host that are considered; DNS allows no more (RFC 1035 2.3.4)."""
 
 _REFUSAL_ID: Final = b"refuses"
-"""The id of the refusals that belong to no route."""
+"""The `Route.id` of the refusals that the search itself makes, and that belong to no route."""
 
 OF_CLIENTS: Final = (
     "from",
@@ -87,11 +88,14 @@ OF_CLIENTS: Final = (
     "unless",
     "also",
 )
-"""The reasons of `RouteConditions.failing` that depend on the client and on what it sends."""
+"""The results of `RouteConditions.failing` that depend on the client and on what it sends."""
 
 
 class _Hosts(HostMemo["tuple[Paths, ...]"]):
-    """The host cache. It is refilled only on a miss of the route cache, so it clears that too."""
+    """The cache of the routes to search for each Host field.
+
+    It is refilled only on a miss of the route cache, so emptying it empties that cache too.
+    """
 
     __slots__ = ("_forget_routes",)
 
@@ -105,17 +109,18 @@ class _Hosts(HostMemo["tuple[Paths, ...]"]):
 
 
 class RouteTable:
-    """The routes of one listener.
+    """The routes of one listener, indexed by host and path.
 
     Attributes:
-        nowhere: the route of requests that no other one takes.
-        only: the route that takes all requests, so that `find` is not needed; None: there are
-            several, or none.
-        hosts: the `Paths` to search, by the host as clients write it. While the route of a place is
-            cached, so is its host, because the fast path finds routes only through this cache.
-        closes: some routes refuse requests or require a login, so all readings of a path matter.
+        nowhere: the route that answers with 404 when no other route matches.
+        only: the listener's single route, if it takes all requests, so that no search is needed;
+            otherwise None.
+        hosts: caches the `Paths` to search, by the host as clients write it. The C fast path finds
+            routes only through this cache, so a host stays here while one of its routes is cached.
+        closes: some routes refuse requests, or require a login or a certificate. All ways in which
+            a backend may interpret a path then have to be checked.
         tls_hosts: the client-certificate checks by host; None: all hosts have the same.
-        secure: returns the tables of listeners with TLS, to which redirects to HTTPS lead.
+        secure: returns the route tables of the TLS listeners, to which redirects to HTTPS lead.
     """
 
     __slots__ = (
@@ -143,38 +148,40 @@ class RouteTable:
     def __init__(
         self,
         routes: Sequence[Route],
-        nowhere: Route = NOWHERE,
+        not_found_route: Route = NOWHERE,
         *,
         first_wins: bool = False,
         further: Callable[[bytes], Sequence[Route]] | None = None,
         further_close: bool = False,
     ) -> None:
-        """Take `routes`; the first one applies if two are for the same requests.
-
-        Their order does not matter otherwise, except with `first_wins`: then the first route that
-        matches a request applies.
+        """Index `routes`; the first one applies if two are for the same requests.
 
         Args:
-            further: returns the routes of a host that come after `routes`; requires `first_wins`.
-            further_close: whether some of these refuse requests or require a login.
+            first_wins: the first route that matches a request applies, instead of the most specific
+                one.
+            further: returns the routes that a host tries after `routes`, such as those of its
+                Kubernetes sites; requires `first_wins`.
+            further_close: whether some of these restrict access; see `Route.closes`.
         """
-        self.nowhere = nowhere
+        self.nowhere = not_found_route
         self._further = further
         self._routes = routes
         self._named_hosts: NamedHosts | None = None
         """Made at the first use, because only a login service behind a proxy needs it."""
         self.tls_hosts: ChecksByHost | None = None
         self.request_limit: Limit | None = None
-        """Counts the requests to a forward proxy."""
-        self.secure: Callable[[], Iterable[RouteTable]] = tuple
+        """The rate limit for the requests to a forward proxy."""
+        self.secure: Callable[[], Iterable[RouteTable]] = tuple  # There are none by default.
+
         self._in_order = list(routes) if first_wins else []
+        """The routes in the file's order; empty if the most specific route wins."""
         self._numbers: dict[bytes, list[int]] = {}
         """Indexes into `_in_order`, by exact host; the empty key has all other routes."""
-        for number, route in enumerate(self._in_order):
-            is_exact = b"*" not in route.place.host and not route.place.host.startswith(
-                EXPRESSION_MARK
-            )
-            self._numbers.setdefault(route.place.host if is_exact else b"", []).append(number)
+        for index, route in enumerate(self._in_order):
+            host = route.place.host
+            is_exact = b"*" not in host and not host.startswith(EXPRESSION_MARK)
+            self._numbers.setdefault(host if is_exact else b"", []).append(index)
+
         routes = self._in_order or _chained(routes)
         self.only = next(
             (
@@ -190,15 +197,21 @@ class RouteTable:
         self.closes = further_close or any(
             route.closes for first in routes for route in _at_place_of(first)
         )
+
+        # The routes by host, if the most specific route wins.
         self._exact: dict[bytes, Paths] = {}
         self._wildcards: dict[bytes, Paths] = {}
+        """The routes for hosts such as `*.shop.example`, under `shop.example`."""
         self._suffixes: dict[bytes, Paths] = {}
+        """The routes for hosts such as `**.shop.example`, under `shop.example`."""
         self._patterns: dict[bytes, Paths] = {}
-        """The paths by host, for hosts that `is_host_pattern` accepts, in the file's order."""
+        """The routes for other host patterns (see `is_host_pattern`), in the file's order."""
         self._any = Paths()
+
         self._found: BriefCache[tuple[bytes, bytes], Route] = BriefCache()
+        """Caches the result of `find`, by Host field and target."""
         self._at_place: BriefCache[tuple[bytes, bytes], list[Route]] = BriefCache()
-        """Caches the result of `_candidates`."""
+        """Caches the result of `_candidates`, by Host field and path."""
         self.hosts = _Hosts(self._found.forget)
         self._index(() if self._in_order else routes)
 
@@ -217,14 +230,19 @@ class RouteTable:
             paths.add(route)
 
     def find(self, request: RequestHead) -> Route:
-        """Return the first route for the host and path, or `nowhere`; see `answering`."""
-        place = request.host, request.target
-        route = self.only or self._found.get(place)
+        """Return the first route that matches the host and path, or else `nowhere`.
+
+        Conditions are not checked; `answering` does that.
+        """
+        cache_key = request.host, request.target
+        route = self.only or self._found.get(cache_key)
         if route is None:
             route = self._search(request)
             is_short = len(request.host) + len(request.target) <= PLACE_BYTES_MAX
-            if is_short and route.id != _REFUSAL_ID:  # The next search may be quicker.
-                self._found.keep(place, route, PLACES_MAX)
+            # A refusal may be due to the measured time of regexes, and the next search may be
+            # quicker, so it is not cached.
+            if is_short and route.id != _REFUSAL_ID:
+                self._found.keep(cache_key, route, PLACES_MAX)
         return route
 
     def is_misdirected(self, request: RequestHead, client: bytes) -> bool:
@@ -233,7 +251,10 @@ class RouteTable:
         return checks is not None and checks.differ(host_of(request.host), server_name_of(client))
 
     def host_patterns_of(self, authority: bytes) -> set[bytes]:
-        """Return the hosts of routes that match a `Host` field; see `public_host.HostPatterns`."""
+        """Return the hosts and host patterns in routes that match the `Host` field `authority`.
+
+        See `public_host.HostPatterns`.
+        """
         if self._named_hosts is None:
             self._named_hosts = NamedHosts(self._routes)
         host = host_of(authority)
@@ -243,40 +264,51 @@ class RouteTable:
         return found
 
     def refusing(self, status: int) -> Route:
-        """Return a route that answers with `status`, and with the listener's fields and pages."""
+        """Return a route that refuses with `status`, with the listener's headers and pages."""
         return replace(self.nowhere, id=_REFUSAL_ID, action=FixedAnswer(status, refuses=True))
 
     def answering(self, request: RequestHead, *, client: bytes = b"", secure: bool) -> Route:
-        """Return the route whose conditions `request` meets, and that does not redirect back."""
+        """Return the route that handles `request`: the first match that does not skip it.
+
+        A route is skipped if its conditions fail, or if its redirect would loop.
+
+        Args:
+            client: the client's address.
+            secure: the client uses TLS, with this node or with the proxy in front.
+        """
         route = self.only or self.find(request)
         if route.is_final:
             return route
 
-        def takes(route: Route, path: bytes) -> bool:
+        def accepts(route: Route, path: bytes) -> bool:
             return not skip_reason(route, request, path, client, secure=secure)
 
-        found = self._search(request, takes, client=client)
-        action = found.action
+        selected = self._search(request, accepts, client=client)
+        action = selected.action
+        # A redirect that would loop for a client with TLS is one that only switches to HTTPS.
         if (
             token_of(request)
             and type(action) is Redirect
             and action.leads_back(request, secure=True)
         ):
             # Send an ACME challenge to the application instead of redirecting it to HTTPS: the
-            # application may need the certificate before it is reachable by TLS.
+            # application may need the certificate before it is reachable by TLS. First look for
+            # the route to which the redirect would lead.
             for table in self.secure():
-                followed = table.answering(request, client=client, secure=True)
-                if followed.pools:
-                    return self._as_added(replace(followed, id=b"tls %b" % followed.id))
+                tls_route = table.answering(request, client=client, secure=True)
+                if tls_route.pools:
+                    return self._as_added(replace(tls_route, id=b"tls %b" % tls_route.id))
+
+            # Then look for a route to a pool behind the redirect, at the same host and path.
             path = compared_path(request.target)
-            following = (
-                route for route in _at_place_of(found) if route.pools and takes(route, path)
+            alternatives = (
+                route for route in _at_place_of(selected) if route.pools and accepts(route, path)
             )
-            return next((route for route in following if not route.needs_certificate), found)
-        return found
+            return next((route for route in alternatives if not route.needs_certificate), selected)
+        return selected
 
     def use_pools(self, pools: Mapping[PoolName, Pool]) -> None:
-        """Take the listener's pools; only a table that makes routes on demand needs them."""
+        """Do nothing. A subclass that makes routes on demand gets the listener's pools here."""
 
     def admits(
         self, request: RequestHead, *, client: bytes, secure: bool, target: str, login: Proof
@@ -284,43 +316,52 @@ class RouteTable:
         """Return whether a request that was admitted before a reload is still admitted now.
 
         A request that no longer matches a route is not refused: removing a route disconnects no
-        client.
+        client. If a password has to be checked first, return that check instead.
 
         Args:
-            target: the name of the pool that has the request; empty: none has.
+            target: the name of the pool that is serving the request; empty: none is.
             login: the proof of the client's login; see `RouteLogin.accept`.
         """
         route = self.answering(request, client=client, secure=secure)
         if route.action.refuses or self.is_misdirected(request, client):
             return False
+
         # A request that would go elsewhere now is refused if a route to its pool still exists, but
         # has conditions that exclude this client.
         if target and not _leads_to(route, target):
-            taken = route
-            reasons = set(OF_CLIENTS)
+            selected = route
+            excluding_reasons = set(OF_CLIENTS)
             if route is self.nowhere:
-                taken = replace(route, id=b"nowhere")  # Other routes may have an empty id, too.
-                reasons.add("method")
-            passed = self.passed_over(request, taken, client=client, secure=secure)
-            if any(why in reasons and _leads_to(each, target) for each, why in passed):
+                # `passed_over` stops at this route's id, which is empty like the first route's.
+                selected = replace(route, id=b"nowhere")
+                excluding_reasons.add("method")
+            skipped = self.passed_over(request, selected, client=client, secure=secure)
+            if any(
+                reason in excluding_reasons and _leads_to(skipped_route, target)
+                for skipped_route, reason in skipped
+            ):
                 return False
         return route.login is None or route.login.accept(login, request)
 
     def passed_over(
-        self, request: RequestHead, taken: Route, *, client: bytes = b"", secure: bool
+        self, request: RequestHead, selected: Route, *, client: bytes = b"", secure: bool
     ) -> Iterator[tuple[Route, str]]:
-        """Yield the routes before `taken`, and why each does not take `request`; see `answering`.
+        """Yield the routes that were tried before `selected`, each with the reason for skipping it.
 
-        They include routes of other places only if the order of the file applies.
+        `selected` is the result of `answering`. Routes that do not match the host or path are
+        included only if the order of the file applies.
         """
         path = compared_path(request.target.partition(b"?")[0])
         host = host_of(request.host)
-        if taken.id == _REFUSAL_ID:
+        if selected.id == _REFUSAL_ID:  # This refusal has no position among the routes.
             return
-        listed = [*self._in_order, *(self._further(host) if self._further else ())]
-        found = listed or (r for p in self._places(request.host) for r in p.matching(path))
-        for route in found:
-            if route.id == taken.id:
+
+        ordered_routes = [*self._in_order, *(self._further(host) if self._further else ())]
+        candidates = ordered_routes or (
+            route for paths in self._places(request.host) for route in paths.matching(path)
+        )
+        for route in candidates:
+            if route.id == selected.id:
                 return
             if not is_for(route.place.host, host):
                 yield route, "host"
@@ -332,114 +373,138 @@ class RouteTable:
     def _search(
         self,
         request: RequestHead,
-        takes: Callable[[Route, bytes], bool] | None = None,
+        accepts: Callable[[Route, bytes], bool] | None = None,
         *,
         client: bytes | None = None,
     ) -> Route:
-        """Find the first route for which `takes(route, path)` is true, without the route cache.
+        """Find the first route that matches the request, without using the cache of `find`.
 
-        Without `takes`, host and path suffice. Without a `client`, no certificate is required.
+        Args:
+            accepts: returns whether a route accepts the request, given its normalised path; None:
+                host and path suffice.
+            client: the client whose certificate is checked if the route requires one; None: that
+                check is skipped.
         """
-        places = self._places(request.host)
+        path_tables = self._places(request.host)
         has_expressions = any(
-            paths.work_per_path_byte or paths.work_per_head_byte for paths in places
+            paths.work_per_path_byte or paths.work_per_head_byte for paths in path_tables
         )
         budget = RegexBudget() if has_expressions else None
 
         def first(path: bytes) -> Route:
+            """Return the first route that accepts the request with this normalised `path`."""
+            # Cached candidates do not help with regexes, whose searches have to be charged.
             for route in (
                 self._candidates(request.host, path)
                 if budget is None
-                else (route for paths in places for route in paths.matching(path, budget))
+                else (route for paths in path_tables for route in paths.matching(path, budget))
             ):
-                if takes is not None and budget is not None and route.conditions is not None:
+                if accepts is not None and budget is not None and route.conditions is not None:
                     budget.charge_conditions(route.conditions, request, path)
-                if takes is None or takes(route, path):
+                if accepts is None or accepts(route, path):
                     return route if client is None else self._for_client(route, client)
             return self.nowhere
 
         path = request.target.partition(b"?")[0]
         try:
             route = first(b"" if path == WHOLE_SITE else compared_path(path))
-            # A backend may read the path differently, so the strictest route of all readings wins.
+
+            # A backend may interpret a path such as `/admin;v=1` differently, so the strictest
+            # route of all interpretations wins. If they need different logins, none can be used.
             if self.closes and not route.action.refuses and is_ambiguous(path) is not None:
-                others = (first(read(path)) for read in (plain_path, served_path))
-                closed = _most_closed([route, *others], is_decided=takes is not None)
-                route = closed or self.refusing(403)
-            is_decided = takes is not None or route.is_final
+                other_routes = (first(normalise(path)) for normalise in (plain_path, served_path))
+                strictest = _most_closed([route, *other_routes], is_decided=accepts is not None)
+                route = strictest or self.refusing(403)
+
+            # A backend that does not resolve dot segments serves `/admin/../x` below `/admin`, so
+            # the restrictions of that route apply too.
+            is_decided = accepts is not None or route.is_final
             if self.closes and is_decided and not route.action.refuses and has_dot_segment(path):
-                for literal in map(first, unresolved_readings(path)):
-                    if literal.action.refuses or (takes is None and not literal.is_final):
-                        return literal
-                    if literal.login and literal.login.key != (route.login and route.login.key):
+                for literal_route in map(first, unresolved_readings(path)):
+                    # Returning a conditional route makes `answering` search again, and check it.
+                    if literal_route.action.refuses or (
+                        accepts is None and not literal_route.is_final
+                    ):
+                        return literal_route
+                    if literal_route.login and literal_route.login.key != (
+                        route.login and route.login.key
+                    ):
                         return self.refusing(403)
         except TooCostlyError as error:
             return self.refusing(error.status)
         return route
 
     def _for_client(self, route: Route, client: bytes) -> Route:
-        """Return `route`, or the refusal of a `client` that lacks the certificate for it."""
-        required = route.filters.find(ClientCertificate)
-        if required is None or (refusal := required.refusal_of(client)) is None:
+        """Return `route`, or a refusal if `client` lacks the certificate that it requires."""
+        certificate_filter = route.filters.find(ClientCertificate)
+        if certificate_filter is None or (refusal := certificate_filter.refusal_of(client)) is None:
             return route
         filters = route.filters.for_responder(Responder.ROUTE_TABLE)
         return self._as_added(Route(name=route.name, id=route.id, filters=filters, action=refusal))
 
     def _as_added(self, route: Route) -> Route:
-        """Return a copy of `route` that counts as built-in, with the listener's default tracing."""
-        others = (each for each in route.filters.all if type(each) is not Tracing)
-        filters = in_order(self.nowhere.filters.find(Tracing), *others)
+        """Return a built-in copy of `route`: it has no settings, and the listener's tracing."""
+        other_filters = (
+            route_filter for route_filter in route.filters.all if type(route_filter) is not Tracing
+        )
+        filters = in_order(self.nowhere.filters.find(Tracing), *other_filters)
         return replace(route, filters=filters, settings=None)
 
     def _candidates(self, authority: bytes, path: bytes) -> Sequence[Route]:
-        """Return the routes for a place in order, up to the first one that takes any request."""
-        place = authority, path
-        found = self._at_place.get(place)
-        if found is None:
-            found = []
-            for route in (r for paths in self._places(authority) for r in paths.matching(path)):
-                found.append(route)
+        """Return the routes for a host and path in order, up to the first unconditional one."""
+        cache_key = authority, path
+        candidates = self._at_place.get(cache_key)
+        if candidates is None:
+            candidates = []
+            matching = (r for paths in self._places(authority) for r in paths.matching(path))
+            for route in matching:
+                candidates.append(route)
                 if route.is_final:
                     break
             if len(authority) + len(path) <= PLACE_BYTES_MAX:
-                self._at_place.keep(place, found, PLACES_MAX)
-        return found
+                self._at_place.keep(cache_key, candidates, PLACES_MAX)
+        return candidates
 
     def _places(self, authority: bytes) -> "tuple[Paths, ...]":
-        """Return the `Paths` to search, those of the most specific host first."""
-        places = self.hosts.get(authority)
-        if places is None:
+        """Return the `Paths` to search for a Host field, that of the most specific host first."""
+        path_tables = self.hosts.get(authority)
+        if path_tables is None:
             host = host_of(authority)
+            # The order of the file applies, so one list has all routes for the host.
             if self._in_order or self._further:
                 return self._keep(authority, (Paths.of(self._ordered_for(host), host),))
-            found = [self._exact.get(host), self._wildcards.get(host.partition(b".")[2])]
+            matches = [self._exact.get(host), self._wildcards.get(host.partition(b".")[2])]
             if self._suffixes:
+                # Try each parent domain, the longest first.
                 labels = host.split(b".")[-LABELS_MAX:]
-                found += [self._suffixes.get(b".".join(labels[n:])) for n in range(1, len(labels))]
-            found += [paths for pattern, paths in self._patterns.items() if is_for(pattern, host)]
-            places = tuple(paths for paths in (*found, self._any) if paths is not None)
-            self._keep(authority, places)
-        return places
+                matches += [
+                    self._suffixes.get(b".".join(labels[start:])) for start in range(1, len(labels))
+                ]
+            matches += [paths for pattern, paths in self._patterns.items() if is_for(pattern, host)]
+            path_tables = tuple(paths for paths in (*matches, self._any) if paths is not None)
+            self._keep(authority, path_tables)
+        return path_tables
 
     def _ordered_for(self, host: bytes) -> Iterator[Route]:
-        """Return the routes that may be for `host`, in order; there may be thousands of others."""
-        numbers = sorted((*self._numbers.get(host, ()), *self._numbers.get(b"", ())))
-        yield from (self._in_order[number] for number in dict.fromkeys(numbers))
+        """Yield the routes that may match `host`, in order, skipping those of other exact hosts."""
+        indexes = sorted((*self._numbers.get(host, ()), *self._numbers.get(b"", ())))
+        yield from (self._in_order[index] for index in dict.fromkeys(indexes))
         if self._further is not None:
             yield from self._further(host)
 
-    def _keep(self, authority: bytes, places: "tuple[Paths, ...]") -> "tuple[Paths, ...]":
-        self.hosts.keep(authority, places)
-        return places
+    def _keep(self, authority: bytes, path_tables: "tuple[Paths, ...]") -> "tuple[Paths, ...]":
+        self.hosts.keep(authority, path_tables)
+        return path_tables
 
 
 def _leads_to(route: Route, pool: str) -> bool:
+    """Return whether `route` may send requests to the pool, or folder of files, named `pool`."""
     folders = () if route.files is None else (route.files.folder,)
-    return any(each.name == pool for each in (*route.pools, *folders))
+    return any(destination.name == pool for destination in (*route.pools, *folders))
 
 
 class PathKind(IntEnum):
-    """How the path of a route is matched; the fast path has the same numbers."""
+    """How the path of a route is matched; the C fast path has the same numbers."""
 
     PATTERN = 0
     EXACT = 1
@@ -451,11 +516,12 @@ class PathKind(IntEnum):
 
 @c_struct
 class Paths:
-    """The routes of one host; the fast path searches them as `matching` does.
+    """The routes of one host, indexed by path. The C fast path searches them as `matching` does.
 
     Attributes:
-        work_per_path_byte, work_per_head_byte: the sums of `sizes_of`. The fast path searches the
-            routes itself if these prove that a request is within its `RegexBudget`.
+        work_per_path_byte, work_per_head_byte: the worst-case regex work of all these routes for
+            each byte of a request's path, and of its head. The fast path searches the routes itself
+            if these prove that a request is within its `RegexBudget`.
     """
 
     _exact: dict[bytes, Route]
@@ -479,20 +545,23 @@ class Paths:
     def __init__(self) -> None:
         """Start without routes."""
         self._beginnings = []
+        """The routes for prefixes that may end within a segment, the longest first."""
         self._exact = {}
         self._patterns = []
-        """The routes whose order matters, each with its `PathKind`.
+        """The routes that are tried in order, as (pattern, route, `PathKind`) tuples.
 
-        Patterns are given as the text between their stars or as expressions, all others as their
-        paths.
+        The pattern is a wildcard pattern split at its stars, a regular expression, or a plain path.
+        If the order of the file applies, all routes are here.
         """
         self._prefixes = {}
+        """The routes for prefixes of whole segments, by the prefix without a final slash."""
         self._depth = 0
+        """The number of segments in the longest key of `_prefixes`."""
         self.work_per_path_byte = self.work_per_head_byte = 0
 
     @classmethod
     def of(cls, routes: Iterable[Route], host: bytes) -> "Paths":
-        """Return those of `routes` that match `host`, in their order."""
+        """Return a table of the `routes` that match `host`, in which the first match wins."""
         paths = cls()
         for route in routes:
             if is_for(route.place.host, host):
@@ -501,27 +570,28 @@ class Paths:
         return paths
 
     def _count_work(self, first: Route) -> None:
-        for of_path, of_head in map(sizes_of, _at_place_of(first)):
-            self.work_per_path_byte += of_path
-            self.work_per_head_byte += of_head
+        """Add the regex work of `first`, and of the routes that follow it at its host and path."""
+        for path_work, head_work in map(sizes_of, _at_place_of(first)):
+            self.work_per_path_byte += path_work
+            self.work_per_head_byte += head_work
 
     def _add_next(self, route: Route) -> None:
+        """Append `route` to the routes that are tried in order."""
         if route.place.is_pattern:
             pattern = route.place.expression or path_patterns.pieces_of(route.place.path)
             self._patterns.append((pattern, route, PathKind.PATTERN.value))
         else:
-            kind = (
-                PathKind.EXACT
-                if route.place.is_exact
-                else PathKind.BEGINNING
-                if route.place.is_beginning
-                else PathKind.PREFIX
-            )
+            if route.place.is_exact:
+                kind = PathKind.EXACT
+            elif route.place.is_beginning:
+                kind = PathKind.BEGINNING
+            else:
+                kind = PathKind.PREFIX
             path = route.place.path.rstrip(b"/") if kind is PathKind.PREFIX else route.place.path
             self._patterns.append((path, route, kind.value))
 
     def add(self, route: Route) -> None:
-        """Add a route, whose path must differ from those added before."""
+        """Add a route by how specific it is; its path must differ from those added before."""
         self._count_work(route)
         if route.place.is_exact:
             self._exact[route.place.path] = route
@@ -529,23 +599,29 @@ class Paths:
             self._add_next(route)
         elif route.place.is_beginning:
             self._beginnings.append((route.place.path, route))
-            self._beginnings.sort(key=lambda each: -len(each[0]))
+            self._beginnings.sort(key=lambda entry: -len(entry[0]))  # The longest comes first.
         else:
             prefix = route.place.path.rstrip(b"/")
             self._prefixes[prefix] = route
             self._depth = max(self._depth, prefix.count(b"/"))
 
     def matching(self, path: bytes, budget: RegexBudget | None = None) -> Iterator[Route]:
-        """Yield the routes for `path`, which is a `plain_path`, from the most specific one."""
+        """Yield the routes that match the normalised `path`, the most specific one first.
+
+        Searches with regular expressions are charged to `budget`, if there is one.
+        """
         route = self._exact.get(path)
         if route is not None:
             yield from _at_place_of(route)
-        for text, route, kind in self._patterns:
-            if budget is not None and isinstance(text, Expression):
-                budget.charge_path(text, path)
-            if _is_path_for(text, kind, path):
+
+        for pattern, route, kind in self._patterns:
+            if budget is not None and isinstance(pattern, Expression):
+                budget.charge_path(pattern, path)
+            if _is_path_for(pattern, kind, path):
                 yield from _at_place_of(route)
-        found: list[tuple[int, Route]] = []
+
+        # Collect both kinds of prefix with their negated lengths, so that the longest sorts first.
+        prefix_matches: list[tuple[int, Route]] = []
         if self._prefixes:
             # Ignore segments deeper than any route, because clients choose their number.
             segments = path.split(b"/", self._depth + 1)[: self._depth + 1]
@@ -553,112 +629,130 @@ class Paths:
                 prefix = b"/".join(segments)
                 route = self._prefixes.get(prefix)
                 if route is not None:
-                    found.append((-len(prefix), route))
+                    prefix_matches.append((-len(prefix), route))
                 segments.pop()
-        found += [(-len(text), other) for text, other in self._beginnings if path.startswith(text)]
-        for _, route in sorted(found, key=itemgetter(0)):
+        prefix_matches += [
+            (-len(pattern), other)
+            for pattern, other in self._beginnings
+            if path.startswith(pattern)
+        ]
+        for _, route in sorted(prefix_matches, key=itemgetter(0)):
             yield from _at_place_of(route)
 
 
-def _is_path_for(text: list[bytes] | Expression | bytes, kind: int, path: bytes) -> bool:
-    if isinstance(text, Expression):
-        return text.groups_in(path) is not None
-    if isinstance(text, list):
-        return path_patterns.matches(text, path)
+def _is_path_for(pattern: list[bytes] | Expression | bytes, kind: int, path: bytes) -> bool:
+    """Return whether `path` matches an entry of `Paths._patterns`; `kind` is its `PathKind`."""
+    if isinstance(pattern, Expression):
+        return pattern.groups_in(path) is not None
+    if isinstance(pattern, list):
+        return path_patterns.matches(pattern, path)
     if kind == PathKind.PREFIX:
-        return path == text or path.startswith(text + b"/")
-    return path.startswith(text) and (kind == PathKind.BEGINNING or path == text)
+        return path == pattern or path.startswith(pattern + b"/")
+    return path.startswith(pattern) and (kind == PathKind.BEGINNING or path == pattern)
 
 
 class PlaceMatcher:
-    """The host and the path of a route; implements `conditions.HostAndPath`."""
+    """Matches the host and path of a single route; implements `conditions.HostAndPath`."""
 
     def __init__(self, route: Route) -> None:
         self._host = route.place.host
         self.expression = route.place.expression
-        is_marked = route.place.host.startswith(EXPRESSION_MARK)
+        is_host_regex = route.place.host.startswith(EXPRESSION_MARK)
         self.host_expression = (
-            host_expression_of(route.place.host[1:].decode()) if is_marked else None
+            host_expression_of(route.place.host[1:].decode()) if is_host_regex else None
         )
         self.paths = Paths()
         self.paths._add_next(route)
 
     def has(self, request: RequestHead, path: bytes) -> bool:
-        """Return whether `request` is for this place; `path` is as routes compare it."""
+        """Return whether host and path match; `path` is the request's, after `compared_path`."""
         return is_for(self._host, host_of(request.host)) and any(self.paths.matching(path))
 
 
 def skip_reason(
     route: Route, request: RequestHead, path: bytes, client: bytes, *, secure: bool
 ) -> str:
-    """Return why a route for the host and path of `request` does not take it; empty: it does."""
+    """Return why `request` skips a route that matches its host and path; empty if it does not."""
     if route.conditions is not None:
-        failing = route.conditions.failing(request, path, client, secure=secure)
-        if failing:
-            return failing
+        failed_condition = route.conditions.failing(request, path, client, secure=secure)
+        if failed_condition:
+            return failed_condition
     return route.action.skip_reason(request, secure=secure)
 
 
 def _chained(routes: Sequence[Route]) -> list[Route]:
-    """Return one route for each place, with the others of that place as `next_at_place`.
+    """Link routes with the same host and path by `next_at_place`; return the first of each chain.
 
-    The first pattern that takes a request wins. Routes of the same pattern are therefore
-    chained only if no other pattern of their host stands between them.
+    Among path patterns, the first one that accepts a request wins. Routes with the same pattern are
+    therefore chained only if no other pattern of their host stands between them.
     """
-    for_all: dict[tuple[object, ...], int] = {}
+    # For each host and path, the index of its first route without conditions: its catch-all.
+    catch_all_indexes: dict[tuple[object, ...], int] = {}
     keys = [route.place.key for route in routes]
     for number, route in enumerate(routes):
         if route.conditions is None:
-            for_all.setdefault(keys[number], number)
+            catch_all_indexes.setdefault(keys[number], number)
 
-    def turn(numbered: tuple[int, Route]) -> tuple[int, bool]:
-        """Keep the file's order, but put a place's conditional routes before its catch-all."""
+    def sort_key(numbered: tuple[int, Route]) -> tuple[int, bool]:
+        """Keep the file's order, but move conditional routes in front of their catch-all."""
         number, route = numbered
-        is_for_all = route.conditions is None
-        return number if is_for_all else min(number, for_all.get(keys[number], number)), is_for_all
+        is_catch_all = route.conditions is None
+        position = (
+            number if is_catch_all else min(number, catch_all_indexes.get(keys[number], number))
+        )
+        return position, is_catch_all
 
-    places: dict[tuple[object, ...], list[Route]] = {}
-    patterns: dict[bytes, Route] = {}
-    runs = 0
-    for number, route in sorted(enumerate(routes), key=turn):
+    # Group the routes by host and path. A run is a sequence of routes with the same path pattern.
+    groups: dict[tuple[object, ...], list[Route]] = {}
+    last_pattern_by_host: dict[bytes, Route] = {}
+    run_count = 0
+    for number, route in sorted(enumerate(routes), key=sort_key):
+        run = 0
         if route.place.is_pattern:
-            before = patterns.get(route.place.host)
-            runs += before is None or before.place.key != route.place.key
-            patterns[route.place.host] = route
-        places.setdefault((*keys[number], route.place.is_pattern and runs), []).append(route)
-    firsts = []
-    for there in places.values():
-        last = next((n for n, route in enumerate(there) if route.is_final), len(there) - 1)
+            previous = last_pattern_by_host.get(route.place.host)
+            if previous is None or previous.place.key != route.place.key:
+                run_count += 1
+            last_pattern_by_host[route.place.host] = route
+            run = run_count
+        groups.setdefault((*keys[number], run), []).append(route)
+
+    # Link each group from its end, since routes are immutable. Routes behind an unconditional one
+    # cannot be reached, and are dropped.
+    chain_heads = []
+    for group in groups.values():
+        last = next((n for n, route in enumerate(group) if route.is_final), len(group) - 1)
         following = None
-        for route in reversed(there[: last + 1]):
+        for route in reversed(group[: last + 1]):
             if following is not None:
                 route = replace(route, next_at_place=following)
             following = route
         assert following is not None
-        firsts.append(following)
-    return firsts
+        chain_heads.append(following)
+    return chain_heads
 
 
 def _at_place_of(first: Route) -> Iterator[Route]:
+    """Yield `first`, and the routes that are linked behind it for the same host and path."""
     route: Route | None = first
     while route is not None:
         yield route
         route = route.next_at_place
 
 
-def _most_closed(readings: Sequence[Route], *, is_decided: bool) -> Route | None:
-    """Return the route for a request whose path backends may read in several ways.
+def _most_closed(routes: Sequence[Route], *, is_decided: bool) -> Route | None:
+    """Return the strictest route for a path that backends may interpret in several ways.
 
-    None: the readings require different logins, so no single login is enough.
+    A refusal comes first, then a route with a login. Return None if the routes require different
+    logins, so that no single login is enough.
 
     Args:
-        readings: the route for each reading; the first reading is this proxy's own.
-        is_decided: these routes take the request. Otherwise, `answering` has to check more than
-            their places, so the first route that needs this is returned.
+        routes: the route for each interpretation; the first is this proxy's own.
+        is_decided: the conditions of these routes have been checked. If not, the first conditional
+            route is returned, so that `answering` searches again and checks them.
     """
-    needs_more = [] if is_decided else [route for route in readings if not route.is_final]
-    refusing = [route for route in readings if route.action.refuses]
-    guarded = [route for route in readings if route.login is not None]
-    if len({route.login.key for route in guarded if route.login is not None}) > 1:
-        return next(iter([*needs_more, *refusing]), None)
-    return next(iter([*needs_more, *refusing, *guarded, *readings]))
+    unchecked = [] if is_decided else [route for route in routes if not route.is_final]
+    refusing = [route for route in routes if route.action.refuses]
+    with_login = [route for route in routes if route.login is not None]
+    if len({route.login.key for route in with_login if route.login is not None}) > 1:
+        return next(iter([*unchecked, *refusing]), None)
+    return next(iter([*unchecked, *refusing, *with_login, *routes]))

@@ -1,15 +1,15 @@
 """Creates the routes of a listener from its settings, and knows the pools behind them.
 
-It also adds routes that are not configured: for ACME's HTTP-01 challenges, and for the *bare
-prefix* `/app` of a route that strips `/app`, so that browsers can be redirected to `/app/`.
+Routes come from the configuration file and from sites. A site holds the routes that Kubernetes
+objects give one host or wildcard. When only sites change, the routes of all other hosts are reused,
+and with them their compiled fast-path plans and cached decisions.
 
-A *site* holds the routes of one host from Kubernetes objects. When only sites change, the routes of
-all other hosts are reused, and with them their fast-path plans and cached decisions.
+Some routes are added automatically: for ACME's HTTP-01 challenges, and for the bare prefix `/app`
+of a route that strips `/app`, so that browsers can be redirected to `/app/`.
 
-`ListenerPools` finds the pools, builds the splits, the listener's *own* (configured) routes and
-those of the sites, and joins them in a `RouteTable`. With sites, a request tries ACME challenges,
-the own routes, the sites for its host, and last the listener's `pool`. A site's *key* is its host
-or wildcard. The *completing* routes are those for bare prefixes.
+`ListenerPools` finds the pools, builds the splits and all routes, and joins these in a
+`RouteTable`. With sites, a request tries ACME challenges, the configured routes, the sites for its
+host, and last the listener's `pool`.
 """
 
 import itertools
@@ -58,7 +58,7 @@ from meshlb.text.host_port import in_brackets
 from meshlb.upstream.pool import Pool
 
 _HEALTH_CHECK = RouteSettings.model_validate({"path": "/healthz", "exact": True, "answer": {}})
-"""The route for a cloud's load balancer, at hosts without a site of their own.
+"""The route for the health check of a cloud's load balancer, at hosts without their own site.
 
 It precedes the catch-all site, or one namespace could make all nodes fail this health check.
 """
@@ -68,16 +68,16 @@ class ListenerPools:
     """The pools and routes that answer the clients of one listener.
 
     Attributes:
-        by_server_name: the rules by which TLS is passed through, by the name in the ClientHello.
-        routes: the pools for HTTP requests, by host and path.
-        every: all of these pools, by their names.
+        by_server_name: the rules for TLS passthrough, by the SNI name in the ClientHello.
+        routes: the routes for HTTP requests.
+        every: all pools that the listener or its sites use, by name.
         cookie_names: the load-balancer cookies of the pools that the listener itself names.
         splits: the splits of the routes; those with the same weights share one.
         own: the routes of a forward proxy, which has no pools; otherwise None.
         limit: limits the rate at which each client opens connections; None: there is no limit.
         passes_through: TLS is passed through for some names; see `passed_through`.
         has_new_access_rules: a site that has changed may refuse clients that were admitted before.
-        outdated: how many routes of `before` are no longer used.
+        outdated: how many routes of sites have been replaced or removed since `before`.
         lineage: a token that stays the same while only sites change, so that caches can be kept.
     """
 
@@ -97,17 +97,20 @@ class ListenerPools:
         before: "tuple[ListenerPools, SitesChange] | None" = None,
         identity_fields: IdentityFields = MappingProxyType({}),
     ) -> None:
-        """Find the pools that `settings` name.
+        """Find the pools that `settings` name, and build the routes.
 
         Args:
             pools: all configured pools.
-            challenges: the responses to ACME challenges, see `acme_schedule`.
-            make_own: see `MakeOwn`; None: these routes have no pool.
-            limits: the limits of this process; None: the listener has limits of its own.
+            own: the ready-made routes of a forward proxy.
+            challenges: the responses to ACME challenges by host name; see `acme_schedule`.
+            make_own: creates the pools for static files and status pages; None: such routes have
+                no pool.
+            limits: the rate limits of this process; None: the listener has limits of its own.
             admin: the settings of the admin API, which has the dashboard.
-            splits: the state of this process's splits; None: the listener serves nobody.
-            sites: served if the listener has `ingress`.
-            before: what the listener uses now, and all that has changed since.
+            splits: the state of this process's splits; None: the listener serves no clients.
+            sites: the sites from Kubernetes, which are served if the listener has `ingress`.
+            before: the listener's current `ListenerPools`, and the change of sites since then. The
+                routes that this change does not affect are reused. None: all routes are built.
         """
         self.own = own
         self.limit = connection_limit_of(settings, limits) if limits is not None else None
@@ -116,11 +119,17 @@ class ListenerPools:
         self._login_pools = _login_pools(settings, sites)
         self._identity_fields = identity_fields
         self._checks = None if settings.tls is None else ChecksByHost(settings.tls, sites)
+
+        # Find out what can be reused. If the checks of client certificates have changed, nothing
+        # can, because the fast-path plans of all routes depend on them.
         has_new_checks = before is not None and self._identifies_otherwise(before[0])
-        before = None if has_new_checks else before  # The plans of all routes depend on these.
-        old, stale = (None, set()) if before is None else (before[0], self._stale_pools(*before))
+        before = None if has_new_checks else before
+        old, stale_pools = (
+            (None, set()) if before is None else (before[0], self._stale_pools(*before))
+        )
         self.lineage: object = object() if old is None else old.lineage
-        self._make_splits(settings, pools, splits or Splits(ClosedTable()), old, stale)
+
+        self._make_splits(settings, pools, splits or Splits(ClosedTable()), old, stale_pools)
         source = RouteSource(
             listener=settings,
             pools=pools,
@@ -131,16 +140,18 @@ class ListenerPools:
             login_pools=self._login_pools,
             identity_fields=identity_fields,
         )
-        if old is not None and stale.isdisjoint(settings.pools):
+        if old is not None and stale_pools.isdisjoint(settings.pools):
             self._own_routes: list[Route] = old._own_routes
             self._nowhere: Route = old._nowhere
             self._probed: list[Route] = old._probed
         else:
             self._make_own_routes(source, admin or AdminSettings())
-        self._make_sites(source, before, stale, has_new_checks=has_new_checks)
+        self._make_sites(source, before, stale_pools, has_new_checks=has_new_checks)
+
         self.routes = own or self._table(settings, challenges)
         self.routes.request_limit = _request_limit_of(settings, source.limits)
         self.routes.use_pools(self.every)
+        # `ChecksByHost` is false if all hosts have the same checks.
         self.routes.tls_hosts = self._checks or None
 
     def _find_pools(self, settings: ListenerSettings, pools: Mapping[PoolName, Pool]) -> None:
@@ -150,39 +161,51 @@ class ListenerPools:
         self.every = {name: pools[name] for name in (*settings.pools, *sites.pools)}
         self.has_sites = bool(sites.hosts)
         self.cookie_names = self._cookie_names_of(settings.pools)
-        passed = (site.passthrough for site in sites.special.values() if settings.tls is not None)
-        self.passes_through = bool(settings.sni) or any(passed)
+        # Only the few sites in `special` can have TLS passthrough.
+        passthrough_pools = (
+            site.passthrough for site in sites.special.values() if settings.tls is not None
+        )
+        self.passes_through = bool(settings.sni) or any(passthrough_pools)
 
     def _stale_pools(self, old: "ListenerPools", change: SitesChange) -> set[PoolName]:
         """Return the names of the pools whose routes in `old` have to be rebuilt."""
+        # A pool is stale if it has changed, or if it has become or ceased to be a login service.
         return {*change.pools, *(old._login_pools ^ self._login_pools)} & old.every.keys()
 
     def _identifies_otherwise(self, old: "ListenerPools") -> bool:
         """Return whether sites have changed the checks of client certificates, or their headers."""
-        was, now = ({} if each._checks is None else each._checks.of_sites for each in (old, self))
-        # A new host may escape a wildcard's certificate check, and a removed one fall under it.
-        has_patterns = any(not host or "*" in host for host in now)
-        claimed = ({*filter(each.claims, each.hosts)} for each in (old._sites, self._sites))
-        moves_hosts = has_patterns and next(claimed) != next(claimed)
-        return moves_hosts or was != now or old._identity_fields != self._identity_fields
+        old_checks, new_checks = (
+            {} if pools._checks is None else pools._checks.of_sites for pools in (old, self)
+        )
+        # A new host may escape a wildcard's certificate check, and a removed one fall under it. So
+        # if a wildcard has a check, the old and the new set of hosts are compared too.
+        wildcard_has_check = any(not host or "*" in host for host in new_checks)
+        host_sets = ({*filter(sites.claims, sites.hosts)} for sites in (old._sites, self._sites))
+        hosts_change_check = wildcard_has_check and next(host_sets) != next(host_sets)
+        return (
+            hosts_change_check
+            or old_checks != new_checks
+            or old._identity_fields != self._identity_fields
+        )
 
     def _make_splits(
         self,
         settings: ListenerSettings,
         pools: Mapping[PoolName, Pool],
-        shared: Splits,
+        split_state: Splits,
         old: "ListenerPools | None",
-        stale: set[PoolName],
+        stale_pools: set[PoolName],
     ) -> None:
-        known = {} if old is None else old.splits
+        """Create the splits, and reuse those of `old` that have no stale pool."""
+        old_splits = {} if old is None else old.splits
         self.splits: dict[PoolWeights, Split[Pool]] = {
-            weights: known[weights]
-            if weights in known and stale.isdisjoint(weights.pools)
+            weights: old_splits[weights]
+            if weights in old_splits and stale_pools.isdisjoint(weights.pools)
             else Split(
                 weights.name,
                 dict(weights),
                 pools,
-                shared,
+                split_state,
                 is_fixed=isinstance(weights, FixedShares),
             )
             for weights in dict.fromkeys((*settings.splits, *self._sites.splits))
@@ -191,102 +214,145 @@ class ListenerPools:
     def _make_own_routes(self, source: RouteSource, admin: AdminSettings) -> None:
         """Build the configured routes, ending with one for the listener's `pool`, if it has one."""
         settings = source.listener
-        routes = [*_misdirected(settings), *with_status_pages(settings.routes, admin)]
+        all_settings = [*_misdirected(settings), *with_status_pages(settings.routes, admin)]
         if settings.pool is not None:
-            routes.append(RouteSettings(pool=settings.pool))
-        numbers = itertools.count()
-        made = [_route(each, next(numbers), source) for each in routes]
-        made = _clearing(made, set(map(id, source.pools.values())))
+            all_settings.append(RouteSettings(pool=settings.pool))
+        route_numbers = itertools.count()
+        built_routes = [
+            _route(route_settings, next(route_numbers), source) for route_settings in all_settings
+        ]
+        built_routes = _clearing(built_routes, set(map(id, source.pools.values())))
         if settings.first_route_wins:
-            made = list(_completed_in_order(made, numbers))
+            built_routes = list(_completed_in_order(built_routes, route_numbers))
         else:
-            made += _completing(made)
-        self._own_routes = made
-        is_probed = settings.ingress and settings.pool is None and not settings.scope
-        self._probed = [_route(_HEALTH_CHECK, next(numbers), source)] if is_probed else []
+            built_routes += _completing(built_routes)
+        self._own_routes = built_routes
+
+        needs_health_check = settings.ingress and settings.pool is None and not settings.scope
+        self._probed = (
+            [_route(_HEALTH_CHECK, next(route_numbers), source)] if needs_health_check else []
+        )
+        # Even the 404 for "no route matches" has the listener's filters, such as its error pages.
         self._nowhere = Route(filters=filters_of(RouteSettings(), source))
 
     def _make_sites(
         self,
         source: RouteSource,
         before: "tuple[ListenerPools, SitesChange] | None",
-        stale: set[PoolName],
+        stale_pools: set[PoolName],
         *,
         has_new_checks: bool,
     ) -> None:
-        """Make the routes of the sites that have changed, or that use a pool which has."""
+        """Build the routes of the sites that have changed or use a stale pool; reuse the others.
+
+        This also sets `outdated` and `has_new_access_rules`.
+        """
         settings = source.listener
         sites = self._sites.hosts
         self._by_host: dict[str, Sequence[Route]] = {}
+        """The routes of each site, by the site's host or wildcard."""
         self._closing: set[str] = set()
-        """The keys of the sites with a route that keeps clients out; see `Route.closes`."""
+        """The hosts of the sites with a route that restricts access; see `Route.closes`."""
         self.outdated = 0
-        changed = set(before[1].hosts_in(settings.scope) if before and settings.ingress else sites)
+
+        changed_hosts = set(
+            before[1].hosts_in(settings.scope) if before and settings.ingress else sites
+        )
         if before is not None:
-            self._by_host, self._closing = dict(before[0]._by_host), set(before[0]._closing)
-            if stale:
-                changed.update(h for h, site in sites.items() if not stale.isdisjoint(site.pools))
-        for host in changed:
+            old = before[0]
+            self._by_host = dict(old._by_host)
+            self._closing = set(old._closing)
+            if stale_pools:
+                changed_hosts.update(
+                    host for host, site in sites.items() if not stale_pools.isdisjoint(site.pools)
+                )
+
+        for host in changed_hosts:
             self._closing.discard(host)
             self.outdated += len(self._by_host.pop(host, ()))
-            if host in sites:
-                numbers = itertools.count(len(self._own_routes) + 1)
-                routes = _routes_at(settings, sites[host])
-                made = [_route(each, next(numbers), source) for each in routes]
+            if host in sites:  # Otherwise the site has been removed.
+                # The ids continue after those of the configured routes and the health check.
+                route_numbers = itertools.count(len(self._own_routes) + 1)
+                all_settings = _routes_at(settings, sites[host])
+                built_routes = [
+                    _route(route_settings, next(route_numbers), source)
+                    for route_settings in all_settings
+                ]
+                # A pool of the listener itself could set site-wide cookies at this host too.
                 if not settings.pools:
-                    made = _clearing(made, [id(self.every[name]) for name in sites[host].pools])
-                made = list(_completed_in_order(made, numbers))
-                if not host or "*" in host:  # It may follow another site, so ids must differ.
-                    made = [replace(r, id=b"%b %b" % (host.encode(), r.id)) for r in made]
-                self._by_host[host] = made
-                if any(route.closes for route in made):
+                    built_routes = _clearing(
+                        built_routes, [id(self.every[name]) for name in sites[host].pools]
+                    )
+                built_routes = list(_completed_in_order(built_routes, route_numbers))
+                # The routes of a wildcard may be tried after another site's, so their ids differ.
+                if not host or "*" in host:
+                    built_routes = [
+                        replace(route, id=b"%b %b" % (host.encode(), route.id))
+                        for route in built_routes
+                    ]
+                self._by_host[host] = built_routes
+                if any(route.closes for route in built_routes):
                     self._closing.add(host)
+
+        # With TLS passthrough, any change of a site counts. Otherwise look for a restriction in
+        # the sites that serve a changed host now: its own, or else the wildcard that takes over.
         self.has_new_access_rules = (
-            before is not None and before[0].passes_through and bool(changed)
+            before is not None and before[0].passes_through and bool(changed_hosts)
         )
         self.has_new_access_rules |= has_new_checks or any(
             route.action.refuses or route.login is not None or route.conditions is not None
-            for host in changed
-            for key in _keys_at(
+            for host in changed_hosts
+            for site_host in _keys_at(
                 settings,
                 self._sites,
                 host if self._sites.claims(host) else self._sites.key_of(host),
             )
-            for route in self._by_host[key]
+            for route in self._by_host[site_host]
         )
 
     def _table(
         self, settings: ListenerSettings, challenges: Mapping[str, Sequence[ChallengeResponse]]
     ) -> RouteTable:
+        """Join the routes for ACME challenges, the configured ones and those of the sites."""
         routes = self._own_routes
         if settings.protocol == "http":
-            traced = in_order(self._nowhere.filters.find(Tracing))
-            routes = [*_acme_challenge_routes(challenges, traced), *routes]
-        probed = self._probed
-        if not self._by_host:
-            routes = [*routes, *probed]
+            tracing_only = in_order(self._nowhere.filters.find(Tracing))
+            routes = [*_acme_challenge_routes(challenges, tracing_only), *routes]
+        health_check_routes = self._probed
+        if not self._by_host:  # There are no sites.
+            routes = [*routes, *health_check_routes]
             return RouteTable(routes, self._nowhere, first_wins=settings.first_route_wins)
+
         # The catch-all route for the listener's `pool` has to come after the sites.
-        end = len(routes) - (settings.pool is not None)
+        end = len(routes)
+        if settings.pool is not None:
+            end -= 1
         sites = self._sites
-        by_host = self._by_host
-        last = routes[end:]
+        routes_by_site = self._by_host
+        default_routes = routes[end:]
 
-        def further(host: bytes) -> Sequence[Route]:
-            """Return the routes that `host` tries after the listener's own."""
-            key = sites.key_of(name := host.decode("latin-1"))
-            tried = sites.tried_for(name, has_tls=settings.tls is not None)
-            found = (route for each in tried for route in by_host[each])
-            return [*(probed if key in (None, "", "**") else ()), *found, *last]
+        def routes_after_configured(host: bytes) -> Sequence[Route]:
+            """Return the routes that a request for `host` tries after the configured ones."""
+            name = host.decode("latin-1")
+            site_host = sites.key_of(name)
+            tried_hosts = sites.tried_for(name, has_tls=settings.tls is not None)
+            site_routes = (route for tried in tried_hosts for route in routes_by_site[tried])
+            # No site matches the host, or only a catch-all site does.
+            lacks_own_site = site_host in (None, "", "**")
+            return [*(health_check_routes if lacks_own_site else ()), *site_routes, *default_routes]
 
-        closes = bool(self._closing)
         return RouteTable(
-            routes[:end], self._nowhere, first_wins=True, further=further, further_close=closes
+            routes[:end],
+            self._nowhere,
+            first_wins=True,
+            further=routes_after_configured,
+            further_close=bool(self._closing),
         )
 
     def forget_removed_routes(self, counters: ListenerCounters) -> None:
-        """Drop the counts of refusals by routes that the listener no longer has."""
+        """Drop the counters of rate-limit and other refusals for routes that no longer exist."""
         for key in list(counters.beyond_limits):
+            # A key is the kind of limit, a space, and the name of the route.
             if key.partition(" ")[2] not in self._route_names:
                 del counters.beyond_limits[key]
 
@@ -296,39 +362,49 @@ class ListenerPools:
         return frozenset(route.name for route in routes)
 
     def cookie_names_at(self, authority: bytes) -> list[bytes]:
-        """Return the names of the load-balancer cookies in a request for `authority`.
+        """Return the names of the load-balancer cookies in a request with the Host `authority`.
 
-        Those of a site apply only to its own host: at another one, an application may use the name.
+        The cookies of a site apply only to its own host: at another one, an application may use the
+        same name.
         """
-        key = self._sites.key_of(host_of(authority).decode("latin-1"))
-        sites = (self._sites.hosts[each] for each in _keys_at(self._settings, self._sites, key))
-        of_site = self._cookie_names_of(pool for site in sites for pool in site.pools)
-        return sorted({*self.cookie_names, *of_site})
+        site_host = self._sites.key_of(host_of(authority).decode("latin-1"))
+        sites = (
+            self._sites.hosts[host] for host in _keys_at(self._settings, self._sites, site_host)
+        )
+        site_cookie_names = self._cookie_names_of(pool for site in sites for pool in site.pools)
+        return sorted({*self.cookie_names, *site_cookie_names})
 
     def _cookie_names_of(self, pools: Iterable[PoolName]) -> list[bytes]:
+        """Return the names of the load-balancer cookies of `pools`.
+
+        A name that applications may use too ends with `SHARED_MARK`.
+        """
         return sorted(
             {
-                name.encode() + SHARED_MARK * self.every[pool].rules[0].cookie.shares_name
+                name.encode()
+                + (SHARED_MARK if self.every[pool].rules[0].cookie.shares_name else b"")
                 for pool in pools
                 if (name := self.every[pool].cookie_name)
             }
         )
 
     def passed_through(self, name: str) -> Pool | Split[Pool] | None:
-        """Return the pool to which TLS is passed through for clients that ask for `name`.
+        """Return where TLS is passed through to for the SNI `name`; None if it is terminated here.
 
-        The listener's own routes come before those of a site, so a site cannot take their hosts.
+        The listener's configured routes come before those of a site, so a site cannot take their
+        hosts.
         """
         host = name.lower().removesuffix(".")
-        key = self._sites.key_of(host)
-        of_site = self._sites.hosts[key].passthrough if key else None
-        if of_site and any(
-            r.place.host and is_for(r.place.host, host.encode()) for r in self._own_routes
+        site_host = self._sites.key_of(host)
+        site_pool = self._sites.hosts[site_host].passthrough if site_host else None
+        if site_pool and any(
+            route.place.host and is_for(route.place.host, host.encode())
+            for route in self._own_routes
         ):
-            of_site = None
+            site_pool = None
         if (sni := self.by_server_name.find(name)) is not None:
             return self._target_of(sni)
-        return self.every[of_site] if of_site else None
+        return self.every[site_pool] if site_pool else None
 
     @property
     def target(self) -> Pool | Split[Pool]:
@@ -343,25 +419,30 @@ class ListenerPools:
 
 
 def all_routes(listener: ListenerSettings, sites: Sites) -> tuple[RouteSettings, ...]:
-    """Return the listener's own routes and those of its sites, the most specific hosts first."""
+    """Return a listener's configured routes and those of its sites, the most specific first."""
     sites = sites.in_scope(listener.scope)
+    # Exact hosts come first, then wildcards, then the catch-all, whose host is empty.
     hosts = sorted(sites.hosts, key=lambda host: (not host, "*" in host, host))
-    served = (sites.hosts[host] for host in hosts if listener.ingress)
-    return (*listener.routes, *(route for site in served for route in _routes_at(listener, site)))
+    served_sites = (sites.hosts[host] for host in hosts if listener.ingress)
+    return (
+        *listener.routes,
+        *(route for site in served_sites for route in _routes_at(listener, site)),
+    )
 
 
-def _keys_at(listener: ListenerSettings, sites: Sites, key: str | None) -> list[str]:
-    """Return the key of a site, and those of the sites whose routes follow at `listener`."""
-    return list(sites.tried_at(key, has_tls=listener.tls is not None))
+def _keys_at(listener: ListenerSettings, sites: Sites, site_host: str | None) -> list[str]:
+    """Return `site_host`, and the hosts of the sites whose routes are tried after its own."""
+    return list(sites.tried_at(site_host, has_tls=listener.tls is not None))
 
 
 def _routes_at(listener: ListenerSettings, site: Site) -> Sequence[RouteSettings]:
-    """Return the routes of `site` at `listener`; a proxy in front of it may terminate TLS."""
+    """Return the routes of `site` that apply at `listener`: those for HTTPS, for HTTP, or both."""
     if listener.tls is not None:
         return site.secure
+    # A proxy in front may terminate TLS, so both kinds of client can arrive at this listener.
     if (listener.trusted_proxies or listener.proxy_protocol) and site.secure != site.plain:
-        secure = (route.model_copy(update={"scheme": "https"}) for route in site.secure)
-        return (*secure, *site.plain)
+        https_routes = (route.model_copy(update={"scheme": "https"}) for route in site.secure)
+        return (*https_routes, *site.plain)
     return site.plain
 
 
@@ -376,17 +457,21 @@ def _request_limit_of(settings: ListenerSettings, limits: Limits | LimitPlan) ->
 
 
 def _login_pools(listener: ListenerSettings, sites: Sites) -> frozenset[PoolName]:
-    """Return `ListenerSettings.login_pools`, with those of the sites."""
-    special = sites.special.values()
-    asked = listener.login_pools.union(*(site.asked_pools for site in special))
-    return asked.difference(*(site.guarded_pools for site in special))
+    """Return the pools that only serve as login services, for the listener or for its sites.
+
+    A pool that is itself behind a login is not among them; see `ListenerSettings.login_pools`.
+    """
+    special_sites = sites.special.values()
+    login_services = listener.login_pools.union(*(site.asked_pools for site in special_sites))
+    return login_services.difference(*(site.guarded_pools for site in special_sites))
 
 
 def _route(settings: RouteSettings, number: int, source: RouteSource) -> Route:
+    """Build one route; `number` becomes its id."""
     by_pool = settings.headers.by_pool if isinstance(settings.headers, SplitHeaderSettings) else ()
     return Route(
         name=name_of(settings),
-        id=b"%d\n" % number if number else b"",  # Cookies have no line feed.
+        id=b"%d\n" % number if number else b"",
         place=place_in(settings),
         conditions=_conditions(settings),
         filters=filters_of(settings, source),
@@ -400,7 +485,10 @@ def _route(settings: RouteSettings, number: int, source: RouteSource) -> Route:
 
 
 def _misdirected(listener: ListenerSettings) -> list[RouteSettings]:
-    """Return 421 routes for hosts whose TLS should be passed through (RFC 9110 15.5.20)."""
+    """Return routes that answer 421 for the hosts whose TLS should have been passed through.
+
+    Such a request has arrived on a connection for another name (RFC 9110 15.5.20).
+    """
     names = [name for sni in listener.sni for name in sni.names] if listener.speaks_http else []
     return [RouteSettings(host=name, refuse=421) for name in names]
 
@@ -415,9 +503,9 @@ def _acme_challenge_routes(
             id=b"acme %b\n" % name.encode(),
             place=RoutePlace(host=in_brackets(name).encode(), path=CHALLENGES_PATH),
             filters=filters,
-            action=AcmeChallenge(tuple(known)),
+            action=AcmeChallenge(tuple(responses)),
         )
-        for name, known in challenges.items()
+        for name, responses in challenges.items()
     ]
 
 
@@ -433,40 +521,45 @@ def _field_conditions(settings: RouteSettings | UnlessSettings) -> FieldConditio
 
 
 def _conditions(settings: RouteSettings) -> RouteConditions | None:
-    on_fields = _field_conditions(settings)
-    unless = [
+    """Return the conditions of a route other than host and path; None if it has none."""
+    field_conditions = _field_conditions(settings)
+    exclusions = [
         UnlessConditions(
-            PlaceMatcher(Route(place=place_in(each))),
-            each.method,
-            _field_conditions(each),
+            PlaceMatcher(Route(place=place_in(entry))),
+            entry.method,
+            _field_conditions(entry),
             is_reversed=is_reversed,
         )
-        for listed, is_reversed in ((settings.unless, False), (settings.also, True))
-        for each in listed
+        for entries, is_reversed in ((settings.unless, False), (settings.also, True))
+        for entry in entries
     ]
-    by_client = settings.from_ or settings.not_from or settings.scheme or settings.method
-    if not (by_client or on_fields or unless):
+    has_simple_condition = settings.from_ or settings.not_from or settings.scheme or settings.method
+    if not (has_simple_condition or field_conditions or exclusions):
         return None
     return RouteConditions(
         among=settings.from_,
         not_among=settings.not_from,
         scheme=settings.scheme,
         methods=settings.method,
-        on_fields=on_fields,
-        unless=unless,
+        on_fields=field_conditions,
+        unless=exclusions,
         cors=Cors(settings.cors) if settings.cors and settings.method else None,
     )
 
 
-def _clearing(routes: Sequence[Route], pools: Collection[int]) -> list[Route]:
+def _clearing(routes: Sequence[Route], pool_ids: Collection[int]) -> list[Route]:
     """Return `routes`, with `Prefix.clears_site` set where that is safe.
 
-    A route may delete site-wide cookies only if no other pool in `pools` (by `id`) can set any.
+    A route that limits its cookies to a prefix may also delete cookies of the whole site, but only
+    if no other pool can set such cookies. `pool_ids` has the `id()` of each pool that might.
     """
-    others = {id(pool) for r in routes if not _cookie_mapper(r) for pool in r.pools} & set(pools)
+    # The pools that can set cookies for the whole site, through a route without a cookie prefix.
+    site_wide_pool_ids = {
+        id(pool) for route in routes if not _cookie_mapper(route) for pool in route.pools
+    } & set(pool_ids)
     return [
         replace(route, filters=route.filters.replacing(replace(prefix, clears_site=True)))
-        if (prefix := _cookie_mapper(route)) and others <= {*map(id, route.pools)}
+        if (prefix := _cookie_mapper(route)) and site_wide_pool_ids <= {*map(id, route.pools)}
         else route
         for route in routes
     ]
@@ -478,57 +571,68 @@ def _cookie_mapper(route: Route) -> Prefix | None:
     return prefix if prefix is not None and prefix.maps_cookies else None
 
 
-def _completed_in_order(routes: Sequence[Route], further: Iterator[int]) -> Iterator[Route]:
-    """Yield `routes`; before each one that strips its own prefix, yield one for the bare prefix."""
+def _completed_in_order(routes: Sequence[Route], route_numbers: Iterator[int]) -> Iterator[Route]:
+    """Yield `routes`; before each one that strips its own prefix, yield one for the bare prefix.
+
+    This is for listeners at which the first matching route wins. The new routes get their ids from
+    `route_numbers`.
+    """
     for route in routes:
         if path := _bare_prefix(route):
-            yield _at_bare_prefix(route, path, next(further))
+            yield _at_bare_prefix(route, path, next(route_numbers))
         yield route
 
 
 def _bare_prefix(route: Route) -> bytes:
     """Return `/app` for a route that both matches and strips `/app`; otherwise empty."""
-    place = route.place
+    host_path = route.place
     prefix = route.filters.find(Prefix)
-    if prefix is None or place.is_exact or place.is_beginning or place.is_pattern:
+    if prefix is None or host_path.is_exact or host_path.is_beginning or host_path.is_pattern:
         return b""
-    return prefix.strip if prefix.strip == place.path.rstrip(b"/") else b""
+    return prefix.strip if prefix.strip == host_path.path.rstrip(b"/") else b""
 
 
 def _at_bare_prefix(route: Route, path: bytes, number: int) -> Route:
-    """Return a copy of `route` for exactly the `path`, which it or a later route strips."""
+    """Return a copy of `route` that matches exactly `path`, a bare prefix such as `/app`.
+
+    If `route` itself strips that prefix, the copy redirects browsers to `/app/`.
+    """
     filters = route.filters
     if _bare_prefix(route) and (prefix := filters.find(Prefix)) is not None:
         filters = filters.replacing(replace(prefix, completes=True))
-    place = replace(route.place, path=path, is_exact=True, is_pattern=False)
-    return replace(route, id=b"%d\n" % number, place=place, filters=filters)
+    host_path = replace(route.place, path=path, is_exact=True, is_pattern=False)
+    return replace(route, id=b"%d\n" % number, place=host_path, filters=filters)
 
 
 def _completing(routes: Sequence[Route]) -> list[Route]:
-    """Return a route for each stripped prefix that matches requests for the bare prefix.
+    """Return the routes to add for the bare prefix of each route that strips its own prefix.
 
-    Such a route matches an exact path, and so would precede everything that comes before the prefix
-    itself: patterns, and the other routes of the same place, which may refuse some requests. Each
-    of these therefore gets a route for the bare prefix, too.
+    This is for listeners at which the most specific route wins. A route for `/app` matches an exact
+    path, and so would precede everything that comes before the prefix itself: patterns, and the
+    other routes with the same host and path, which may refuse some requests. Each of these
+    therefore gets a copy for the bare prefix, too.
     """
-    places: dict[tuple[object, ...], list[Route]] = {}
-    patterns: dict[bytes, list[tuple[Paths, Route]]] = {}
+    routes_by_host_path: dict[tuple[object, ...], list[Route]] = {}
+    patterns_by_host: dict[bytes, list[tuple[Paths, Route]]] = {}
     for route in routes:
         if route.place.is_pattern:
-            patterns.setdefault(route.place.host, []).append((PlaceMatcher(route).paths, route))
+            patterns_by_host.setdefault(route.place.host, []).append(
+                (PlaceMatcher(route).paths, route)
+            )
         else:
-            places.setdefault(route.place.key, []).append(route)
-    found: list[Route] = []
-    for there in places.values():
-        path = next(filter(None, map(_bare_prefix, there)), None)
+            routes_by_host_path.setdefault(route.place.key, []).append(route)
+
+    added: list[Route] = []
+    for group in routes_by_host_path.values():
+        path = next(filter(None, map(_bare_prefix, group)), None)
         if path is None:
             continue
-        around = patterns.get(there[0].place.host, ())
-        first = [route for paths, route in around if any(paths.matching(path))]
-        if any(route.is_final for route in first):
+        host_patterns = patterns_by_host.get(group[0].place.host, ())
+        matching_patterns = [route for paths, route in host_patterns if any(paths.matching(path))]
+        if any(route.is_final for route in matching_patterns):
             continue  # No request gets as far as the prefix.
-        found += [
+        added += [
             _at_bare_prefix(route, path, number)
-            for number, route in enumerate([*first, *there], len(routes) + len(found))
+            for number, route in enumerate([*matching_patterns, *group], len(routes) + len(added))
         ]
-    return found
+    return added
