@@ -1,4 +1,6 @@
-/* Accepts as many clients as the `Acceptor` has allowed, which knows limits and overload. */
+/* Accepts new connections in C. Python's `Acceptor`, which knows the connection limits and handles
+ * overload, grants a credit: the number of clients that C may accept without asking again.
+ */
 
 #pragma once
 
@@ -6,18 +8,23 @@
 
 #include <netinet/in.h>
 
+/* A socket address of either IP version. */
 typedef union {
     struct sockaddr any;
-    struct sockaddr_in four;
-    struct sockaddr_in6 six;
+    struct sockaddr_in ipv4;
+    struct sockaddr_in6 ipv6;
 } PeerAddress;
 
-/* Returns the IP address as text in bytes; NULL with an exception. */
+/* Returns the IP address as text in a `bytes` object, or NULL with an exception set. */
 PyObject *name_peer(const PeerAddress *peer);
 
-/* Handles an event of the listening socket `fd`. For the result, see `exchange.h`. */
+/* Handles an event of the listening socket `fd` by accepting one client. Returns 1, 0 if Python's
+ * `acceptor` has to handle the event, or -1 with an exception set.
+ */
 int accept_alone(FastPath *self, int fd, PyObject *acceptor);
 
-/* `FastPath.accept` and `begin`; see `net/reactor.py`. */
+/* The methods `accept`, which accepts clients until the credit is used up, and `begin`, which takes
+ * over a connection that Python has accepted. `net/reactor.py` documents them.
+ */
 PyObject *FastPath_accept(FastPath *self, PyObject *args);
 PyObject *FastPath_begin(FastPath *self, PyObject *args);

@@ -1,3 +1,6 @@
+/* Native clients, which C serves as structs without Python objects, and the sets that hold them.
+ * Each set keeps its clients in a heap by deadline. `clients.h` describes the public functions.
+ */
 #include "clients.h"
 
 #include <structmember.h>
@@ -5,39 +8,40 @@
 /* The heap ------------------------------------------------------------------------------------- */
 
 static void
-put_in_heap(NativeClients *among, Py_ssize_t place, Native *client)
+put_in_heap(NativeClients *client_set, Py_ssize_t index, Native *client)
 {
-    among->heap[place] = client;
-    client->place = place;
+    client_set->heap[index] = client;
+    client->place = index;
 }
 
-/* Puts `client` where its time belongs, beginning at the vacant `place`. */
+/* Puts `client` into the vacant heap index `index`, and sifts it up or down by its deadline. */
 static void
-sift(NativeClients *among, Py_ssize_t place, Native *client)
+sift(NativeClients *client_set, Py_ssize_t index, Native *client)
 {
-    Native **heap = among->heap;
-    for (; place > 0 && heap[(place - 1) / 2]->due_at > client->due_at; place = (place - 1) / 2)
-        put_in_heap(among, place, heap[(place - 1) / 2]);
-    for (Py_ssize_t child; (child = 2 * place + 1) < among->count; place = child) {
-        child += child + 1 < among->count && heap[child + 1]->due_at < heap[child]->due_at;
+    Native **heap = client_set->heap;
+    for (; index > 0 && heap[(index - 1) / 2]->due_at > client->due_at; index = (index - 1) / 2)
+        put_in_heap(client_set, index, heap[(index - 1) / 2]);
+    for (Py_ssize_t child; (child = 2 * index + 1) < client_set->count; index = child) {
+        /* Choose the child with the earlier deadline. */
+        child += child + 1 < client_set->count && heap[child + 1]->due_at < heap[child]->due_at;
         if (heap[child]->due_at >= client->due_at)
             break;
-        put_in_heap(among, place, heap[child]);
+        put_in_heap(client_set, index, heap[child]);
     }
-    put_in_heap(among, place, client);
+    put_in_heap(client_set, index, client);
 }
 
-/* Makes sure that the reactor's timer wheel calls by `due_at`. */
+/* Makes sure that the reactor's timer wheel checks this set by `due_at`. */
 static int
-schedule_by(NativeClients *among, double due_at)
+schedule_by(NativeClients *client_set, double due_at)
 {
-    if (due_at >= among->scheduled_at)
+    if (due_at >= client_set->scheduled_at)
         return 0;
-    FastPath *self = among->fast_path;
+    FastPath *self = client_set->fast_path;
     if (sync_reactor(self) < 0 ||
-        succeeded(call_method(self->reactor, "schedule", "Od", among, due_at)) < 0)
+        succeeded(call_method(self->reactor, "schedule", "Od", client_set, due_at)) < 0)
         return -1;
-    among->scheduled_at = due_at;
+    client_set->scheduled_at = due_at;
     return 0;
 }
 
@@ -53,6 +57,7 @@ move_native(Native *client, NativeClients *to, double due_at)
     }
     if (schedule_by(to, due_at) < 0)
         return -1;
+    /* Take the new set's reference before the old set drops its own. */
     Py_INCREF(client);
     release_native(client);
     client->among = (NativeClients *)Py_NewRef(to);
@@ -62,28 +67,29 @@ move_native(Native *client, NativeClients *to, double due_at)
 }
 
 Native *
-new_native(NativeClients *among, const NativeKind *kind, double due_at)
+new_native(NativeClients *client_set, const NativeKind *kind, double due_at)
 {
     Native *client = PyObject_Calloc(1, kind->size_bytes);
     if (PyObject_Init((PyObject *)client, &Native_Type) == NULL)
         return NULL;
     client->kind = kind;
-    client->began_at = among->fast_path->now_s;
-    int failed = move_native(client, among, due_at) < 0;
-    Py_DECREF(client);
+    client->began_at = client_set->fast_path->now_s;
+    int failed = move_native(client, client_set, due_at) < 0;
+    Py_DECREF(client); /* The set has its own reference. */
     return failed ? NULL : client;
 }
 
 void
 release_native(Native *client)
 {
-    NativeClients *among = client->among;
-    if (among == NULL)
+    NativeClients *client_set = client->among;
+    if (client_set == NULL)
         return;
-    assert(among->heap[client->place] == client);
-    Native *last = among->heap[--among->count];
+    assert(client_set->heap[client->place] == client);
+    /* The last client of the heap fills the gap. */
+    Native *last = client_set->heap[--client_set->count];
     if (last != client)
-        sift(among, client->place, last);
+        sift(client_set, client->place, last);
     Py_CLEAR(client->among);
     Py_DECREF(client);
 }
@@ -115,10 +121,13 @@ watch_native(FastPath *self, Native *client, int fd, uint32_t interest)
         return -1;
     struct epoll_event event = {interest & EPOLLIN ? interest | EPOLLRDHUP : interest, {.u64 = 0}};
     event.data.fd = fd;
-    int change = PyDict_GetItem(self->handlers, key) == NULL ? EPOLL_CTL_ADD : EPOLL_CTL_MOD;
-    int failed = epoll_ctl(self->epoll_fd, change, fd, &event) < 0;
+    int operation = PyDict_GetItem(self->handlers, key) == NULL ? EPOLL_CTL_ADD : EPOLL_CTL_MOD;
+    int failed = epoll_ctl(self->epoll_fd, operation, fd, &event) < 0;
     if (failed)
         PyErr_SetFromErrno(PyExc_OSError);
+    /* If the current epoll batch has events left, those for `fd` may be stale. An entry of False,
+     * an empty event mask, in `changed` makes the loop skip them.
+     */
     failed = failed || PyDict_SetItem(self->handlers, key, (PyObject *)client) < 0 ||
              (self->next < self->ready && PyDict_SetItem(self->changed, key, Py_False) < 0);
     Py_DECREF(key);
@@ -157,39 +166,44 @@ follow_reactor(FastPath *self)
 int
 report_failure(PyObject *subject)
 {
-    PyObject *kind, *error, *traceback, *outer = PyErr_GetHandledException();
-    PyErr_Fetch(&kind, &error, &traceback);
-    PyErr_NormalizeException(&kind, &error, &traceback);
+    /* `abort_after_bug` expects to be called in an `except` block, so turn the raised exception
+     * into the one that is being handled.
+     */
+    PyObject *error_type, *error, *traceback, *outer_error = PyErr_GetHandledException();
+    PyErr_Fetch(&error_type, &error, &traceback);
+    PyErr_NormalizeException(&error_type, &error, &traceback);
     if (traceback != NULL)
         PyException_SetTraceback(error, traceback);
-    PyErr_SetExcInfo(kind, error, traceback);
+    PyErr_SetExcInfo(error_type, error, traceback);
     int result = succeeded(PyObject_CallOneArg(abort_after_bug_OBJECT, subject));
-    PyErr_SetHandledException(outer);
-    Py_XDECREF(outer);
+    PyErr_SetHandledException(outer_error);
+    Py_XDECREF(outer_error);
     return result;
 }
 
 int
 fail_after_release(FastPath *self, Native *client, int (*clean_up)(FastPath *, Native *))
 {
-    PyObject *kind, *error, *traceback;
-    PyErr_Fetch(&kind, &error, &traceback);
+    PyObject *error_type, *error, *traceback;
+    PyErr_Fetch(&error_type, &error, &traceback);
     clean_up(self, client);
-    PyErr_Restore(kind, error, traceback);
+    PyErr_Restore(error_type, error, traceback);
     return -1;
 }
 
 /* One client, as Python sees it ---------------------------------------------------------------- */
 
+/* Calls one of the callbacks of `client` for Python, unless the client has left its set. */
 static PyObject *
-act_on_native(Native *client, int (*act)(FastPath *, Native *))
+act_on_native(Native *client, int (*callback)(FastPath *, Native *))
 {
     FastPath *self = client->among == NULL ? NULL : client->among->fast_path;
-    if (self != NULL && (follow_reactor(self) < 0 || act(self, client) < 0))
+    if (self != NULL && (follow_reactor(self) < 0 || callback(self, client) < 0))
         return NULL;
     Py_RETURN_NONE;
 }
 
+/* Hands the client off to Python, and returns the object that has taken over, or None. */
 static PyObject *
 Native_to_python(Native *client, PyObject *Py_UNUSED(nothing))
 {
@@ -226,7 +240,7 @@ static PyMemberDef Native_members[] = {
 };
 
 PyTypeObject Native_Type = {
-    /* The name is the `kind` in the log of an internal error, so it stays as released. */
+    /* The log of an internal error shows this name as its `kind`, so it must not change. */
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "meshlb.proxy._fast_path.Owned",
     .tp_basicsize = sizeof(Native),
     .tp_dealloc = (destructor)Native_dealloc,
@@ -239,68 +253,75 @@ PyTypeObject Native_Type = {
 PyObject *
 make_native_clients(FastPath *self, PyObject *Py_UNUSED(nothing))
 {
-    NativeClients *among = (NativeClients *)PyType_GenericAlloc(&NativeClients_Type, 0);
-    if (among != NULL) {
-        among->fast_path = (FastPath *)Py_NewRef(self);
-        among->scheduled_at = Py_HUGE_VAL;
+    NativeClients *client_set = (NativeClients *)PyType_GenericAlloc(&NativeClients_Type, 0);
+    if (client_set != NULL) {
+        client_set->fast_path = (FastPath *)Py_NewRef(self);
+        client_set->scheduled_at = Py_HUGE_VAL;
     }
-    return (PyObject *)among;
+    return (PyObject *)client_set;
 }
 
+/* Checks the clients whose deadlines have passed; the reactor's timer wheel calls this. Returns the
+ * time of the next check, or None if the wheel need not schedule one.
+ */
 static PyObject *
-NativeClients_check_deadline(NativeClients *among, PyObject *time)
+NativeClients_check_deadline(NativeClients *client_set, PyObject *now_object)
 {
-    FastPath *self = among->fast_path;
-    double now = PyFloat_AsDouble(time);
+    FastPath *self = client_set->fast_path;
+    double now = PyFloat_AsDouble(now_object);
     if (PyErr_Occurred())
         return NULL;
-    if (now + TICK_S < among->scheduled_at) /* An earlier check has replaced this one. */
+    if (now + TICK_S <
+        client_set->scheduled_at) /* This timer is stale: an earlier one replaced it. */
         Py_RETURN_NONE;
-    for (long left = ASKED_MAX; among->count && among->heap[0]->due_at <= now; left--) {
-        if (!left) /* The others follow after the next batch. */
-            return call_method(self->reactor, "schedule_exactly", "Od", among, now + 1e-6);
-        Native *client = (Native *)Py_NewRef(among->heap[0]);
+
+    for (long checks_left = ASKED_MAX; client_set->count && client_set->heap[0]->due_at <= now;
+         checks_left--) {
+        if (!checks_left) /* Let a batch of events run, and continue right after it. */
+            return call_method(self->reactor, "schedule_exactly", "Od", client_set, now + 1e-6);
+        Native *client = (Native *)Py_NewRef(client_set->heap[0]);
         const NativeKind *kind = client->kind;
-        int done = kind->on_due ? kind->on_due(self, client, now) : kind->to_python(self, client);
-        int failed = done < 0 && report_failure((PyObject *)client) < 0;
+        int result = kind->on_due ? kind->on_due(self, client, now) : kind->to_python(self, client);
+        int failed = result < 0 && report_failure((PyObject *)client) < 0;
         Py_DECREF(client);
         if (failed)
             return NULL;
     }
-    among->scheduled_at = among->count ? among->heap[0]->due_at : Py_HUGE_VAL;
-    return isinf(among->scheduled_at) ? Py_NewRef(Py_None)
-                                      : PyFloat_FromDouble(among->scheduled_at);
+
+    client_set->scheduled_at = client_set->count ? client_set->heap[0]->due_at : Py_HUGE_VAL;
+    return isinf(client_set->scheduled_at) ? Py_NewRef(Py_None)
+                                           : PyFloat_FromDouble(client_set->scheduled_at);
 }
 
 static Py_ssize_t
-NativeClients_length(NativeClients *among)
+NativeClients_length(NativeClients *client_set)
 {
-    return among->count;
+    return client_set->count;
 }
 
 static PyObject *
-NativeClients_item(NativeClients *among, Py_ssize_t place)
+NativeClients_item(NativeClients *client_set, Py_ssize_t index)
 {
-    if (place < 0 || place >= among->count)
-        return PyErr_Format(PyExc_IndexError, "there are only %zd clients", among->count);
-    return Py_NewRef(among->heap[place]);
+    if (index < 0 || index >= client_set->count)
+        return PyErr_Format(PyExc_IndexError, "there are only %zd clients", client_set->count);
+    return Py_NewRef(client_set->heap[index]);
 }
 
 static int
-NativeClients_traverse(NativeClients *among, visitproc visit, void *arg)
+NativeClients_traverse(NativeClients *client_set, visitproc visit, void *arg)
 {
-    Py_VISIT(among->fast_path);
+    Py_VISIT(client_set->fast_path);
     return 0;
 }
 
 static void
-NativeClients_dealloc(NativeClients *among)
+NativeClients_dealloc(NativeClients *client_set)
 {
-    assert(among->count == 0); /* Each client has a reference to its set. */
-    PyObject_GC_UnTrack(among);
-    PyMem_Free(among->heap);
-    Py_CLEAR(among->fast_path);
-    PyObject_GC_Del(among);
+    assert(client_set->count == 0); /* Each client has a reference to its set. */
+    PyObject_GC_UnTrack(client_set);
+    PyMem_Free(client_set->heap);
+    Py_CLEAR(client_set->fast_path);
+    PyObject_GC_Del(client_set);
 }
 
 static PyMethodDef NativeClients_methods[] = {

@@ -1,3 +1,7 @@
+/* Checks the time-outs of an `HttpClient`, closes it, or hands it off to Python. An `HttpClient` is
+ * a client connection that exists only as a C struct; `http_client.h` describes the public
+ * functions.
+ */
 #include "http_client.h"
 
 #include "../http2/syntax.h"
@@ -10,11 +14,13 @@ void
 spend_http_client(HttpClient *client)
 {
     assert(client->native.among != NULL);
-    client->opening->handshakes -= is_in_handshake(client);
+    client->opening->handshakes -= is_in_handshake(client); /* It counts those in progress. */
     release_native(&client->native);
 }
 
-/* Returns the object that continues with `client`, which it has spent; NULL with an exception. */
+/* Removes `client` from its set, and returns the new Python object that serves it from now on; or
+ * NULL with an exception set.
+ */
 static PyObject *
 make_successor(HttpClient *client)
 {
@@ -28,35 +34,40 @@ make_successor(HttpClient *client)
         return call_method(opening, "make_connection", "iOOOddO", client->fd, channel,
                            client->address, client->address_pair, client->progress_at,
                            client->check_at, boolean(client->is_reused));
+    /* The queue that a waiting client is in refers to the struct, so Python gets that too. */
     return call_method(opening, "make_handshake", "iOOOddOO", client->fd, channel, client->address,
                        client->address_pair, client->progress_at, client->check_at,
                        client->stage == AWAITS_TURN ? (PyObject *)client : Py_None,
                        boolean(client->has_waited));
 }
 
-/* Gives the successor of `client` the head that has waited for its body, with its time. */
+/* Passes the request head that has waited for its body to the client's new Python object, and
+ * backdates that object's time-out to the client's last progress.
+ */
 static int
 pass_kept_head(FastPath *self, HttpClient *client)
 {
-    PyObject *since = PyFloat_FromDouble(client->progress_at);
-    int result =
-        since == NULL ? -1 : call(self, client->native.successor, "received", client->kept_head);
+    PyObject *progress_at = PyFloat_FromDouble(client->progress_at);
+    int result = progress_at == NULL
+                     ? -1
+                     : call(self, client->native.successor, "received", client->kept_head);
     if (result == 0)
-        SET(connection, _phase_since, client->native.successor, since);
-    Py_XDECREF(since);
+        SET(connection, _phase_since, client->native.successor, progress_at);
+    Py_XDECREF(progress_at);
     return result;
 }
 
-/* Ends the exchanges of a connection that an internal error has closed, and keeps the exception.
- * Otherwise the next client with the same descriptor would inherit them. */
+/* Ends the exchanges of a connection that an internal error has closed, and preserves the current
+ * exception. Otherwise the next client with the same descriptor would inherit them.
+ */
 static void
 drop_exchanges(FastPath *self, int fd)
 {
-    PyObject *kind, *error, *traceback;
-    PyErr_Fetch(&kind, &error, &traceback);
+    PyObject *error_type, *error, *traceback;
+    PyErr_Fetch(&error_type, &error, &traceback);
     while (resume_python_with_all(self, fd) < 0) /* Each failure ends one exchange. */
         PyErr_Clear();
-    PyErr_Restore(kind, error, traceback);
+    PyErr_Restore(error_type, error, traceback);
 }
 
 int
@@ -69,6 +80,8 @@ http_client_to_python(FastPath *self, Native *native)
         drop_exchanges(self, client->fd);
         return -1;
     }
+
+    /* The exchanges in flight stay in C, but refer to the new Python object from now on. */
     for (Exchange *exchange = exchange_at(self, client->fd); exchange != NULL;
          exchange = exchange->next) {
         if (client->session == NULL)
@@ -77,6 +90,7 @@ http_client_to_python(FastPath *self, Native *native)
         if (is_stalled(exchange) && watch_stalled_client(self, exchange) < 0)
             return -1;
     }
+
     if (client->kept_head != NULL)
         return pass_kept_head(self, client);
     return client->stage == IS_PARTING ? call(self, client->native.successor, "linger", NULL) : 0;
@@ -90,7 +104,9 @@ as_python(FastPath *self, PyObject *connection)
         return connection;
     if (client->native.among == NULL)
         return PyErr_Format(PyExc_AttributeError, "the client's connection is closed");
-    Py_INCREF(client); /* If the caller has no reference, an exchange keeps the successor alive. */
+    /* Keep the struct alive during the hand-off. If the caller has no reference to it, an exchange
+     * keeps the new object alive afterwards. */
+    Py_INCREF(client);
     connection = http_client_to_python(self, &client->native) < 0 ? NULL : client->native.successor;
     Py_DECREF(client);
     return connection;
@@ -103,7 +119,7 @@ close_http_client(FastPath *self, HttpClient *client, int with_reset)
     if (unwatch(self, client->fd) < 0)
         return -1;
     spend_http_client(client);
-    if (with_reset)
+    if (with_reset) /* A linger time of zero makes `close` send a reset. */
         setsockopt(client->fd, SOL_SOCKET, SO_LINGER, &(struct linger){1, 0},
                    sizeof(struct linger));
     if (client->channel != NULL)
@@ -118,6 +134,7 @@ abort_http_client(FastPath *self, Native *native)
     HttpClient *client = (HttpClient *)native;
     if (exchange_at(self, client->fd) == NULL && client->stage != AWAITS_TURN)
         return close_http_client(self, client, 1);
+    /* Exchanges or a queue still refer to the client, so Python has to clean up. */
     return http_client_to_python(self, native) < 0
                ? -1
                : call(self, client->native.successor, "abort", NULL);
@@ -135,7 +152,6 @@ clear_http_client(Native *native)
     Py_CLEAR(client->session);
 }
 
-/* Does as `ReactorStream.owed_bytes`. */
 int
 bytes_owed_to(const HttpClient *client)
 {
@@ -147,47 +163,58 @@ int
 end_after_response(FastPath *self, PyObject *connection, int may_send_more)
 {
     HttpClient *client = struct_in(&connection);
+    /* Close at once if no more input can come, and little output is still in transit. */
     if (client != NULL && !may_send_more && bytes_owed_to(client) <= OWED_BYTES_MAX)
         return close_http_client(self, client, 0);
+
+    /* Python handles its own objects, much undelivered output, and a full TLS send buffer. */
     if (client == NULL || !may_send_more ||
         (client->records != NULL && !send_close_notify(client->records)))
         return call(self, connection, "end_after_response", boolean(may_send_more));
+
+    /* Linger: further input at a closed socket would cause a reset, which may destroy the response
+     * before the client has read it. */
     shutdown(client->fd, SHUT_WR);
     client->stage = IS_PARTING;
     return check_http_client_by(client, self->now_s + client->opening->brief_s);
 }
 
 int
-check_http_client_by(HttpClient *client, double at)
+check_http_client_by(HttpClient *client, double deadline)
 {
-    client->check_at = Py_MIN(client->check_at, at);
-    return at < client->native.due_at ? check_native_at(&client->native, at) : 0;
+    client->check_at = Py_MIN(client->check_at, deadline);
+    return deadline < client->native.due_at ? check_native_at(&client->native, deadline) : 0;
 }
 
-/* Checks `client` again by `check_at`. That is at a whole second if possible, so that the node
- * wakes once for many clients. */
+/* Schedules the next check of `client` by its `check_at`, rounded down to a whole second if that is
+ * still ahead. So the process wakes once for many clients.
+ */
 static int
 check_with_others(HttpClient *client, double now)
 {
-    double second = (double)(long long)client->check_at;
-    return check_native_at(&client->native, second > now ? second : client->check_at);
+    double whole_second = (double)(long long)client->check_at;
+    return check_native_at(&client->native, whole_second > now ? whole_second : client->check_at);
 }
 
+/* Checks the time-outs of the client's requests in flight, and schedules the next check. */
 static int
 check_requests_of(FastPath *self, HttpClient *client, double now)
 {
     double next_at = Py_HUGE_VAL;
-    client->check_at = now; /* If Python gets a request, it has to act on its time-out. */
+    /* If Python takes over a timed-out request, it gets this time, and so acts on it at once. */
+    client->check_at = now;
     if (check_exchanges(self, client->fd, now, &next_at) < 0)
         return -1;
     client->check_at = next_at;
     return client->native.among == NULL ? 0 : check_with_others(client, now);
 }
 
-/* Does as `GracefulClose` for a client of HTTP/2 that has been idle for too long. */
+/* Sends GOAWAY to an HTTP/2 client that has been idle for too long, and closes its connection. */
 static int
 dismiss_idle(FastPath *self, HttpClient *client, double now)
 {
+    /* As in `GracefulClose`, wait until a request that was already on its way would have arrived.
+     */
     if (now < client->progress_at + QUIET_S)
         return check_native_at(&client->native, client->progress_at + QUIET_S);
     char frame[GOAWAY_ROOM];
@@ -209,10 +236,14 @@ http_client_is_due(FastPath *self, Native *native, double now)
         return check_requests_of(self, client, now);
     if (now < client->check_at)
         return check_with_others(client, now);
+
+    /* Python has the time-outs for handshakes, lingering, awaited bodies and undelivered bytes. */
     if (client->stage != SPEAKS_HTTP || client->kept_head != NULL || bytes_owed_to(client))
         return http_client_to_python(self, native);
-    double idle_at = client->progress_at + client->opening->idle_s;
-    if (now >= idle_at && client->session != NULL)
+
+    double idle_deadline = client->progress_at + client->opening->idle_s;
+    if (now >= idle_deadline && client->session != NULL)
         return dismiss_idle(self, client, now);
-    return now < idle_at ? check_native_at(native, idle_at) : close_http_client(self, client, 0);
+    return now < idle_deadline ? check_native_at(native, idle_deadline)
+                               : close_http_client(self, client, 0);
 }

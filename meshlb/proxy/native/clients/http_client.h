@@ -1,10 +1,11 @@
-/* The struct of a client in its TLS handshake, or of one that speaks HTTP; see `HttpOpening`.
+/* `HttpClient`, the struct for a client connection that C serves without Python objects, from its
+ * TLS handshake through HTTP/1 or HTTP/2. Python's side is `HttpOpening`.
  *
- * It takes the place of an `Http1Connection` or `Http2Connection` in a `Client` and an `Exchange`.
- * If an attribute of that class is looked up in the struct, Python makes the object, which is its
- * `successor` from then on.
+ * The struct stands in for an `Http1Connection` or `Http2Connection` in a `Client` and an
+ * `Exchange`. If any code looks up an attribute that only those classes have, Python makes the real
+ * object, which serves the client from then on.
  *
- * Functions that return an int return -1 with an exception.
+ * Unless they say otherwise, functions that return an int return 0, or -1 with an exception set.
  */
 
 #pragma once
@@ -14,31 +15,32 @@
 
 typedef enum {
     IN_HANDSHAKE,
-    AWAITS_TURN, /* The next step of its handshake waits, outside the reactor. */
+    AWAITS_TURN, /* The process is busy, so the handshake waits in a queue, and is not in epoll. */
     SPEAKS_HTTP,
-    IS_PARTING, /* It has been sent its last response and a FIN. */
+    IS_PARTING, /* It has been sent its last response and a FIN, and has yet to close. */
 } HttpStage;
 
 typedef struct {
     Native native;
-    HttpOpening *opening;
-    PyObject *address;      /* See `ClientConnection.client`. */
+    HttpOpening *opening;   /* The settings and callbacks of its listener. */
+    PyObject *address;      /* Its IP address; see `ClientConnection.client`. */
     PyObject *address_pair; /* The addresses in its PROXY header, or None. */
-    PyObject *channel;      /* The `TlsChannel`, which owns `fd`; or NULL. */
-    TlsRecords *records;    /* Those of `channel`. */
-    PyObject *kept_head;    /* That of a request that `awaits_body`; or NULL. */
+    PyObject *channel;      /* The `TlsChannel`, which owns `fd`; NULL until TLS has begun. */
+    TlsRecords *records;    /* The TLS record layer of `channel`. */
+    PyObject *kept_head;    /* The head of a SOAP request that waits for its body; or NULL. */
     Http2Session *session;  /* NULL unless it has chosen HTTP/2 in its handshake. */
-    double progress_at;
-    double check_at; /* When the latest request is checked, or Python gets the handshake. */
+    double progress_at;     /* When it last made progress. */
+    double check_at; /* When its latest request is checked, or Python takes over its handshake. */
     int fd;
     HttpStage stage;
     char is_secure;
-    char has_waited; /* It has been in the `OverloadQueue`. */
-    char is_reused;  /* It has got a whole response. */
+    char has_waited; /* It has waited in the listener's `OverloadQueue`. */
+    char is_reused;  /* It has received at least one complete response. */
 } HttpClient;
 
-/* Returns the struct that `connection` is; NULL for an object of Python, and for a struct whose
- * successor has taken over, which then replaces it in `*connection`. */
+/* Returns `*connection` as an `HttpClient`, or NULL if it is a Python object. If it is a struct
+ * that Python has taken over, this points `*connection` at the Python object, and returns NULL.
+ */
 static inline HttpClient *
 struct_in(PyObject **connection)
 {
@@ -66,11 +68,12 @@ is_in_handshake(const HttpClient *client)
     return client->stage <= AWAITS_TURN;
 }
 
-/* Returns Python's object for a client's connection, and has it made if there is none; NULL with an
- * exception. The reference is borrowed. An exchange of the client goes on here. */
+/* Returns the Python object for a client's connection as a borrowed reference, or NULL with an
+ * exception set. A struct is handed off to Python first; its exchanges in flight stay in C.
+ */
 PyObject *as_python(FastPath *self, PyObject *connection);
 
-/* Notes that a client's connection has moved bytes. */
+/* Records that a client's connection has just sent or received bytes, for its idle time-out. */
 static inline void
 note_progress(FastPath *self, PyObject *connection)
 {
@@ -81,10 +84,11 @@ note_progress(FastPath *self, PyObject *connection)
         SET(stream, progress_at, connection, self->now);
 }
 
-/* Brings the next check of `client` forward to `at`. */
-int check_http_client_by(HttpClient *client, double at);
+/* Brings the next check of the time-outs of `client` forward to `deadline`, unless it is earlier.
+ */
+int check_http_client_by(HttpClient *client, double deadline);
 
-/* Notes that `client` has sent a request, which is checked if it lasts. */
+/* Schedules a check of the time-outs of the request that `client` has just sent. */
 static inline int
 note_request(FastPath *self, HttpClient *client)
 {
@@ -92,20 +96,22 @@ note_request(FastPath *self, HttpClient *client)
     return check_http_client_by(client, client->check_at);
 }
 
-/* Takes `client` out of its set, and leaves its socket to the caller. */
+/* Removes `client` from its listener's set of clients. The caller takes care of its socket. */
 void spend_http_client(HttpClient *client);
 
-/* Closes the connection of a client that has no exchange. */
+/* Closes the connection of a client that has no exchange; with a TCP reset if `with_reset`. */
 int close_http_client(FastPath *self, HttpClient *client, int with_reset);
 
-/* Does as `Http1Connection.end_after_response`. */
+/* Ends a connection after its last response, like `Http1Connection.end_after_response`.
+ * `may_send_more` says that the request had a body, so the client may still be sending.
+ */
 int end_after_response(FastPath *self, PyObject *connection, int may_send_more);
 
-/* The functions of its `NativeKind`. */
+/* The callbacks in the `NativeKind` of an `HttpClient`. */
 int http_client_is_due(FastPath *self, Native *native, double now);
 int http_client_to_python(FastPath *self, Native *native);
 int abort_http_client(FastPath *self, Native *native);
 void clear_http_client(Native *native);
 
-/* Returns how many bytes the client has yet to acknowledge. */
+/* Returns how many sent bytes the client has yet to acknowledge; INT_MAX after an error. */
 int bytes_owed_to(const HttpClient *client);

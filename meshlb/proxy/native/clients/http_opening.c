@@ -1,3 +1,10 @@
+/* Creates an `HttpClient` for a new connection, runs its TLS handshake, and dispatches its events.
+ *
+ * Calling a method that the struct lacks, such as `advance`, hands the client off: Python makes a
+ * `TlsHandshake` or a connection object, and the call goes to that. See `HttpClient_getattro`.
+ *
+ * Unless they say otherwise, functions that return an int return 0, or -1 with an exception set.
+ */
 #include "http_opening.h"
 
 #include "../http1_exchange.h"
@@ -11,44 +18,53 @@
 
 /* The handshake -------------------------------------------------------------------------------- */
 
-/* Continues after a handshake: here with HTTP, and otherwise in Python. */
+/* Continues after a successful handshake: in C if the client speaks HTTP, otherwise in Python. */
 static int
 finish_handshake(FastPath *self, HttpClient *client)
 {
     PyObject *opening = (PyObject *)client->opening;
     const ListenerClients *clients = clients_of(client->opening->context);
+    /* Python serves new clients while the listener drains, or hands its clients to another process.
+     */
     if (clients->draining || clients->parking)
         return call(self, (PyObject *)client, "advance", NULL);
-    PyObject *agreed = call_method(opening, "agreed", "OO", client->channel, client->address);
-    if (agreed == NULL)
+
+    /* Python counts the handshake. It returns None if the client does not speak HTTP, and otherwise
+     * the client's address with any certificate details, and its HTTP/2 session or None. */
+    PyObject *negotiated = call_method(opening, "agreed", "OO", client->channel, client->address);
+    if (negotiated == NULL)
         return -1;
-    if (agreed == Py_None) {
-        Py_DECREF(agreed);
+    if (negotiated == Py_None) {
+        Py_DECREF(negotiated);
         spend_http_client(client);
         return succeeded(call_method(opening, "serve", "OOO", client->channel, client->address,
                                      client->address_pair));
     }
+
     PyObject *address, *session;
     int result = -1;
-    if (PyArg_ParseTuple(agreed, "SO", &address, &session)) {
+    if (PyArg_ParseTuple(negotiated, "SO", &address, &session)) {
         Py_SETREF(client->address, Py_NewRef(address));
         client->opening->handshakes--;
         client->stage = SPEAKS_HTTP;
         result = session == Py_None ? 0 : begin_http2(self, client, AS(Http2Session, session));
     }
-    Py_DECREF(agreed);
+    Py_DECREF(negotiated);
     return result;
 }
 
-/* Returns whether a client that is still there begins with a ClientHello. */
+/* Returns whether the client's first byte begins a TLS handshake, and it has not hung up. */
 static int
 begins_tls(const HttpClient *client)
 {
-    char first = HANDSHAKE_RECORD;
-    return (client->has_waited || recv(client->fd, &first, 1, MSG_PEEK) == 1) &&
-           first == HANDSHAKE_RECORD && poll(&(struct pollfd){client->fd, POLLRDHUP, 0}, 1, 0) == 0;
+    /* The first byte of a client that was in the overload queue has been checked already. */
+    char first_byte = HANDSHAKE_RECORD;
+    return (client->has_waited || recv(client->fd, &first_byte, 1, MSG_PEEK) == 1) &&
+           first_byte == HANDSHAKE_RECORD &&
+           poll(&(struct pollfd){client->fd, POLLRDHUP, 0}, 1, 0) == 0;
 }
 
+/* Advances the handshake as far as the client's bytes allow; the first step sets up TLS. */
 static int
 take_handshake_step(FastPath *self, HttpClient *client)
 {
@@ -56,28 +72,29 @@ take_handshake_step(FastPath *self, HttpClient *client)
         if (!begins_tls(client))
             return call(self, (PyObject *)client, "advance", NULL);
         client->channel = call_method((PyObject *)client->opening, "wrap", "i", client->fd);
-        if (client->channel == NULL) { /* It has closed the connection. */
+        if (client->channel == NULL) { /* `wrap` has closed the connection. */
             spend_http_client(client);
             return -1;
         }
         client->records = (TlsRecords *)GET(channel, records, client->channel);
         assert(Py_IS_TYPE(client->records, &TlsRecords_Type));
     }
+
     switch (shake_hands(client->records)) {
     case 0:
         return finish_handshake(self, client);
-    case EPOLLIN:
+    case EPOLLIN: /* Wait for more bytes from the client. */
         return 0;
-    case EPOLLOUT:
+    case EPOLLOUT: /* The send buffer is full; Python waits for it to drain. */
         return call(self, (PyObject *)client, "advance", NULL);
     case EPOLLERR:
         return call(self, (PyObject *)client, "on_tls_error", NULL);
-    default:
+    default: /* The connection is lost. */
         return call(self, (PyObject *)client, "on_broken", NULL);
     }
 }
 
-/* Takes `client` out of the reactor, and stops its clock. */
+/* Stops watching the socket of `client`, and suspends its time-out, while it waits in a queue. */
 static int
 await_turn(FastPath *self, HttpClient *client)
 {
@@ -85,23 +102,27 @@ await_turn(FastPath *self, HttpClient *client)
     return unwatch(self, client->fd) < 0 ? -1 : check_native_at(&client->native, Py_HUGE_VAL);
 }
 
-/* Lets a new client wait for its first turn, and returns 1; 0 if no ClientHello has arrived. */
+/* Puts a new client into the queue of an overloaded listener. Returns 1, 0 if no ClientHello has
+ * arrived, or -1 with an exception set.
+ */
 static int
 join_overload_queue(FastPath *self, HttpClient *client)
 {
-    char *hello = self->in; /* No request is being read while a client connects. */
+    char *hello = self->in; /* This buffer is free: no request is being read during this call. */
     ssize_t size = recv(client->fd, hello, Py_MIN(PEEKED_BYTES, READ_BYTES), MSG_PEEK);
     if (size <= 0 || hello[0] != HANDSHAKE_RECORD)
         return 0;
     client->has_waited = 1;
-    PyObject *resumes = boolean(offers_ticket((Span){hello, size}));
-    int failed =
-        await_turn(self, client) < 0 || sync_reactor(self) < 0 ||
-        succeeded(call_method(client->opening->overload_queue, "join", "OO", client, resumes)) < 0;
+    PyObject *offers_resumption = boolean(offers_ticket((Span){hello, size}));
+    int failed = await_turn(self, client) < 0 || sync_reactor(self) < 0 ||
+                 succeeded(call_method(client->opening->overload_queue, "join", "OO", client,
+                                       offers_resumption)) < 0;
     return failed ? -1 : 1;
 }
 
-/* Calls a method of the scheduler with the client's next step. */
+/* Calls the scheduler's `method` with the client's next handshake step, and with that step's
+ * priority: a handshake that has begun goes before a new one. Returns the result of that call.
+ */
 static PyObject *
 ask_scheduler(HttpClient *client, const char *method)
 {
@@ -110,38 +131,43 @@ ask_scheduler(HttpClient *client, const char *method)
                        client->channel == NULL ? FIRST_STEP_OBJECT : NEXT_STEP_OBJECT);
 }
 
-/* Takes the next step now, or when the scheduler allows it. */
+/* Takes the next handshake step now if the scheduler allows it, or else queues the client. */
 static int
 continue_handshake(FastPath *self, HttpClient *client)
 {
     client->progress_at = self->now_s;
-    PyObject *is_done = sync_reactor(self) < 0 ? NULL : ask_scheduler(client, "try_now");
-    if (is_done != Py_False)
-        return succeeded(is_done);
-    Py_DECREF(is_done);
+    PyObject *has_run = sync_reactor(self) < 0 ? NULL : ask_scheduler(client, "try_now");
+    if (has_run != Py_False)
+        return succeeded(has_run);
+    Py_DECREF(has_run);
+
+    /* The process is busy. A handshake that has begun waits in the scheduler, and a new one in the
+     * listener's overload queue. */
     if (client->channel != NULL)
         return await_turn(self, client) < 0 ? -1 : succeeded(ask_scheduler(client, "enqueue"));
-    int waits = join_overload_queue(self, client);
-    return waits ? Py_MIN(waits, 0) : take_handshake_step(self, client);
+    int queue_result = join_overload_queue(self, client);
+    return queue_result ? Py_MIN(queue_result, 0) : take_handshake_step(self, client);
 }
 
 /* The client ----------------------------------------------------------------------------------- */
 
+/* Handles an epoll event of an `HttpClient`. */
 static int
 on_http_event(FastPath *self, Native *native, int fd, uint32_t mask)
 {
     HttpClient *client = (HttpClient *)native;
     assert(exchange_at(self, fd) == NULL || client->session != NULL);
+    /* The client is also the handler of the backend socket that C has opened for its WebSocket. */
     if (fd != client->fd)
         return take_bare_event(self, exchange_at(self, client->fd), mask);
-    int done = 0;
+    int result = 0;
     if ((mask & EPOLLIN) && is_in_handshake(client))
         return continue_handshake(self, client);
     if (mask & EPOLLIN)
-        done = client->session != NULL ? receive_native_frames(self, client)
-                                       : receive_request(self, fd, (PyObject *)client);
-    /* The next batch has the event again. */
-    return done ? Py_MIN(done, 0) : http_client_to_python(self, native);
+        result = client->session != NULL ? receive_native_frames(self, client)
+                                         : receive_request(self, fd, (PyObject *)client);
+    /* If C has not handled the event, Python takes over, and epoll reports the event again. */
+    return result ? Py_MIN(result, 0) : http_client_to_python(self, native);
 }
 
 static const NativeKind HTTP_CLIENT = {.size_bytes = sizeof(HttpClient),
@@ -151,7 +177,7 @@ static const NativeKind HTTP_CLIENT = {.size_bytes = sizeof(HttpClient),
                                        .abort = abort_http_client,
                                        .clear = clear_http_client};
 
-/* Returns whether an attribute is true; -1 with an exception. */
+/* Returns whether the attribute `name` of `object` is True, or -1 with an exception set. */
 static int
 is_set(PyObject *object, const char *name)
 {
@@ -160,21 +186,24 @@ is_set(PyObject *object, const char *name)
     return succeeded(value) < 0 ? -1 : is_true;
 }
 
-/* Lets a new client join the reactor, or the queue of an overloaded process. */
+/* Registers a new client with the reactor, or queues its TLS handshake if the process is busy. */
 static int
 enter_http_client(FastPath *self, HttpClient *client)
 {
     int has_tls = client->opening->has_tls;
+    /* Without TLS here, a PROXY header may say that the client has used TLS to the previous proxy.
+     */
     int is_secure = has_tls || client->address_pair == Py_None
                         ? has_tls
                         : is_set(client->address_pair, "secure");
-    int is_calm = has_tls ? is_set(client->opening->scheduler, "is_idle") : 1;
-    if (is_secure < 0 || is_calm < 0)
+    int can_start_now = has_tls ? is_set(client->opening->scheduler, "is_idle") : 1;
+    if (is_secure < 0 || can_start_now < 0)
         return -1;
     client->is_secure = (char)is_secure;
-    /* In a crowd, the ClientHello is here already, and the reactor would only report that. */
-    int waits = is_calm ? 0 : join_overload_queue(self, client);
-    return waits ? Py_MIN(waits, 0) : watch_native(self, &client->native, client->fd, EPOLLIN);
+    /* Under load, the ClientHello has usually arrived already, so try to queue without epoll. */
+    int queue_result = can_start_now ? 0 : join_overload_queue(self, client);
+    return queue_result ? Py_MIN(queue_result, 0)
+                        : watch_native(self, &client->native, client->fd, EPOLLIN);
 }
 
 int
@@ -182,7 +211,8 @@ begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer,
                   PyObject *address_pair)
 {
     const ListenerClients *clients = clients_of(opening->context);
-    if (clients->draining || clients->parking)
+    if (clients->draining ||
+        clients->parking) /* Python serves the clients of a closing listener. */
         return 0;
     double check_at = self->now_s + (opening->has_tls ? opening->brief_s : opening->recheck_s);
     HttpClient *client =
@@ -191,6 +221,7 @@ begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer,
         close(fd);
         return -1;
     }
+
     Py_SET_TYPE(client, &HttpClient_Type);
     client->opening = (HttpOpening *)Py_NewRef(opening);
     client->address = Py_NewRef(peer);
@@ -200,14 +231,17 @@ begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer,
     client->fd = fd;
     client->stage = opening->has_tls ? IN_HANDSHAKE : SPEAKS_HTTP;
     opening->handshakes += opening->has_tls;
+
+    /* An abort would drop the set's reference, so hold another one. */
     Py_INCREF(client);
     int failed = enter_http_client(self, client) < 0 && report_failure((PyObject *)client) < 0;
     Py_DECREF(client);
     return failed ? -1 : 1;
 }
 
-/* The client as Python sees it: a `QueuedClient` ----------------------------------------------- */
+/* The methods for Python's queues; see `QueuedClient` ------------------------------------------ */
 
+/* Resumes a queued handshake. The time in the queue does not count towards its time-out. */
 static int
 end_wait(FastPath *self, HttpClient *client)
 {
@@ -221,6 +255,7 @@ end_wait(FastPath *self, HttpClient *client)
                : watch_native(self, &client->native, client->fd, EPOLLIN);
 }
 
+/* Takes the next handshake step; the scheduler or the overload queue calls this. */
 static PyObject *
 HttpClient_take_turn(HttpClient *client, PyObject *Py_UNUSED(nothing))
 {
@@ -233,6 +268,7 @@ HttpClient_take_turn(HttpClient *client, PyObject *Py_UNUSED(nothing))
     Py_RETURN_NONE;
 }
 
+/* Handles a client that hangs up while it waits in the overload queue. */
 static PyObject *
 HttpClient_on_left(HttpClient *client, PyObject *Py_UNUSED(event))
 {
@@ -247,23 +283,26 @@ HttpClient_abort(HttpClient *client, PyObject *Py_UNUSED(nothing))
                : call_method((PyObject *)&Native_Type, "abort", "O", client);
 }
 
+/* Closes a client that the overload queue has dropped without serving it. */
 static PyObject *
 HttpClient_shed(HttpClient *client, PyObject *nothing)
 {
-    client->stage = IN_HANDSHAKE; /* It has left the queue. */
+    client->stage = IN_HANDSHAKE; /* It has left the queue, so C can close it without Python. */
     return HttpClient_abort(client, nothing);
 }
 
 static PyObject *
 HttpClient_is_idle(HttpClient *client, void *Py_UNUSED(closure))
 {
-    const NativeClients *among = client->native.among;
-    return PyBool_FromLong(among != NULL && client->stage == SPEAKS_HTTP &&
+    const NativeClients *client_set = client->native.among;
+    return PyBool_FromLong(client_set != NULL && client->stage == SPEAKS_HTTP &&
                            client->kept_head == NULL &&
-                           exchange_at(among->fast_path, client->fd) == NULL);
+                           exchange_at(client_set->fast_path, client->fd) == NULL);
 }
 
-/* Looks for all that the struct lacks in its successor. */
+/* Looks up an attribute. If the struct lacks it, this hands the client off to Python, and looks it
+ * up in the new object. A name that begins with an underscore causes no hand-off.
+ */
 static PyObject *
 HttpClient_getattro(HttpClient *client, PyObject *name)
 {
@@ -271,9 +310,10 @@ HttpClient_getattro(HttpClient *client, PyObject *name)
     if (found != NULL || PyUnicode_FindChar(name, '_', 0, 1, 1) == 0)
         return found;
     PyErr_Clear();
-    const NativeClients *among = client->native.among;
-    PyObject *successor = as_python(among == NULL ? NULL : among->fast_path, (PyObject *)client);
-    return successor == NULL ? NULL : PyObject_GetAttr(successor, name);
+    const NativeClients *client_set = client->native.among;
+    PyObject *python_object =
+        as_python(client_set == NULL ? NULL : client_set->fast_path, (PyObject *)client);
+    return python_object == NULL ? NULL : PyObject_GetAttr(python_object, name);
 }
 
 static PyMethodDef HttpClient_methods[] = {

@@ -1,6 +1,6 @@
-/* Begins an `HttpClient`, leads it through its TLS handshake, and takes its events.
+/* Creates an `HttpClient` for a new connection, runs its TLS handshake, and dispatches its events.
  *
- * See `TlsHandshake`, which gets each handshake that fails, stalls or is unusual.
+ * Python's `TlsHandshake` takes over each handshake that fails, stalls or is unusual.
  */
 
 #pragma once
@@ -9,7 +9,10 @@
 
 extern PyTypeObject HttpClient_Type;
 
-/* Takes the new connection `fd` from the IP address `peer`. `address_pair`: see `HttpClient`.
- * Returns 1; 0 to leave it to Python; or -1 with an exception, once it has closed `fd`. */
+/* Starts to serve the new connection `fd` from the IP address `peer`. `address_pair` has the
+ * addresses in its PROXY header, or is None.
+ *
+ * Returns 1; 0 to leave the connection to Python; or -1 with an exception set, after closing `fd`.
+ */
 int begin_http_client(FastPath *self, HttpOpening *opening, int fd, PyObject *peer,
                       PyObject *address_pair);

@@ -1,3 +1,10 @@
+/* Relays the bytes of a tunnel, such as a TCP connection or a WebSocket, without Python objects.
+ *
+ * `side` is CLIENT_END or BACKEND_END, and `!side` the opposite one. A tunnel has no status code,
+ * so it collects bits such as BACKEND_SENT, from which Python judges whether it was served or has
+ * failed. Unless they say otherwise, functions that return an int return 0, or -1 with an exception
+ * set.
+ */
 #include "relay.h"
 
 #include "../backend/connections.h"
@@ -7,8 +14,9 @@
 #include <sys/ioctl.h>
 #include <sys/socket.h>
 
-/* The ends ------------------------------------------------------------------------------------- */
+/* The two sockets ------------------------------------------------------------------------------ */
 
+/* Returns the TLS record layer of `end`, or NULL without TLS. */
 static TlsRecords *
 records_at(const RelayEnd *end)
 {
@@ -35,7 +43,7 @@ give_socket(RelayEnd *end)
 }
 
 int
-close_end(FastPath *self, RelayEnd *end, int resets)
+close_end(FastPath *self, RelayEnd *end, int with_reset)
 {
     int fd = end->fd;
     if (fd < 0)
@@ -43,7 +51,7 @@ close_end(FastPath *self, RelayEnd *end, int resets)
     if (unwatch(self, fd) < 0)
         return -1;
     end->fd = -1;
-    if (resets)
+    if (with_reset) /* A linger time of zero makes `close` send a reset. */
         setsockopt(fd, SOL_SOCKET, SO_LINGER, &(struct linger){1, 0}, sizeof(struct linger));
     if (end->channel != NULL)
         return succeeded(call_method(end->channel, "close", NULL));
@@ -51,7 +59,9 @@ close_end(FastPath *self, RelayEnd *end, int resets)
     return 0;
 }
 
-/* Does as `keep_alive`. Most connections end long before a probe, and save these calls. */
+/* Enables TCP keepalive at the backend's socket. This is put off until the tunnel has lasted a
+ * while, because most connections end long before a probe, and so save these system calls.
+ */
 static void
 keep_backend_alive(Relay *relay)
 {
@@ -67,15 +77,18 @@ keep_backend_alive(Relay *relay)
 
 /* Counting ------------------------------------------------------------------------------------- */
 
+/* Adds `change`, 1 or -1, to the numbers of open tunnels of the listener and of the process. */
 static void
-count_open(TunnelPlan *plan, int by)
+count_open(TunnelPlan *plan, int change)
 {
-    AS(ListenerClients, plan->host)->tunnels_open += by;
-    AS(OwnedTunnels, plan->owner)->count += by;
-    AS(OwnedTunnels, plan->owner)->websockets += by * plan->is_websocket;
+    AS(ListenerClients, plan->host)->tunnels_open += change;
+    AS(OwnedTunnels, plan->owner)->count += change;
+    AS(OwnedTunnels, plan->owner)->websockets += change * plan->is_websocket;
 }
 
-/* Counts the evidence by which Python judges the outcome. */
+/* Counts the tunnel's outcome bits in its plan, which has the number of tunnels for each
+ * combination of bits. This happens once: at the first check of its time-outs, or else at its end.
+ */
 static int
 count_evidence(FastPath *self, Relay *relay)
 {
@@ -83,42 +96,54 @@ count_evidence(FastPath *self, Relay *relay)
         return 0;
     relay->is_judged = 1;
     int is_brief = self->now_s - relay->native.began_at - relay->wait_s < WAITED_S;
-    PyObject *seen = PyLong_FromLong(relay->seen | is_brief * WAS_BRIEF);
-    if (seen == NULL)
+    PyObject *bits = PyLong_FromLong(relay->seen | is_brief * WAS_BRIEF);
+    if (bits == NULL)
         return -1;
-    PyObject *before = PyDict_GetItem(relay->plan->evidence, seen);
-    PyObject *times = PyLong_FromLong(before == NULL ? 1 : PyLong_AsLong(before) + 1);
-    int result = times == NULL ? -1 : PyDict_SetItem(relay->plan->evidence, seen, times);
-    Py_DECREF(seen);
-    Py_XDECREF(times);
+    PyObject *old_count = PyDict_GetItem(relay->plan->evidence, bits);
+    PyObject *new_count = PyLong_FromLong(old_count == NULL ? 1 : PyLong_AsLong(old_count) + 1);
+    int result = new_count == NULL ? -1 : PyDict_SetItem(relay->plan->evidence, bits, new_count);
+    Py_DECREF(bits);
+    Py_XDECREF(new_count);
     return result;
 }
 
-/* Does as `close_frame_in`. */
+/* Records a WebSocket Close frame, if the `size` bytes at `frame` are exactly that frame, and it is
+ * the tunnel's first one. Python's version is `close_frame_in`.
+ */
 static void
-note_close(Relay *relay, int side, const uint8_t *read, ssize_t size)
+note_close(Relay *relay, int side, const uint8_t *frame, ssize_t size)
 {
+    /* The second byte is the payload's length. A client's frame also has a four-byte mask, and sets
+     * the top bit of that byte.
+     */
     if (!relay->plan->is_websocket || relay->seen & CLOSING || size < 2 ||
-        read[1] != (side == BACKEND_END ? size - 2 : size - 6 + 0x80))
+        frame[1] != (side == BACKEND_END ? size - 2 : size - 6 + 0x80))
         return;
     relay->seen |= side == BACKEND_END ? BACKEND_SENT_CLOSE : CLIENT_SENT_CLOSE;
-    int code = side == BACKEND_END && size >= 4 ? read[2] << 8 | read[3] : 0;
-    if (code == POLICY_VIOLATION || code >= APPLICATION_CODE_MIN)
+    int close_code = side == BACKEND_END && size >= 4 ? frame[2] << 8 | frame[3] : 0;
+    /* With these codes an application asks for a login, which does not count as a dropped
+     * WebSocket.
+     */
+    if (close_code == POLICY_VIOLATION || close_code >= APPLICATION_CODE_MIN)
         relay->seen |= END_JUDGED;
 }
 
-/* Counts a WebSocket that `is_dropped`, at a FIN or a reset from `side`. */
+/* Counts a WebSocket as dropped if the backend has initiated its end. Call this at a FIN or a reset
+ * from `side`. Python's version is `is_dropped`.
+ */
 static void
 judge_end(Relay *relay, int side)
 {
     if (!relay->plan->is_websocket || relay->seen & END_JUDGED)
         return;
-    int was_asked = relay->seen & CLIENT_SENT_CLOSE && !(relay->seen & CLIENT_SENT_LAST);
-    relay->plan->dropped += relay->seen & BACKEND_SENT_CLOSE || (side == BACKEND_END && !was_asked);
+    /* A client's Close frame that has got no reply was itself the reply to one. */
+    int client_began_close = relay->seen & CLIENT_SENT_CLOSE && !(relay->seen & CLIENT_SENT_LAST);
+    relay->plan->dropped +=
+        relay->seen & BACKEND_SENT_CLOSE || (side == BACKEND_END && !client_began_close);
     relay->seen |= END_JUDGED;
 }
 
-/* Returns the fields of a `TunnelHistory`; NULL with an exception. */
+/* Returns a tuple with the fields of a `TunnelHistory`, or NULL with an exception set. */
 static PyObject *
 history_of(const Relay *relay)
 {
@@ -128,6 +153,7 @@ history_of(const Relay *relay)
                          relay->seen);
 }
 
+/* Queues the tunnel's access-log line. Python formats many lines at once, which is cheaper. */
 static int
 log_later(FastPath *self, Relay *relay)
 {
@@ -139,25 +165,29 @@ log_later(FastPath *self, Relay *relay)
     return !result && is_full ? call(self, owner, "write_lines", NULL) : result;
 }
 
-/* The end -------------------------------------------------------------------------------------- */
+/* Ending a tunnel ------------------------------------------------------------------------------ */
 
-/* Takes the tunnel out of the `RoomRegister`, if it is there. */
+/* Removes the tunnel from the `RoomRegister`, if it is there. A room is a session that many clients
+ * share, such as a document.
+ */
 static int
 leave_room(FastPath *self, Relay *relay)
 {
     PyObject *in_rooms = AS(OwnedTunnels, relay->plan->owner)->in_rooms;
-    int is_there = PyDict_GET_SIZE(in_rooms) ? PyDict_Contains(in_rooms, (PyObject *)relay) : 0;
-    return is_there > 0 ? call(self, (PyObject *)relay->plan, "leave_room", (PyObject *)relay)
-                        : is_there;
+    int is_registered =
+        PyDict_GET_SIZE(in_rooms) ? PyDict_Contains(in_rooms, (PyObject *)relay) : 0;
+    return is_registered > 0 ? call(self, (PyObject *)relay->plan, "leave_room", (PyObject *)relay)
+                             : is_registered;
 }
 
+/* Closes both sockets, with a reset if `with_reset` is set, and counts and logs the tunnel. */
 static int
-end_relay(FastPath *self, Relay *relay, int resets)
+end_relay(FastPath *self, Relay *relay, int with_reset)
 {
     release_native(&relay->native);
     count_open(relay->plan, -1);
-    if (close_end(self, &relay->ends[CLIENT_END], resets) < 0 ||
-        close_end(self, &relay->ends[BACKEND_END], resets) < 0 || leave_room(self, relay) < 0 ||
+    if (close_end(self, &relay->ends[CLIENT_END], with_reset) < 0 ||
+        close_end(self, &relay->ends[BACKEND_END], with_reset) < 0 || leave_room(self, relay) < 0 ||
         count_evidence(self, relay) < 0)
         return leave_backend_after_error(self, relay->plan->backend);
     if (leave_backend(self, relay->plan->backend, 0) < 0)
@@ -171,13 +201,15 @@ abort_relay(FastPath *self, Native *client)
     return end_relay(self, (Relay *)client, 1);
 }
 
-/* Gives the tunnel to Python, with the result of the last read at `side`; see `TunnelPlan.adopt`.
- * This steals the reference to `pending`. */
+/* Hands the tunnel off to Python's `TunnelPlan.adopt`. `pending` is the part of the last read at
+ * `side` that Python still has to handle: unsent bytes, b"" for a FIN, an OSError, or None. This
+ * steals the reference to it.
+ */
 static int
 give_up_relay(FastPath *self, Relay *relay, int side, PyObject *pending)
 {
-    RelayEnd *down = &relay->ends[CLIENT_END], *up = &relay->ends[BACKEND_END];
-    int fds[] = {down->fd, up->fd};
+    RelayEnd *client_end = &relay->ends[CLIENT_END], *backend_end = &relay->ends[BACKEND_END];
+    int fds[] = {client_end->fd, backend_end->fd};
     if (pending == NULL || sync_reactor(self) < 0 || leave_room(self, relay) < 0) {
         Py_XDECREF(pending);
         return -1;
@@ -185,12 +217,14 @@ give_up_relay(FastPath *self, Relay *relay, int side, PyObject *pending)
     keep_backend_alive(relay);
     release_native(&relay->native);
     count_open(relay->plan, -1);
-    relay->native.successor = call_method(
-        (PyObject *)relay->plan, "adopt", "N(NO)(NO)ddOiN", history_of(relay), give_socket(down),
-        boolean(down->has_ended), give_socket(up), boolean(up->has_ended), relay->progress_at,
-        relay->renew_at, boolean(relay->is_judged), side, pending);
+    relay->native.successor =
+        call_method((PyObject *)relay->plan, "adopt", "N(NO)(NO)ddOiN", history_of(relay),
+                    give_socket(client_end), boolean(client_end->has_ended),
+                    give_socket(backend_end), boolean(backend_end->has_ended), relay->progress_at,
+                    relay->renew_at, boolean(relay->is_judged), side, pending);
     if (relay->native.successor != NULL)
         return 0;
+    /* Python has failed to take over, so make sure that no event reaches this struct any more. */
     unwatch(self, fds[CLIENT_END]);
     unwatch(self, fds[BACKEND_END]);
     return -1;
@@ -215,7 +249,7 @@ clear_relay(Native *client)
     Py_CLEAR(relay->ends[BACKEND_END].channel);
 }
 
-/* Bytes ---------------------------------------------------------------------------------------- */
+/* Forwarding ----------------------------------------------------------------------------------- */
 
 int
 pass_on(FastPath *self, Relay *relay, int side, Span bytes)
@@ -225,15 +259,18 @@ pass_on(FastPath *self, Relay *relay, int side, Span bytes)
                                        : send(to->fd, bytes.at, bytes.size, MSG_NOSIGNAL);
     if (sent == (ssize_t)bytes.size)
         return 0;
-    Span rest = sent > 0 ? without_first(bytes, sent) : bytes;
-    return give_up_relay(self, relay, side, PyBytes_FromStringAndSize(rest.at, rest.size));
+    /* C has no buffer for a slow receiver, and handles no error; Python does both. */
+    Span unsent = sent > 0 ? without_first(bytes, sent) : bytes;
+    return give_up_relay(self, relay, side, PyBytes_FromStringAndSize(unsent.at, unsent.size));
 }
 
+/* Forwards a FIN from `side`, and ends the tunnel if the opposite side has already sent one. */
 static int
 pass_fin_on(FastPath *self, Relay *relay, int side)
 {
     RelayEnd *from = &relay->ends[side], *to = &relay->ends[!side];
     judge_end(relay, side);
+    /* If a TLS stream has ended without close_notify, end the other TLS stream in the same way. */
     if (from->channel && to->channel && records_at(from)->was_cut && !relay->plan->is_websocket &&
         call(self, to->channel, "omit_close_notify", NULL) < 0)
         return -1;
@@ -247,17 +284,20 @@ pass_fin_on(FastPath *self, Relay *relay, int side)
         shutdown(to->fd, SHUT_WR);
     from->has_ended = 1;
     relay->seen |= side == CLIENT_END ? CLIENT_ENDED : BACKEND_ENDED;
-    return watch_native(self, &relay->native, from->fd, 0);
+    return watch_native(self, &relay->native, from->fd, 0); /* Watch only for errors. */
 }
 
-/* Handles a failed read. A reset must not overtake bytes: Python waits for those still owed. */
+/* Forwards a failed read at `side`, whose error is in `errno`, as a reset. */
 static int
 pass_reset_on(FastPath *self, Relay *relay, int side)
 {
-    int owed_bytes, error = errno;
+    int unacked_bytes, error = errno;
     judge_end(relay, side);
-    if (relay->ends[!side].has_ended || ioctl(relay->ends[!side].fd, TIOCOUTQ, &owed_bytes) < 0 ||
-        owed_bytes) {
+    /* A reset would discard the bytes that the opposite side has not acknowledged yet, so Python
+     * takes over, and waits for those. It also handles a tunnel that is already half closed.
+     */
+    if (relay->ends[!side].has_ended ||
+        ioctl(relay->ends[!side].fd, TIOCOUTQ, &unacked_bytes) < 0 || unacked_bytes) {
         errno = error;
         return give_up_relay(self, relay, side, read_error(records_at(&relay->ends[side])));
     }
@@ -265,13 +305,16 @@ pass_reset_on(FastPath *self, Relay *relay, int side)
     return end_relay(self, relay, 1);
 }
 
+/* Reads once from the side whose socket is `fd`, and forwards the bytes, the FIN or the error. */
 static int
 relay_event(FastPath *self, Native *client, int fd, uint32_t Py_UNUSED(mask))
 {
     Relay *relay = (Relay *)client;
     int side = fd == relay->ends[BACKEND_END].fd;
     RelayEnd *from = &relay->ends[side];
-    if (from->has_ended) /* It is broken, which the next write will show. */
+    /* After its FIN, a side has events only if it is broken, which the next write to it will show.
+     */
+    if (from->has_ended)
         return unwatch(self, fd);
     ssize_t size = from->channel != NULL ? receive_decrypted(records_at(from), self->in, READ_BYTES)
                                          : recv(fd, self->in, READ_BYTES, 0);
@@ -279,6 +322,8 @@ relay_event(FastPath *self, Native *client, int fd, uint32_t Py_UNUSED(mask))
         return is_early(size) ? 0 : pass_reset_on(self, relay, side);
     if (size == 0)
         return pass_fin_on(self, relay, side);
+
+    /* Update the idle time, the outcome bits and the counters. */
     TunnelPlan *plan = relay->plan;
     relay->progress_at = self->now_s;
     relay->seen &= ~CLIENT_SENT_LAST;
@@ -288,23 +333,29 @@ relay_event(FastPath *self, Native *client, int fd, uint32_t Py_UNUSED(mask))
         relay->seen |= CARRIES_TLS;
     from->read_bytes += size;
     if (side == BACKEND_END && relay->is_judged) {
+        /* Count each second in which the backend sends anything. */
         uint8_t second = (uint8_t)(long long)self->now_s;
         plan->active_s += second != relay->active_second;
         relay->active_second = second;
     }
     if ((uint8_t)self->in[0] == CLOSE_FRAME)
         note_close(relay, side, (const uint8_t *)self->in, size);
+
     if (pass_on(self, relay, side, (Span){self->in, size}) < 0)
         return -1;
+
+    /* Python takes over a bulk transfer without TLS, so that the kernel can splice it. */
     int is_bulk = size >= BULKY_BYTES_MIN && from->read_bytes >= SPLICED_FROM_BYTES;
     if (!is_bulk || !client->among || from->channel || relay->ends[!side].channel)
         return 0;
     return relay_to_python(self, client);
 }
 
-/* Time ----------------------------------------------------------------------------------------- */
+/* Time-outs ------------------------------------------------------------------------------------ */
 
-/* Returns whether the tunnel has to keep a pin alive; the node does that once for a whole room. */
+/* Returns whether the tunnel has to renew its session's pin (stick-table entry). For a room, a
+ * session that many clients share, the node does that once for all of its tunnels.
+ */
 static int
 renews_pin(const Relay *relay)
 {
@@ -314,10 +365,11 @@ renews_pin(const Relay *relay)
 static double
 next_check_of(const Relay *relay)
 {
-    double idle_at = relay->progress_at + relay->plan->idle_s;
-    return renews_pin(relay) ? Py_MIN(idle_at, relay->renew_at) : idle_at;
+    double idle_deadline = relay->progress_at + relay->plan->idle_s;
+    return renews_pin(relay) ? Py_MIN(idle_deadline, relay->renew_at) : idle_deadline;
 }
 
+/* Hands an idle tunnel off to Python, or else renews its pin if that is due. */
 static int
 check_relay(FastPath *self, Native *client, double now)
 {
@@ -327,25 +379,29 @@ check_relay(FastPath *self, Native *client, double now)
     if (now >= relay->progress_at + relay->plan->idle_s)
         return relay_to_python(self, client);
     keep_backend_alive(relay);
-    int renews = renews_pin(relay) && now >= relay->renew_at;
-    if (renews)
+    int is_renewal_due = renews_pin(relay) && now >= relay->renew_at;
+    if (is_renewal_due)
         relay->renew_at = now + relay->plan->renew_every_s;
     if (check_native_at(client, next_check_of(relay)) < 0)
         return -1;
-    return renews ? call(self, (PyObject *)relay->plan, "renew", relay->key) : 0;
+    return is_renewal_due ? call(self, (PyObject *)relay->plan, "renew", relay->key) : 0;
 }
 
-const NativeKind RELAY = {sizeof(Relay),   relay_event, check_relay,
-                          relay_to_python, abort_relay, clear_relay};
+const NativeKind RELAY = {.size_bytes = sizeof(Relay),
+                          .on_event = relay_event,
+                          .on_due = check_relay,
+                          .to_python = relay_to_python,
+                          .abort = abort_relay,
+                          .clear = clear_relay};
 
-/* The start ------------------------------------------------------------------------------------ */
+/* Starting a tunnel ---------------------------------------------------------------------------- */
 
 Relay *
-make_relay(PyObject *among, const NativeKind *kind, PyObject *plan, PyObject *key, PyObject *origin,
-           PyObject *tally)
+make_relay(PyObject *client_set, const NativeKind *kind, PyObject *plan, PyObject *key,
+           PyObject *origin, PyObject *tally)
 {
-    assert(Py_IS_TYPE(among, &NativeClients_Type));
-    Relay *relay = (Relay *)new_native((NativeClients *)among, kind, Py_HUGE_VAL);
+    assert(Py_IS_TYPE(client_set, &NativeClients_Type));
+    Relay *relay = (Relay *)new_native((NativeClients *)client_set, kind, Py_HUGE_VAL);
     if (relay == NULL)
         return NULL;
     relay->plan = AS(TunnelPlan, Py_NewRef(plan));
@@ -365,29 +421,33 @@ start_relay(FastPath *self, Relay *relay)
     relay->wait_s = (float)(self->now_s - relay->native.began_at);
     relay->progress_at = self->now_s;
     relay->renew_at = self->now_s + plan->renew_every_s;
+
+    /* The first check counts the outcome of a tunnel that is still open, so it must come soon. */
     double due_at = Py_MIN(next_check_of(relay), self->now_s + SILENT_S);
     if (move_native(&relay->native, (NativeClients *)plan->tunnels, due_at) < 0 ||
         PyDict_SetItem(AS(OwnedTunnels, plan->owner)->plans, (PyObject *)plan, Py_None) < 0 ||
         (plan->is_shared && call(self, (PyObject *)plan, "join_room", (PyObject *)relay) < 0))
         return -1;
+    /* If the backend has been failing, tell Python that it has accepted a connection again. */
     return INTEGER(backend, failures, plan->backend) ? call(self, (PyObject *)plan, "reached", NULL)
                                                      : 0;
 }
 
+/* Takes over a tunnel whose two connections Python has set up. */
 PyObject *
 FastPath_relay(FastPath *self, PyObject *args)
 {
     PyObject *plan, *socks[2], *key, *origin, *tally;
-    uint8_t seen;
+    uint8_t outcome_bits;
     if (!PyArg_ParseTuple(args, "O!OOOOOb", TunnelPlan_class, &plan, &socks[CLIENT_END],
-                          &socks[BACKEND_END], &key, &origin, &tally, &seen) ||
+                          &socks[BACKEND_END], &key, &origin, &tally, &outcome_bits) ||
         follow_reactor(self) < 0)
         return NULL;
     Relay *relay = make_relay(AS(TunnelPlan, plan)->tunnels, &RELAY, plan, key, origin, tally);
     if (relay == NULL)
         return NULL;
     Py_INCREF(relay);
-    relay->seen = seen;
+    relay->seen = outcome_bits;
     int failed = start_relay(self, relay) < 0;
     for (int side = CLIENT_END; side <= BACKEND_END && !failed; side++)
         failed = take_socket(&relay->ends[side], socks[side]) < 0 ||
@@ -397,6 +457,7 @@ FastPath_relay(FastPath *self, PyObject *args)
     return failed ? NULL : Py_NewRef(Py_None);
 }
 
+/* Returns whether `tunnel` is a started relay that C still serves. */
 static int
 is_open_relay(PyObject *tunnel)
 {

@@ -1,7 +1,10 @@
-/* A tunnel that the C code owns: it copies bytes and passes ends on; see
- * `tunnel/native_tunnels.py`.
+/* `Relay`, a tunnel that C serves without Python objects, such as a TCP connection or a WebSocket.
+ * It copies bytes in both directions, and forwards FINs and resets; see `tunnel/native_tunnels.py`.
  *
- * Python gets the tunnel at a backlog or the idle time-out, and when splicing would cost less.
+ * Python takes the tunnel over when a receiver is too slow, at the idle time-out, and when splicing
+ * would be cheaper than copying.
+ *
+ * Functions that return an int return 0, or -1 with an exception set.
  */
 
 #pragma once
@@ -9,50 +12,65 @@
 #include "../tls.h"
 #include "clients.h"
 
+/* The two sides of a tunnel, as indexes of `Relay.ends`; `!side` is the opposite side. */
 enum { CLIENT_END, BACKEND_END };
 
+/* The socket at one side of a tunnel. */
 typedef struct {
-    PyObject *channel; /* The `TlsChannel`, which has `records` and owns `fd`; NULL without TLS. */
+    PyObject *channel; /* The `TlsChannel`, which owns `fd`; NULL without TLS. */
     long long read_bytes;
     int fd;
-    char has_ended; /* Its FIN has been passed on. */
+    char has_ended; /* This side has sent a FIN, which has been forwarded. */
 } RelayEnd;
 
 typedef struct {
     Native native;
-    TunnelPlan *plan;
-    PyObject *key, *origin, *tally; /* See `TunnelPlan.adopt`; each may be None. */
-    PyObject *attempt;              /* Only while `tcp.c` connects to the backend. */
+    TunnelPlan *plan; /* The settings and counters that it shares with similar tunnels. */
+    /* C only keeps these three for Python; each may be None. See `TunnelHistory`. */
+    PyObject *key;     /* The session key. */
+    PyObject *origin;  /* What the access rules know of the client. */
+    PyObject *tally;   /* The figures for the access log from before C took over. */
+    PyObject *attempt; /* While `tcp.c` connects: the routing decision, or a `ConnectAttempt`. */
     RelayEnd ends[2];
-    double progress_at, renew_at;
+    double progress_at;    /* When bytes last arrived. */
+    double renew_at;       /* When its session is next renewed in the stick table. */
     float wait_s;          /* The time from `began_at` to the start of the tunnel. */
-    uint16_t seen;         /* The evidence for its outcome; see `tunnel/opening.py`. */
-    uint8_t active_second; /* The latest second that `active_s` has, modulo 256. */
-    uint8_t is_judged : 1, lacks_keep_alive : 1;
+    uint16_t seen;         /* Bits for which side has sent or closed; see `tunnel/opening.py`. */
+    uint8_t active_second; /* The latest second that `plan->active_s` has counted, modulo 256. */
+    /* It has been counted for the statistics of served and failed tunnels. */
+    uint8_t is_judged : 1;
+    /* TCP keepalive is not yet enabled at the backend's socket. */
+    uint8_t lacks_keep_alive : 1;
 } Relay;
 
 extern const NativeKind RELAY;
 
-/* Returns a struct without sockets, which counts as one of `among`; NULL with an exception. */
-Relay *make_relay(PyObject *among, const NativeKind *kind, PyObject *plan, PyObject *key,
+/* Returns a new relay without sockets, as a borrowed reference from the set of clients
+ * `client_set`; or NULL with an exception set.
+ */
+Relay *make_relay(PyObject *client_set, const NativeKind *kind, PyObject *plan, PyObject *key,
                   PyObject *origin, PyObject *tally);
 
-/* Begins the tunnel. The caller has filled in `ends`, has entered the backend, and has both sockets
- * watched for EPOLLIN, with `relay` as their handler. */
+/* Starts the tunnel. The caller counts it as a user of the backend, fills in `ends`, and has both
+ * sockets watched for EPOLLIN, with `relay` as their handler.
+ */
 int start_relay(FastPath *self, Relay *relay);
 
-/* Sends `bytes` from the end `side` to the other one; Python gets the tunnel if some are left. */
+/* Sends `bytes` from `side` to the opposite side. Python takes over if not all are accepted. */
 int pass_on(FastPath *self, Relay *relay, int side, Span bytes);
 
-/* Gives `end` a socket from Python: a descriptor, or a `TlsChannel` that has `records`. */
+/* Gives `end` a socket from Python: a descriptor, or a `TlsChannel` whose records C handles. */
 int take_socket(RelayEnd *end, PyObject *sock);
 
-/* Returns the socket of `end`, which no longer has it, in that form; NULL with an exception. */
+/* Removes the socket from `end`, and returns it for Python, as a descriptor or a `TlsChannel`; or
+ * NULL with an exception set.
+ */
 PyObject *give_socket(RelayEnd *end);
 
-/* Closes the socket of `end`, if it has one. */
-int close_end(FastPath *self, RelayEnd *end, int resets);
+/* Closes the socket of `end`, if it has one; with a TCP reset if `with_reset` is set. */
+int close_end(FastPath *self, RelayEnd *end, int with_reset);
 
+/* Releases the Python objects of a relay that is being freed. */
 void clear_relay(Native *client);
 
 /* Methods of `FastPath`; see `net/reactor.py`. */

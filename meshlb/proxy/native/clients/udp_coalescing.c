@@ -1,3 +1,6 @@
+/* Saves wake-ups at a busy one-way UDP listener: after a read, epoll ignores the socket for a short
+ * pause, and a timer then triggers the next read.
+ */
 #include "udp_coalescing.h"
 
 #include "udp_sockets.h"
@@ -10,11 +13,14 @@ static const double WINDOW_S = 0.1;
 /* A timer is closed after this time, so that a quiet listener has none. */
 static const double TIMER_LIFE_S = 5.0;
 
+/* A timerfd that ends the pauses of one listener. It is a `Native`, so that it gets events and a
+ * deadline like a client. */
 typedef struct {
     Native native;
     UdpPlan *udp;
     ReadDatagrams receive;
-    int fd, is_paused;
+    int fd;
+    int is_paused; /* Epoll ignores the listening socket at present. */
 } ReadTimer;
 
 /* Pauses the listener for `pause_s`, which is less than a second; 0 ends the pause. */
@@ -23,7 +29,7 @@ set_pause(FastPath *self, ReadTimer *timer, double pause_s)
 {
     if (!timer->is_paused && pause_s == 0)
         return;
-    /* Setting the timer also clears its event. */
+    /* Setting the timer also clears its pending event, so the timerfd is never read. */
     struct itimerspec setting = {.it_value.tv_nsec = (long)ceil(pause_s * 1e9)};
     int is_paused = timerfd_settime(timer->fd, 0, &setting, NULL) == 0 && pause_s > 0;
     if (is_paused == timer->is_paused)
@@ -64,7 +70,7 @@ static const NativeKind READ_TIMER = {.size_bytes = sizeof(ReadTimer),
                                       .abort = close_timer,
                                       .clear = clear_timer};
 
-/* Gives the listener a timer, unless the kernel refuses. */
+/* Gives the listener a timer, unless the kernel refuses. Returns 0, or -1 with an exception set. */
 static int
 open_timer(FastPath *self, UdpPlan *udp, ReadDatagrams receive)
 {
@@ -88,30 +94,34 @@ open_timer(FastPath *self, UdpPlan *udp, ReadDatagrams receive)
     return -1;
 }
 
-/* Returns how long to pause after `reads` datagrams; 0 for no pause. */
+/* Updates the measured rate with the `datagram_count` datagrams that were just read, and returns
+ * how long to pause; 0 means not at all.
+ */
 static double
-next_pause_s(UdpPlan *udp, long reads, double now_s)
+next_pause_s(UdpPlan *udp, long datagram_count, double now_s)
 {
     if (!udp->may_pause)
         return 0;
-    udp->window_reads += reads;
+    udp->window_reads += datagram_count;
     if (now_s >= udp->window_at + WINDOW_S) {
         udp->reads_per_s = (double)udp->window_reads / (now_s - udp->window_at);
         udp->window_at = now_s;
         udp->window_reads = 0;
     }
-    int has_more = reads >= DATAGRAMS_PER_EVENT_MAX;
+
+    /* Pause only if the queue is empty now, and the longest pause would collect two datagrams. */
+    int has_more = datagram_count >= DATAGRAMS_PER_EVENT_MAX;
     int saves_wake_ups = udp->reads_per_s * PAUSE_S_MAX >= 2;
-    if (!reads || has_more || !saves_wake_ups)
+    if (!datagram_count || has_more || !saves_wake_ups)
         return 0;
     return Py_MIN(PAUSE_S_MAX, DATAGRAMS_PER_PAUSE / udp->reads_per_s);
 }
 
 int
-coalesce_reads(FastPath *self, UdpPlan *udp, long reads, ReadDatagrams receive)
+coalesce_reads(FastPath *self, UdpPlan *udp, long datagram_count, ReadDatagrams receive)
 {
-    const NativeClients *timers = (NativeClients *)udp->timers;
-    double pause_s = next_pause_s(udp, reads, self->now_s);
+    const NativeClients *timers = (NativeClients *)udp->timers; /* It has at most one timer. */
+    double pause_s = next_pause_s(udp, datagram_count, self->now_s);
     if (pause_s > 0 && !timers->count && open_timer(self, udp, receive) < 0)
         return -1;
     if (timers->count)

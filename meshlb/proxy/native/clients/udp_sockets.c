@@ -1,3 +1,4 @@
+/* Opens the sockets from UDP flows to their backends, and keeps idle ones as spares for reuse. */
 #include "udp_sockets.h"
 
 #include "accepting.h"
@@ -5,6 +6,9 @@
 #include <linux/sock_diag.h>
 #include <sys/socket.h>
 
+/* A socket that waits for a new flow. It is a `Native`, so that it gets events and a deadline like
+ * a client; either one closes it.
+ */
 typedef struct {
     Native native;
     int fd, family;
@@ -13,9 +17,10 @@ typedef struct {
 int
 local_port(int fd)
 {
-    PeerAddress local = {.six.sin6_port = 0};
+    /* The port is at the same offset in the addresses of both IP versions. */
+    PeerAddress local = {.ipv6.sin6_port = 0};
     return getsockname(fd, &local.any, &(socklen_t){sizeof(local)}) ? 0
-                                                                    : ntohs(local.six.sin6_port);
+                                                                    : ntohs(local.ipv6.sin6_port);
 }
 
 uint32_t
@@ -64,10 +69,11 @@ static const NativeKind SPARE_SOCKET = {.size_bytes = sizeof(SpareSocket),
 int
 keep_socket(FastPath *self, PyObject *spares, int fd)
 {
-    PeerAddress local = {.six.sin6_family = AF_UNSPEC};
+    /* Connecting to AF_UNSPEC disconnects the socket. Keep it only if that has freed its port. */
+    PeerAddress local = {.ipv6.sin6_family = AF_UNSPEC};
     Native *spare = NULL;
     if (connect(fd, &local.any, sizeof(local)) == 0 &&
-        getsockname(fd, &local.any, &(socklen_t){sizeof(local)}) == 0 && !local.four.sin_port)
+        getsockname(fd, &local.any, &(socklen_t){sizeof(local)}) == 0 && !local.ipv4.sin_port)
         spare = new_native((NativeClients *)spares, &SPARE_SOCKET, self->now_s + SPARE_SOCKET_S);
     if (spare == NULL)
         return drop_socket(self, fd) < 0 || PyErr_Occurred() ? -1 : 0;
@@ -81,10 +87,11 @@ open_socket(FastPath *self, PyObject *spares, PyObject *address, Native *flow, i
 {
     const struct sockaddr *to = (void *)PyBytes_AS_STRING(address);
     socklen_t size = (socklen_t)PyBytes_GET_SIZE(address);
-    const NativeClients *among = (NativeClients *)spares;
-    if (among->count) {
-        SpareSocket *spare = (SpareSocket *)among->heap[among->count - 1];
-        /* A reply or an error for the earlier flow may have come just before its port was closed.
+    const NativeClients *spare_set = (NativeClients *)spares;
+    if (spare_set->count) {
+        SpareSocket *spare = (SpareSocket *)spare_set->heap[spare_set->count - 1];
+        /* Use the spare only if it has nothing to read: a reply or an error for its previous flow
+         * may have arrived just before its port was freed.
          */
         if (spare->family == to->sa_family && recv(spare->fd, &(char){0}, 1, 0) < 0 &&
             errno == EAGAIN && connect(spare->fd, to, size) == 0) {
@@ -95,6 +102,7 @@ open_socket(FastPath *self, PyObject *spares, PyObject *address, Native *flow, i
         if (drop_spare(self, &spare->native) < 0)
             return -1;
     }
+
     *fd = socket(to->sa_family, SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
     if (*fd >= 0 && connect(*fd, to, size) == 0)
         return watch_native(self, flow, *fd, EPOLLIN);

@@ -1,26 +1,29 @@
-/* The sockets of UDP flows towards their backends.
+/* Opens and reuses the sockets from UDP flows to their backends.
  *
- * The socket of a flow that has timed out is kept for the next flow, which saves creating, watching
- * and closing one. It gives up its port at once, so the next flow gets a random port like any
- * other; see `listeners/udp_ports.py`.
+ * The socket of a flow that has timed out is kept as a spare for the next flow, which saves
+ * creating, registering and closing one. It gives up its port at once, so the next flow gets a
+ * random port like any other; see `listeners/udp_ports.py`.
+ *
+ * Unless they say otherwise, functions that return an int return 0, or -1 with an exception set.
  */
 
 #pragma once
 
 #include "clients.h"
 
-/* Takes the watched socket `fd` among `spares` for `SPARE_SOCKET_S`, or else closes it. */
+/* Keeps the registered socket `fd` in the set `spares` for `SPARE_SOCKET_S`, or else closes it. */
 int keep_socket(FastPath *self, PyObject *spares, int fd);
 
-/* Returns the port of the socket `fd`, or 0. */
+/* Returns the local port of the socket `fd`, or 0 if it has none. */
 int local_port(int fd);
 
-/* Does as `dropped_by_kernel` in `net/sockets/udp.py`. */
+/* Returns how many datagrams the kernel has dropped at the socket `fd` so far; 0 if unknown. */
 uint32_t dropped_by_kernel(int fd);
 
-/* Closes the socket `fd`, which may be watched, or -1. */
+/* Unregisters and closes the socket `fd`; does nothing if `fd` is -1. */
 int drop_socket(FastPath *self, int fd);
 
-/* Does as `open_udp`, for a packed `address`, and lets `flow` have the events. `fd` gets the
- * socket, or -1 if the kernel refuses. */
+/* Connects a spare socket, or else a new one, to the packed `address`, and makes `flow` its event
+ * handler. `*fd` gets the socket, or -1 if the kernel refuses; that sets no exception.
+ */
 int open_socket(FastPath *self, PyObject *spares, PyObject *address, Native *flow, int *fd);

@@ -1,3 +1,4 @@
+/* Prepares this node's own responses, such as a redirect or a 429, and writes the access log. */
 #include "answers.h"
 
 #include "../http1_syntax.h"
@@ -8,60 +9,71 @@
 
 #include <time.h>
 
-/* Lets Python make the span of a sampled exchange, and its line; -1 with an exception. */
+/* Has Python record the tracing span and the access-log line of an exchange that is sampled for
+ * tracing. Returns 0, or -1 with an exception set.
+ */
 static int
-end_sampled(FastPath *self, Facts *facts, const Ending *ending)
+end_sampled(FastPath *self, Facts *facts, const Ending *summary)
 {
     if (sync_reactor(self) < 0)
         return -1;
     return succeeded(PyObject_CallFunction(
         end_sampled_OBJECT, ASKING VARIABLES "y#OOinddddd", ASKING_OF(facts), VARIABLES_OF(facts),
         facts->trace.own, (Py_ssize_t)facts->trace.own_bytes, boolean(facts->is_http2),
-        or_none(ending->session), ending->status, (Py_ssize_t)ending->sent_bytes, ending->pin_s,
-        ending->queue_s, ending->connect_s, ending->first_byte_s, ending->total_s));
+        or_none(summary->session), summary->status, (Py_ssize_t)summary->sent_bytes, summary->pin_s,
+        summary->queue_s, summary->connect_s, summary->first_byte_s, summary->total_s));
 }
 
-/* Writes the line for an exchange whose response began `ago_s` ago; -1 with an exception. */
+/* Writes the access-log line of an exchange whose response began `ago_s` seconds ago. Returns 0, or
+ * -1 with an exception set.
+ */
 static int
-log_ending(FastPath *self, Facts *facts, Ending ending, double ago_s)
+log_ending(FastPath *self, Facts *facts, Ending summary, double ago_s)
 {
     if (facts->trace.is_sampled)
-        return end_sampled(self, facts, &ending);
+        return end_sampled(self, facts, &summary);
+
     PyObject *template = AS(Plan, GET(route, plan, facts->route))->log;
     PyObject *log = recorder_of(facts->context)->access_log;
+    /* The log may be off, or limited to requests that have a high status or were slow. */
     if (template == Py_None || log == Py_None ||
-        (ending.status < recorder_of(facts->context)->logs_from_status &&
-         ending.total_s <= recorder_of(facts->context)->logs_beyond_s))
+        (summary.status < recorder_of(facts->context)->logs_from_status &&
+         summary.total_s <= recorder_of(facts->context)->logs_beyond_s))
         return 0;
+
     struct timespec now;
     clock_gettime(CLOCK_REALTIME, &now);
-    ending.answered_unix_s = now.tv_sec + now.tv_nsec / 1e9 - ago_s;
+    summary.answered_unix_s = now.tv_sec + now.tv_nsec / 1e9 - ago_s;
     Filled filled;
-    int done = fill(&self->scratch, facts, &ending, template, &filled);
-    if (done == 0)
+    int result = fill(&self->scratch, facts, &summary, template, &filled);
+    /* It is too late to leave this exchange to Python, so that is an error here. */
+    if (result == 0)
         PyErr_SetString(PyExc_RuntimeError,
                         "no request id or no room for a line of the access log");
-    PyObject *line = done <= 0 ? NULL : PyBytes_FromStringAndSize(filled.text.at, filled.text.size);
-    done = line == NULL ? -1 : succeeded(PyObject_CallMethodOneArg(log, NOTE_OBJECT, line));
+    PyObject *line =
+        result <= 0 ? NULL : PyBytes_FromStringAndSize(filled.text.at, filled.text.size);
+    result = line == NULL ? -1 : succeeded(PyObject_CallMethodOneArg(log, NOTE_OBJECT, line));
     Py_XDECREF(line);
-    return done;
+    return result;
 }
 
 inline int
 log_exchange(FastPath *self, Exchange *exchange)
 {
-    Ending ending = {.session = exchange->session,
-                     .status = exchange->response.status,
-                     .sent_bytes = exchange->response.body_bytes,
-                     .pin_s = exchange->pin_s,
-                     .queue_s = exchange->queue_s,
-                     .connect_s = exchange->connect_s,
-                     .first_byte_s = exchange->answered_at - exchange->asked_at,
-                     .total_s = self->now_s - exchange->asked_at};
-    return log_ending(self, &exchange->facts, ending, self->now_s - exchange->answered_at);
+    Ending summary = {.session = exchange->session,
+                      .status = exchange->response.status,
+                      .sent_bytes = exchange->response.body_bytes,
+                      .pin_s = exchange->pin_s,
+                      .queue_s = exchange->queue_s,
+                      .connect_s = exchange->connect_s,
+                      .first_byte_s = exchange->answered_at - exchange->asked_at,
+                      .total_s = self->now_s - exchange->asked_at};
+    return log_ending(self, &exchange->facts, summary, self->now_s - exchange->answered_at);
 }
 
-/* Returns whether `client` can take a whole response of this size at once. */
+/* Returns whether a response of `size` bytes, including its body, can be sent at once. With HTTP/2,
+ * its head has to fit well into one frame, and its body into the flow-control window.
+ */
 static int
 takes_answer(const Client *client, const Facts *facts, size_t size, size_t body_bytes)
 {
@@ -72,44 +84,51 @@ takes_answer(const Client *client, const Facts *facts, size_t size, size_t body_
     return size - body_bytes <= (size_t)FRAME_BYTES_MAX / 2 && (long)body_bytes <= window;
 }
 
-/* Returns the response `text` with the end of its head, in `room`; absent if it does not fit. */
+/* Copies the response `text` to `buffer`, and adds `Connection: close` if `closes_connection` is
+ * set. Returns the copy, which is absent if it does not fit.
+ */
 static Span
-write_answer(Buffer room, Span text, size_t body_bytes, int is_last)
+write_answer(Buffer buffer, Span text, size_t body_bytes, int closes_connection)
 {
     size_t head_bytes = text.size - body_bytes;
-    Writer out = writer_of(room);
-    append(&out, (Span){text.at, head_bytes - 2});
-    end_head(&out, is_last);
+    Writer out = writer_of(buffer);
+    append(&out, (Span){text.at, head_bytes - 2}); /* `end_head` writes the final CRLF. */
+    end_head(&out, closes_connection);
     append(&out, without_first(text, head_bytes));
     return written(&out);
 }
 
 int
-answer(FastPath *self, const Client *client, Facts *facts, Outgoing *outgoing, PyObject *question,
-       Count reason)
+prepare_local_response(FastPath *self, const Client *client, Facts *facts, Outgoing *outgoing,
+                       PyObject *question, Count reason)
 {
     const Request *request = &outgoing->request;
+    /* Python responds to requests that have a body, and to WebSocket handshakes. */
     if (!request->rest.is_over || request->body.size || request->opens_websocket)
         return count(facts, reason);
-    PyObject *repeated = decide(self, facts, question);
-    if (repeated == NULL || repeated == Py_None)
-        return succeeded(repeated) < 0 ? -1 : count(facts, reason);
-    Ending ending = {.status = (int)integer_at(repeated, REPEATED_STATUS),
-                     .sent_bytes = integer_at(repeated, REPEATED_BODY_BYTES)};
-    Filled said;
-    int done = fill(&self->scratch, facts, NULL, PyTuple_GET_ITEM(repeated, REPEATED_TEXT), &said);
+    PyObject *cached_response = decide(self, facts, question);
+    if (cached_response == NULL || cached_response == Py_None)
+        return succeeded(cached_response) < 0 ? -1 : count(facts, reason);
+
+    Ending summary = {.status = (int)integer_at(cached_response, REPEATED_STATUS),
+                      .sent_bytes = integer_at(cached_response, REPEATED_BODY_BYTES)};
+    Filled filled;
+    int result = fill(&self->scratch, facts, NULL, PyTuple_GET_ITEM(cached_response, REPEATED_TEXT),
+                      &filled);
     Span response = NO_SPAN;
-    if (done > 0 && takes_answer(client, facts, said.text.size, ending.sent_bytes))
-        response = write_answer(self->out, said.text, ending.sent_bytes, request->is_last);
+    if (result > 0 && takes_answer(client, facts, filled.text.size, summary.sent_bytes))
+        response = write_answer(self->out, filled.text, summary.sent_bytes, request->is_last);
+
     if (response.at != NULL) {
         outgoing->exchange = NULL;
         outgoing->unsent = response;
-        outgoing->answer_body_bytes = ending.sent_bytes;
-        numbers_of(PyTuple_GET_ITEM(repeated, REPEATED_TIMES))[0]++;
-        done = log_ending(self, facts, ending, 0) < 0 ? -1 : 1;
+        outgoing->answer_body_bytes = summary.sent_bytes;
+        /* Count the response; Python adds this number to its metrics later. */
+        numbers_of(PyTuple_GET_ITEM(cached_response, REPEATED_TIMES))[0]++;
+        result = log_ending(self, facts, summary, 0) < 0 ? -1 : 1;
     }
-    else if (done >= 0)
-        done = count(facts, reason);
-    Py_DECREF(repeated);
-    return done;
+    else if (result >= 0)
+        result = count(facts, reason);
+    Py_DECREF(cached_response);
+    return result;
 }

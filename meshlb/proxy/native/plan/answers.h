@@ -1,6 +1,7 @@
-/* Sends this node's own responses again, and writes the access log.
+/* Prepares this node's own responses, such as a redirect or a 429, and writes the access log.
  *
- * See `decision_cache/repeated_answers.py`. For the results of functions, see `../exchange.h`.
+ * Python renders such a response as a template, which C fills in for each request; see
+ * `decision_cache/repeated_answers.py`.
  */
 
 #pragma once
@@ -10,10 +11,14 @@
 #include "facts.h"
 #include "steps.h"
 
-/* Logs an exchange that has ended; -1 with an exception. */
+/* Writes the access-log line of a finished exchange. Returns 0, or -1 with an exception set. */
 int log_exchange(FastPath *self, Exchange *exchange);
 
-/* Lets `outgoing` have the response that `question` decides on, and counts and logs it. If that is
- * for Python, `reason` is counted. */
-int answer(FastPath *self, const Client *client, Facts *facts, Outgoing *outgoing,
-           PyObject *question, Count reason);
+/* Puts a response of this node's own into `outgoing`, and counts and logs it. `question` is the
+ * Python callback that renders its template.
+ *
+ * Returns 1; 0 if Python has to respond, in which case `reason` is counted; or -1 with an exception
+ * set.
+ */
+int prepare_local_response(FastPath *self, const Client *client, Facts *facts, Outgoing *outgoing,
+                           PyObject *question, Count reason);

@@ -1,3 +1,6 @@
+/* Compresses responses with Python's libraries. Unless they say otherwise, functions return 1, 0 to
+ * leave the response to Python, or -1 with an exception set.
+ */
 #include "compression.h"
 
 #include "../http2/syntax.h"
@@ -5,26 +8,35 @@
 #include "steps.h"
 #include "text_syntax.h"
 
-/* The fields of `ResponseCoding`. */
-enum { CODING_LINES, CODING_PACK, CODING_BEGIN };
+/* The fields of `ResponseCoding`, which is Python's decision on a kind of response. */
+enum {
+    CODING_LINES, /* The Content-Encoding and Vary lines to add. */
+    CODING_PACK,  /* Compresses a complete body; None if this client gets it uncompressed. */
+    CODING_BEGIN  /* Makes the compressor for a body that arrives in pieces. */
+};
 
-/* Returns a new reference to the item of `codings` for a response; NULL: for Python, or an
- * exception. `names` are those of the fields on which it depends. */
+/* Looks up a response in `codings`, Python's cache of decisions. The key consists of the status,
+ * the request's Accept-Encoding, and the response's fields that have one of `names`.
+ *
+ * Returns a new reference to a `ResponseCoding`, or to None if the response stays unchanged.
+ * Returns NULL if the key is too long, or with an exception set.
+ */
 static PyObject *
 find_coding(FastPath *self, const Exchange *exchange, const Head *head, PyObject *codings,
             PyObject *names)
 {
-    Writer room = writer_of(self->scratch.value), text = writer_of(self->scratch.path);
-    append(&text, (Span){head->text.begin + TEXT("HTTP/1.1 ").size, 3});
-    append(&text, accepted_codings(exchange->facts.head, &room));
+    Writer value_writer = writer_of(self->scratch.value),
+           key_writer = writer_of(self->scratch.path);
+    append(&key_writer, (Span){head->text.begin + TEXT("HTTP/1.1 ").size, 3});
+    append(&key_writer, accepted_codings(exchange->facts.head, &value_writer));
     for (Span lines = lines_of(head), line; next_part(&lines, '\n', &line) && line.size;)
         if (has_field(line, names, 0)) {
-            APPEND(&text, "\n");
-            append(&text, (Span){line.at, line.size - 1});
+            APPEND(&key_writer, "\n");
+            append(&key_writer, (Span){line.at, line.size - 1});
         }
-    if (room.has_overflowed || text.has_overflowed)
+    if (value_writer.has_overflowed || key_writer.has_overflowed)
         return NULL;
-    PyObject *key = PyBytes_FromStringAndSize(text.begin, written(&text).size);
+    PyObject *key = PyBytes_FromStringAndSize(key_writer.begin, written(&key_writer).size);
     if (key == NULL)
         return NULL;
     PyObject *coding = PyObject_GetItem(codings, key);
@@ -32,15 +44,17 @@ find_coding(FastPath *self, const Exchange *exchange, const Head *head, PyObject
     return coding;
 }
 
-/* Removes the fields with `names`, which describe the body as it came; keeps a weak ETag. */
+/* Adjusts `head` for a compressed body. This removes the fields with `names`, which describe the
+ * original body, makes the ETag weak, and announces a chunked body.
+ */
 static void
-describe_compressed(Head *head, PyObject *names, Buffer room)
+describe_compressed(Head *head, PyObject *names, Buffer buffer)
 {
-    Writer tag = writer_of(room);
-    write_weak_tag(&tag, lines_of(head));
-    head->text.has_overflowed |= tag.has_overflowed;
+    Writer etag_line = writer_of(buffer);
+    write_weak_tag(&etag_line, lines_of(head));
+    head->text.has_overflowed |= etag_line.has_overflowed;
     remove_fields(head, names);
-    replace_text(&head->text, (Span){lines_of(head).at, 0}, written(&tag));
+    replace_text(&head->text, (Span){lines_of(head).at, 0}, written(&etag_line));
     APPEND(&head->text, CHUNKED_LINE);
 }
 
@@ -48,10 +62,13 @@ int
 plan_compression(FastPath *self, const Exchange *exchange, Head *head, PyObject *step)
 {
     const Response *response = &exchange->response;
+    /* Skip a body that is already encoded, or known to be too short to gain from compression. */
     if (response->is_coded ||
         (!exchange->is_head && has_length(response->rest) &&
          response->body_bytes + response->rest.left_bytes < (size_t)LEAST_BYTES))
         return 1;
+
+    /* `names` has two tuples: the fields that the decision depends on, and those to remove. */
     PyObject *names = PyTuple_GET_ITEM(step, STEP_SECOND);
     PyObject *coding = find_coding(self, exchange, head, PyTuple_GET_ITEM(step, STEP_FIRST),
                                    PyTuple_GET_ITEM(names, 0));
@@ -59,47 +76,56 @@ plan_compression(FastPath *self, const Exchange *exchange, Head *head, PyObject 
         return 0;
     if (coding == NULL || coding == Py_None)
         return succeeded(coding) < 0 ? -1 : 1;
+
     Py_XSETREF(head->coding, coding);
-    Span added = span_at(coding, CODING_LINES);
+    Span added_lines = span_at(coding, CODING_LINES);
+    /* Apart from those lines, the head needs space for a weak ETag and for the framing line. */
     head->is_for_python |=
-        exchange->is_head || !may_grow(head, added.size + 2 * (size_t)SHORT_LINE_ROOM, 0);
+        exchange->is_head || !may_grow(head, added_lines.size + 2 * (size_t)SHORT_LINE_ROOM, 0);
     if (head->is_for_python)
         return 1;
     if (PyTuple_GET_ITEM(coding, CODING_PACK) != Py_None)
         describe_compressed(head, PyTuple_GET_ITEM(names, 1), self->scratch.value);
-    replace_text(&head->text, (Span){lines_of(head).at, 0}, added);
+    replace_text(&head->text, (Span){lines_of(head).at, 0}, added_lines);
     return 1;
 }
 
-/* Makes `*body` the bytes that a call has returned, and keeps them until the next piece. */
+/* Points `*body` at `compressed`, the result of a Python call, and keeps that alive until the next
+ * piece. This steals the reference. Returns 1, or -1 if `compressed` is NULL.
+ */
 static int
-use_compressed(FastPath *self, PyObject *packed, Span *body)
+use_compressed(FastPath *self, PyObject *compressed, Span *body)
 {
-    Py_XSETREF(self->scratch.head, packed);
-    if (packed == NULL)
+    Py_XSETREF(self->scratch.head, compressed);
+    if (compressed == NULL)
         return -1;
-    *body = span_of(packed);
+    *body = span_of(compressed);
     return 1;
 }
 
 int
 begin_compression(FastPath *self, Exchange *exchange, Head *head, Span *body)
 {
-    PyObject *pack = PyTuple_GET_ITEM(head->coding, CODING_PACK);
-    if (pack == Py_None)
+    PyObject *compress = PyTuple_GET_ITEM(head->coding, CODING_PACK);
+    if (compress == Py_None) /* The client accepts no coding, so only Vary was needed. */
         return 1;
+
     if (is_whole(&exchange->response)) {
-        PyObject *packed = PyObject_CallFunction(pack, "y#", body->at, (Py_ssize_t)body->size);
-        if (use_compressed(self, packed, body) < 0)
+        PyObject *compressed =
+            PyObject_CallFunction(compress, "y#", body->at, (Py_ssize_t)body->size);
+        if (use_compressed(self, compressed, body) < 0)
             return -1;
-        char room[SHORT_LINE_ROOM];
-        Writer line = ARRAY_WRITER(room);
+        char line_buffer[SHORT_LINE_ROOM];
+        Writer line = ARRAY_WRITER(line_buffer);
         write_content_length(&line, body->size);
         return body->size <= (size_t)READ_BYTES && !line.has_overflowed &&
                replace_chunked_line(head, written(&line));
     }
-    if (exchange->backend.stream.id) /* Python may have to read any of its frames once more. */
+
+    /* Python may have to read any frame of an HTTP/2 backend again, so it gets such a stream. */
+    if (exchange->backend.stream.id)
         return 0;
+    /* The arguments: whether the body has a stated length, and whether the client takes chunks. */
     Py_XSETREF(exchange->compressor,
                PyObject_CallFunctionObjArgs(
                    PyTuple_GET_ITEM(head->coding, CODING_BEGIN),
@@ -114,10 +140,11 @@ compress_piece(FastPath *self, Exchange *exchange, Piece *piece)
     Span content = content_of(piece->body, piece->before, self->translated);
     if (content.at == NULL)
         return 0;
-    PyObject *packed = call_method(exchange->compressor, "pass_on", "y#O", content.at,
-                                   (Py_ssize_t)content.size, boolean(piece->rest.is_over));
-    if (use_compressed(self, packed, &piece->body) < 0)
+    PyObject *compressed = call_method(exchange->compressor, "pass_on", "y#O", content.at,
+                                       (Py_ssize_t)content.size, boolean(piece->rest.is_over));
+    if (use_compressed(self, compressed, &piece->body) < 0)
         return -1;
-    piece->before = (Rest){0};
+    piece->before = (Rest){0}; /* The backend's framing does not apply to the new bytes. */
+    /* The first piece has to fit into `self->out` together with its head. */
     return !piece->head.size || piece->head.size + piece->body.size <= self->out.size;
 }

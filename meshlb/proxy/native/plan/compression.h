@@ -1,5 +1,7 @@
-/* Carries out the step COMPRESS. Python decides on each kind of response once, and its libraries
- * compress; see `filters/compression.py`. For the results of functions, see `../exchange.h`.
+/* Compresses responses, for the step COMPRESS. Python decides once for each kind of response, and
+ * its libraries do the compressing; see `filters/compression.py`.
+ *
+ * The functions return 1, 0 to leave the response to Python, or -1 with an exception set.
  */
 
 #pragma once
@@ -7,12 +9,15 @@
 #include "../exchange.h"
 #include "heads.h"
 
-/* Changes the fields of a response that is compressed for some clients, and sets `head->coding`. */
+/* Decides whether and how to compress a response. If it is compressible, this sets `head->coding`,
+ * and adjusts fields such as Vary, Content-Encoding and ETag.
+ */
 int plan_compression(FastPath *self, const Exchange *exchange, Head *head, PyObject *step);
 
-/* Compresses a whole `body`, or else gives `exchange` a compressor; states the framing in `head`.
+/* Compresses `*body` if it is complete, and states its new length in `head`. Otherwise this gives
+ * `exchange` a compressor for `compress_piece`.
  */
 int begin_compression(FastPath *self, Exchange *exchange, Head *head, Span *body);
 
-/* Replaces the body of `piece` by what the exchange's compressor makes of it, with its framing. */
+/* Replaces the body of `piece` by its compressed form, framed for the client. */
 int compress_piece(FastPath *self, Exchange *exchange, Piece *piece);

@@ -1,12 +1,17 @@
+/* Looks up routing decisions in a listener's cache, and calls Python on a miss.
+ *
+ * A `question` is a Python callback together with the template for its cache key. A `session` is a
+ * `KnownSession`, the decision on the backend of a request. A plan is a route compiled into steps.
+ */
 #include "decisions.h"
 
 #include "paths.h"
 #include "text_syntax.h"
 
 inline int
-count(const Facts *facts, Count what)
+count(const Facts *facts, Count counter)
 {
-    numbers_of(decisions_of(facts)->counts)[what]++;
+    numbers_of(decisions_of(facts)->counts)[counter]++;
     return 0;
 }
 
@@ -14,10 +19,10 @@ PyObject *
 make_key(FastPath *self, Facts *facts, PyObject *template, int *has_value)
 {
     Filled key;
-    int done = template == Py_None ? 0 : fill(&self->scratch, facts, NULL, template, &key);
-    *has_value = done <= 0 || key.has_value;
-    if (done <= 0)
-        return done < 0 ? NULL : Py_NewRef(Py_None);
+    int result = template == Py_None ? 0 : fill(&self->scratch, facts, NULL, template, &key);
+    *has_value = result <= 0 || key.has_value;
+    if (result <= 0)
+        return result < 0 ? NULL : Py_NewRef(Py_None);
     return PyBytes_FromStringAndSize(key.text.at, key.text.size);
 }
 
@@ -28,10 +33,12 @@ decide(FastPath *self, Facts *facts, PyObject *question)
     PyObject *key = make_key(self, facts, PyTuple_GET_ITEM(question, QUESTION_KEY), &has_value);
     if (key == NULL)
         return NULL;
-    PyObject *answer = PyDict_GetItem(decisions_of(facts)->answers, key);
+
+    /* Python caches nothing under the key None, so such a question is always a miss. */
+    PyObject *cached = PyDict_GetItem(decisions_of(facts)->answers, key);
     PyObject *decision = NULL;
-    if (answer != NULL && self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(answer, ANSWER_UNTIL)))
-        decision = Py_NewRef(PyTuple_GET_ITEM(answer, ANSWER_DECISION));
+    if (cached != NULL && self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(cached, ANSWER_UNTIL)))
+        decision = Py_NewRef(PyTuple_GET_ITEM(cached, ANSWER_DECISION));
     else if (sync_reactor(self) == 0)
         decision = PyObject_CallFunction(answer_OBJECT, ASKING "OOO", ASKING_OF(facts),
                                          PyTuple_GET_ITEM(question, QUESTION_DECIDE), key,
@@ -46,28 +53,33 @@ PyObject *
 use_route(Facts *facts, PyObject *route)
 {
     Py_SETREF(facts->route, Py_NewRef(route));
+    /* Python compiles a route's plan when the route gets its first request. */
     if (GET(route, plan, route) == Py_None &&
         succeeded(PyObject_CallFunctionObjArgs(plan_of_OBJECT, facts->context, route, NULL)) < 0)
         return NULL;
     return GET(route, plan, route);
 }
 
+/* A path search, with the request whose conditions its callback checks. */
 typedef struct {
-    Search search;
+    Search search; /* It comes first, so that the callback can cast its pointer to this struct. */
     FastPath *self;
     Facts *facts;
 } RouteSearch;
 
+/* Returns whether the request meets the conditions of `route` other than host and path, or -1 with
+ * an exception set. This also makes `route` the request's route.
+ */
 static int
 takes_request(Search *search, PyObject *route)
 {
-    RouteSearch *whole = (RouteSearch *)search;
-    PyObject *plan = use_route(whole->facts, route);
+    RouteSearch *route_search = (RouteSearch *)search;
+    PyObject *plan = use_route(route_search->facts, route);
     if (plan == NULL || AS(Plan, plan)->conditions == Py_None)
         return plan == NULL ? -1 : 1;
-    PyObject *takes = decide(whole->self, whole->facts, AS(Plan, plan)->conditions);
-    int result = takes == NULL ? -1 : takes == Py_True;
-    Py_XDECREF(takes);
+    PyObject *is_met = decide(route_search->self, route_search->facts, AS(Plan, plan)->conditions);
+    int result = is_met == NULL ? -1 : is_met == Py_True;
+    Py_XDECREF(is_met);
     return result;
 }
 
@@ -75,27 +87,37 @@ PyObject *
 find_plan(FastPath *self, Facts *facts, Span authority)
 {
     const Decisions *decisions = decisions_of(facts);
-    if (decisions->only != Py_None)
+    if (decisions->only != Py_None) /* One route takes all requests of this listener. */
         return use_route(facts, decisions->only);
+
+    /* If some routes keep clients out, Python has to check each way in which a backend might read
+     * an ambiguous path. */
     Span path = path_of(&self->scratch, facts);
-    int is_plain = path.at != NULL && !(decisions->closes && is_ambiguous(path));
-    PyObject *places = is_plain ? look_up(decisions->hosts, authority.at, authority.size) : NULL;
-    if (places != NULL) {
+    int is_unambiguous = path.at != NULL && !(decisions->closes && is_ambiguous(path));
+    PyObject *path_tables =
+        is_unambiguous ? look_up(decisions->hosts, authority.at, authority.size) : NULL;
+    if (path_tables != NULL) {
         RouteSearch search = {{takes_request, NULL}, self, facts};
         int found = 0;
-        size_t work = 0;
-        Py_INCREF(places); /* Python may empty its cache when it is asked. */
-        for (Py_ssize_t i = 0; !found && i < PyTuple_GET_SIZE(places); i++) {
-            PyObject *paths = PyTuple_GET_ITEM(places, i);
-            if ((work += most_work(paths, path, facts->head)) <= (size_t)WORK_MAX)
+        size_t regex_cost = 0;
+        Py_INCREF(
+            path_tables); /* A call of Python during the search may empty the cache of hosts. */
+        for (Py_ssize_t i = 0; !found && i < PyTuple_GET_SIZE(path_tables); i++) {
+            PyObject *paths = PyTuple_GET_ITEM(path_tables, i);
+            /* Search only while the worst-case cost of the regular expressions is within the
+             * budget.
+             */
+            if ((regex_cost += most_work(paths, path, facts->head)) <= (size_t)WORK_MAX)
                 found = try_paths(&search.search, paths, path);
         }
-        Py_DECREF(places);
+        Py_DECREF(path_tables);
         if (found)
             return found < 0 ? NULL : use_route(facts, facts->route);
-        if (work <= (size_t)WORK_MAX)
+        if (regex_cost <= (size_t)WORK_MAX) /* The search was complete, so no route matches. */
             return use_route(facts, decisions_of(facts)->nowhere);
     }
+
+    /* The host is not cached, the path is unusual, or the search is too costly: Python routes. */
     PyObject *route = PyErr_Occurred() ? NULL : decide(self, facts, WHICH_ROUTE_OBJECT);
     PyObject *plan = route == NULL ? NULL : use_route(facts, route);
     Py_XDECREF(route);
@@ -107,16 +129,20 @@ find_plan(FastPath *self, Facts *facts, Span authority)
 int
 session_holds(FastPath *self, const Facts *facts, PyObject *session)
 {
+    /* A counter changes when a pin (stick-table entry) moves to another backend. The first counter
+     * is for changes that affect all pins, and is 0 if moves are not tracked.
+     */
     uint64_t *change_counters = numbers_of(decisions_of(facts)->change_counters);
-    uint64_t of_all = __atomic_load_n(change_counters, __ATOMIC_ACQUIRE);
-    uint64_t of_key =
+    uint64_t global_changes = __atomic_load_n(change_counters, __ATOMIC_ACQUIRE);
+    uint64_t key_changes =
         __atomic_load_n(change_counters + integer_at(session, PLACE), __ATOMIC_ACQUIRE);
-    long other_place = integer_at(session, OTHER_PLACE);
-    if (other_place)
-        of_key += __atomic_load_n(change_counters + other_place, __ATOMIC_ACQUIRE);
+    long other_counter_index = integer_at(session, OTHER_PLACE);
+    if (other_counter_index)
+        key_changes += __atomic_load_n(change_counters + other_counter_index, __ATOMIC_ACQUIRE);
+
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
-    return self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)) && of_all &&
-           of_all + of_key == (uint64_t)integer_at(session, CHANGE_COUNT) &&
+    return self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)) && global_changes &&
+           global_changes + key_changes == (uint64_t)integer_at(session, CHANGE_COUNT) &&
            GET(backend, accepts_pinned, backend) == Py_True &&
            GET(backend, has_many_endpoints, GET(backend, configured_backend, backend)) ==
                PyTuple_GET_ITEM(session, HAS_MANY_ENDPOINTS);
@@ -131,7 +157,7 @@ recall_session(FastPath *self, PyObject *context, PyObject *key)
 }
 
 PyObject *
-find_session(FastPath *self, Facts *facts, PyObject *key, int has_id, int is_last)
+find_session(FastPath *self, Facts *facts, PyObject *key, int has_id, int is_last_request)
 {
     PyObject *session = PyDict_GetItem(decisions_of(facts)->sessions, key);
     if (session != NULL && session_holds(self, facts, session))
@@ -142,19 +168,22 @@ find_session(FastPath *self, Facts *facts, PyObject *key, int has_id, int is_las
                                  facts->head.at, (Py_ssize_t)facts->head.size, facts->lb_cookies.at,
                                  (Py_ssize_t)facts->lb_cookies.size, or_none(facts->soap_elements),
                                  address_of(facts), boolean(is_secure(facts)), key, boolean(has_id),
-                                 boolean(is_last));
+                                 boolean(is_last_request));
 }
 
 PyObject *
 next_pick(FastPath *self, const Facts *facts, PyObject *picks)
 {
     PyObject *prepared = AS(PreparedPicks, picks)->prepared, *secure = boolean(is_secure(facts));
-    int is_ready = PyList_GET_SIZE(prepared) && self->now_s < AS(PreparedPicks, picks)->until &&
-                   boolean(AS(PreparedPicks, picks)->secure) == secure;
-    Span target = is_ready ? NO_SPAN : target_of(facts->head);
-    if (!is_ready && succeeded(call_method(picks, "prepare", "OOy#", self->now, secure, target.at,
-                                           (Py_ssize_t)target.size)) < 0)
+    /* Prepared picks expire, and their cookies are made for clients either with or without TLS. */
+    int has_usable_pick = PyList_GET_SIZE(prepared) &&
+                          self->now_s < AS(PreparedPicks, picks)->until &&
+                          boolean(AS(PreparedPicks, picks)->secure) == secure;
+    Span target = has_usable_pick ? NO_SPAN : target_of(facts->head);
+    if (!has_usable_pick && succeeded(call_method(picks, "prepare", "OOy#", self->now, secure,
+                                                  target.at, (Py_ssize_t)target.size)) < 0)
         return NULL;
+    /* The picks are used from the end of the list. */
     Py_ssize_t size = PyList_GET_SIZE(prepared);
     return Py_NewRef(size ? PyList_GET_ITEM(prepared, size - 1) : Py_None);
 }

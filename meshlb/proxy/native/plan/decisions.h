@@ -1,7 +1,13 @@
-/* Finds the decisions that Python has made for the same facts, and asks it for those that it has
- * not; see `decision_cache/decisions.py` and `fast_path/questions.py`.
+/* Looks up routing decisions in a listener's cache, and calls Python on a miss.
  *
- * Functions that return an object return a new reference, or NULL with an exception.
+ * C makes no policy decision itself. For example, Python resolves a cookie to its backend once, and
+ * caches the result under a key made of the facts (request properties) that it has read. Later
+ * requests with the same key stay in C. See `decision_cache/decisions.py` and
+ * `fast_path/questions.py`.
+ *
+ * A `question` is a Python callback together with the template for its cache key. A `session` is a
+ * `KnownSession`, the decision on the backend of a request. Unless they say otherwise, functions
+ * that return an object return a new reference, or NULL with an exception set.
  */
 
 #pragma once
@@ -12,13 +18,15 @@
 #include "facts.h"
 #include "steps.h"
 
-/* The arguments with which all functions of `questions` begin, for `Py_BuildValue`. */
+/* The `Py_BuildValue` format and the values of the arguments with which the callbacks in
+ * `fast_path/questions.py` begin.
+ */
 #define ASKING "OOy#OO"
 #define ASKING_OF(facts) \
     (facts)->context, (facts)->route, (facts)->head.at, (Py_ssize_t)(facts)->head.size, \
         (facts)->peer, boolean((facts)->is_peer_secure)
 
-/* Those that follow if Python has to fill in placeholders. */
+/* The arguments that follow those if Python has to fill in placeholders such as the user. */
 #define VARIABLES "y#y#"
 #define VARIABLES_OF(facts) \
     (facts)->request_id, (Py_ssize_t)(facts)->request_id_bytes, user_of(facts).at, \
@@ -30,55 +38,76 @@ decisions_of(const Facts *facts)
     return AS(Decisions, cache_of(facts->context)->decisions);
 }
 
+/* Returns the array of 64-bit counters behind a Python `memoryview`. */
 static inline uint64_t *
 numbers_of(PyObject *view)
 {
     return PyMemoryView_GET_BUFFER(view)->buf;
 }
 
+/* Returns the session counters of the pool of `session`. */
 static inline SessionMeter *
 meter_of(PyObject *session)
 {
     return AS(SessionMeter, PyTuple_GET_ITEM(session, METER));
 }
 
-/* Does as `SessionMeter.count`. */
+/* Counts a request in its pool's session counters, as `SessionMeter.count` does in Python. */
 static inline void
 count_session(PyObject *session)
 {
-    long counted = integer_at(session, COUNTED);
-    if (counted == COUNT_PINS_HIT)
+    long counter = integer_at(session, COUNTED);
+    if (counter == COUNT_PINS_HIT)
         meter_of(session)->known++;
-    else if (counted == COUNT_UNPINNED)
+    else if (counter == COUNT_UNPINNED)
         meter_of(session)->keyless++;
     else
         meter_of(session)->begun++;
 }
 
-/* Counts a request; returns 0, which says that it is for Python if `what` is a reason. */
-int count(const Facts *facts, Count what);
+/* Adds a request to the counter `counter`. It always returns 0, the result for "leave this to
+ * Python", so that a caller can count its reason for leaving and return in one statement.
+ */
+int count(const Facts *facts, Count counter);
 
-/* Returns the key that `template` makes of `facts`; None if there is no template, or if only Python
- * can tell a fact. `has_value` is as in `Filled`, and set without a key. */
+/* Returns the cache key that `template` makes of `facts`, as bytes. Returns None if `template` is
+ * None, or if only Python can determine one of its facts.
+ *
+ * `*has_value` becomes 0 only if a key was made and all of its facts are empty.
+ */
 PyObject *make_key(FastPath *self, Facts *facts, PyObject *template, int *has_value);
 
-/* Returns the decision on `question`, from memory or from Python. */
+/* Returns the cached result of `question`, or else calls Python for it. */
 PyObject *decide(FastPath *self, Facts *facts, PyObject *question);
 
-/* Lets `facts` have `route`, and returns its plan, which the route owns; NULL with an exception. */
+/* Makes `route` the route of `facts`, and returns its plan (its compiled steps) as a borrowed
+ * reference; or NULL with an exception set.
+ */
 PyObject *use_route(Facts *facts, PyObject *route);
 
-/* Does as `RouteTable.answering`, and returns as `use_route`. */
+/* Finds the route of a request for the host `authority`, as `RouteTable.answering` does in Python,
+ * and passes it to `use_route`, whose result it returns.
+ */
 PyObject *find_plan(FastPath *self, Facts *facts, Span authority);
 
-/* Does as `Decisions.recall`, for a client without HTTP; the result is borrowed, or NULL. */
+/* Returns the cached session for `key` as a borrowed reference, or NULL if there is no valid one.
+ * This is for TCP and UDP clients; Python's version is `Decisions.recall`.
+ */
 PyObject *recall_session(FastPath *self, PyObject *context, PyObject *key);
 
-/* Does as `Decisions.recall`, for a session that has been found. */
+/* Returns whether a cached `session` is still valid, by the checks of `Decisions.recall`. */
 int session_holds(FastPath *self, const Facts *facts, PyObject *session);
 
-/* Does as `which_session`, from memory or by asking Python. */
-PyObject *find_session(FastPath *self, Facts *facts, PyObject *key, int has_id, int is_last);
+/* Returns the cached session for `key`, or else the result of Python's `which_session`: a session,
+ * None if Python has to take the request, or False if it counts as one without a session key.
+ *
+ * `has_id` says that `key` includes an id that a backend may have issued. `is_last_request` says
+ * that the session is unlikely to send more requests, so the decision is not cached.
+ */
+PyObject *find_session(FastPath *self, Facts *facts, PyObject *key, int has_id,
+                       int is_last_request);
 
-/* Returns the last of the decisions that `picks` has prepared, where it stays; or None. */
+/* Returns the next decision that the balancer has prepared for requests without a session key,
+ * without removing it from `picks`. Returns None if Python has to take the request.
+ */
 PyObject *next_pick(FastPath *self, const Facts *facts, PyObject *picks);

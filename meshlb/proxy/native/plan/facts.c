@@ -1,3 +1,8 @@
+/* Reads facts (properties of a request or of its response), and fills templates with them.
+ *
+ * Functions that read a fact return 1; 0 if only Python can determine it; or -1 with an exception
+ * set. A fact that the request lacks is not a failure: its value is an absent span.
+ */
 #include "facts.h"
 
 #include "paths.h"
@@ -9,6 +14,7 @@ int
 make_scratch(Scratch *scratch)
 {
     Buffer text;
+    /* The text's buffer starts with one byte; `write_value` grows it. */
     if (!allocate(&text, 1))
         return 0;
     scratch->text = writer_of(text);
@@ -59,9 +65,10 @@ Span
 draw(Scratch *scratch, size_t size)
 {
     assert(size <= RANDOM_ROOM);
+    /* Refill the pool of random bytes, so that one system call serves many requests. */
     if (scratch->random_bytes < size) {
-        ssize_t drawn = getrandom(scratch->random, RANDOM_ROOM, 0);
-        scratch->random_bytes = Py_MAX(drawn, 0);
+        ssize_t fetched_bytes = getrandom(scratch->random, RANDOM_ROOM, 0);
+        scratch->random_bytes = Py_MAX(fetched_bytes, 0);
     }
     if (scratch->random_bytes < size)
         return NO_SPAN;
@@ -72,18 +79,20 @@ draw(Scratch *scratch, size_t size)
 int
 read_request_id(Scratch *scratch, Facts *facts, Span *value)
 {
+    /* Prefer the id that a trusted proxy has given the request. */
     if (is_relayed(facts)) {
-        Writer room = writer_of(scratch->value);
-        *value = stated_request_id(facts->head, &room);
-        if (room.has_overflowed)
+        Writer writer = writer_of(scratch->value);
+        *value = stated_request_id(facts->head, &writer);
+        if (writer.has_overflowed)
             return 0;
         if (value->size)
             return 1;
     }
+    /* Generate the id only once, so that all uses in one exchange agree. */
     if (!facts->request_id_bytes) {
-        Span drawn = draw(scratch, REQUEST_ID_BYTES);
-        Writer id = ARRAY_WRITER(facts->request_id);
-        facts->request_id_bytes = in_hex(drawn, &id).size;
+        Span random_bytes = draw(scratch, REQUEST_ID_BYTES);
+        Writer id_writer = ARRAY_WRITER(facts->request_id);
+        facts->request_id_bytes = in_hex(random_bytes, &id_writer).size;
         if (!facts->request_id_bytes)
             return 0;
     }
@@ -102,32 +111,38 @@ read_result(Scratch *scratch, PyObject *result, Span *value)
 }
 
 int
-read_fact_of_tls(const Facts *facts, PyObject *attribute, Py_ssize_t at, Span *value)
+read_fact_of_tls(const Facts *facts, PyObject *attribute, Py_ssize_t index, Span *value)
 {
+    /* A client with TLS details is a `TlsClient`, which is a subclass of `bytes`. */
     if (PyBytes_CheckExact(facts->peer))
         return 1;
     PyObject *found = PyObject_GetAttr(facts->peer, attribute);
     if (found == NULL)
         return -1;
-    Span text = at < 0 ? span_of(found) : span_at(found, at);
+    Span text = index < 0 ? span_of(found) : span_at(found, index);
     if (text.size && found != NO_IDENTITY_OBJECT)
         *value = text;
-    Py_DECREF(found); /* The client keeps it. */
+    Py_DECREF(found); /* The client object keeps the bytes of `*value` alive. */
     return 1;
 }
 
+/* Reads one of the three facts that are derived from the normalised path. */
 static int
-read_fact_of_path(Scratch *scratch, Writer *room, const Facts *facts, Fact fact, PyObject *argument,
-                  Span *value)
+read_fact_of_path(Scratch *scratch, Writer *writer, const Facts *facts, Fact fact,
+                  PyObject *argument, Span *value)
 {
     Span path = path_of(scratch, facts);
     if (path.at == NULL)
         return 0;
+
+    /* This fact is present, and empty, if the path matches the `Paths` in `argument`. */
     if (fact == FACT_PLACE) {
         int found = try_paths(&(Search){NULL, NULL}, argument, path);
         *value = found ? TEXT("") : NO_SPAN;
         return found < 0 ? -1 : 1;
     }
+
+    /* This fact is a capture. `argument` has the pattern, and the index of its star or group. */
     if (fact == FACT_STAR) {
         int found =
             matches_path(PyTuple_GET_ITEM(argument, 0), path, integer_at(argument, 1), value);
@@ -135,86 +150,97 @@ read_fact_of_path(Scratch *scratch, Writer *room, const Facts *facts, Fact fact,
             *value = NO_SPAN;
         return found < 0 ? -1 : 1;
     }
+
+    /* The remaining fact is the path without a prefix of `argument` bytes. */
     *value = without_first(path, Py_MIN(PyLong_AsSize_t(argument), path.size));
     if (!begins_with(*value, TEXT("/"))) {
-        APPEND(room, "/");
-        append(room, *value);
-        *value = written(room);
+        APPEND(writer, "/");
+        append(writer, *value);
+        *value = written(writer);
     }
     return 1;
 }
 
+/* Reads the session key that a sticky rule extracts, such as with a regular expression. `argument`
+ * has the template piece that says whether the rule reads a field or the request target, and the
+ * Python function that finds the key in that text.
+ */
 static int
-read_rule_key(Scratch *scratch, Writer *room, Span head, PyObject *argument, Span *value)
+read_rule_key(Scratch *scratch, Writer *writer, Span head, PyObject *argument, Span *value)
 {
-    PyObject *piece = PyTuple_GET_ITEM(argument, 0), *find = PyTuple_GET_ITEM(argument, 1);
+    PyObject *piece = PyTuple_GET_ITEM(argument, 0), *find_key = PyTuple_GET_ITEM(argument, 1);
     Span text = integer_at(piece, PIECE_FACT) == FACT_FIELD
-                    ? field_value(head, span_at(piece, PIECE_ARGUMENT), room)
+                    ? field_value(head, span_at(piece, PIECE_ARGUMENT), writer)
                     : target_of(head);
-    if (!text.size || room->has_overflowed)
+    if (!text.size || writer->has_overflowed)
         return 1;
-    PyObject *key = PyObject_CallFunction(find, "y#", text.at, (Py_ssize_t)text.size);
-    int done = read_result(scratch, key, value);
+    PyObject *key = PyObject_CallFunction(find_key, "y#", text.at, (Py_ssize_t)text.size);
+    int result = read_result(scratch, key, value);
     if (!value->size)
         *value = NO_SPAN;
-    return done;
+    return result;
 }
 
+/* Reads a fact about a finished exchange, for the access log. */
 static int
-read_fact_of_ending(Scratch *scratch, Writer *room, const Ending *ending, Fact fact,
+read_fact_of_ending(Scratch *scratch, Writer *writer, const Ending *summary, Fact fact,
                     PyObject *argument, Span *value)
 {
-    long long answered_ms = (long long)(1000 * ending->answered_unix_s);
+    long long response_unix_ms = (long long)(1000 * summary->answered_unix_s);
     Py_ssize_t size;
-    PyObject *object;
-    if (ending->session == NULL && (fact == FACT_BACKEND || fact == FACT_SESSION_KEY))
+    PyObject *backend_name;
+    /* A response of this node's own has neither a backend nor a session. */
+    if (summary->session == NULL && (fact == FACT_BACKEND || fact == FACT_SESSION_KEY))
         return 1;
     switch (fact) {
     case FACT_BACKEND:
-        object = GET(backend, name, PyTuple_GET_ITEM(ending->session, BACKEND));
-        value->at = PyUnicode_AsUTF8AndSize(object, &size);
+        backend_name = GET(backend, name, PyTuple_GET_ITEM(summary->session, BACKEND));
+        value->at = PyUnicode_AsUTF8AndSize(backend_name, &size);
         value->size = size;
         return value->at == NULL ? -1 : 1;
     case FACT_SESSION_KEY:
-        *value = in_hex(span_at(ending->session, SESSION_KEY), room);
+        *value = in_hex(span_at(summary->session, SESSION_KEY), writer);
         return 1;
     case FACT_STATUS:
     case FACT_SENT_BYTES:
-        *value =
-            in_decimal(fact == FACT_STATUS ? (size_t)ending->status : ending->sent_bytes, 1, room);
+        *value = in_decimal(fact == FACT_STATUS ? (size_t)summary->status : summary->sent_bytes, 1,
+                            writer);
         return 1;
     case FACT_FIRST_BYTE_MS:
     case FACT_TOTAL_MS:
         *value = in_decimal(
-            llrint(1000 * (fact == FACT_TOTAL_MS ? ending->total_s : ending->first_byte_s)), 1,
-            room);
+            llrint(1000 * (fact == FACT_TOTAL_MS ? summary->total_s : summary->first_byte_s)), 1,
+            writer);
         return 1;
     case FACT_PIN_MS:
-        *value = in_decimal(llrint(1000 * ending->pin_s), 1, room);
+        *value = in_decimal(llrint(1000 * summary->pin_s), 1, writer);
         return 1;
     case FACT_QUEUE_MS:
     case FACT_CONNECT_MS:
         *value = in_decimal(
-            llrint(1000 * (fact == FACT_QUEUE_MS ? ending->queue_s : ending->connect_s)), 1, room);
+            llrint(1000 * (fact == FACT_QUEUE_MS ? summary->queue_s : summary->connect_s)), 1,
+            writer);
         return 1;
-    case FACT_PIN:
-        if (ending->session != NULL)
-            *value = span_at(argument, integer_at(ending->session, COUNTED));
+    case FACT_PIN: /* How the backend was chosen; `argument` has a text for each `Count`. */
+        if (summary->session != NULL)
+            *value = span_at(argument, integer_at(summary->session, COUNTED));
         return 1;
     case FACT_MILLISECOND:
-        *value = in_decimal(answered_ms % 1000, 3, room);
+        *value = in_decimal(response_unix_ms % 1000, 3, writer);
         return 1;
-    case FACT_SECOND:
-        return read_result(scratch, PyObject_CallFunction(argument, "L", answered_ms / 1000),
+    case FACT_SECOND: /* `argument` is the Python function that formats the time. */
+        return read_result(scratch, PyObject_CallFunction(argument, "L", response_unix_ms / 1000),
                            value);
     default:
         return 0;
     }
 }
 
-/* Reads one fact into `value`, which is absent before. `ending` is NULL until the end. */
+/* Reads one fact into `*value`, which must be absent on entry. A value that is not a part of the
+ * head may be composed in `writer`. `summary` is NULL until the exchange has finished.
+ */
 static int
-read_fact(Scratch *scratch, Writer *room, Facts *facts, const Ending *ending, Fact fact,
+read_fact(Scratch *scratch, Writer *writer, Facts *facts, const Ending *summary, Fact fact,
           PyObject *argument, Span *value)
 {
     Span head = facts->head, target;
@@ -225,7 +251,7 @@ read_fact(Scratch *scratch, Writer *room, Facts *facts, const Ending *ending, Fa
     case FACT_ADDRESS:
         *value = span_of(address_of(facts));
         return 1;
-    case FACT_SCHEME:
+    case FACT_SCHEME: /* Present, and empty, if the client uses TLS. */
         *value = is_secure(facts) ? TEXT("") : NO_SPAN;
         return 1;
     case FACT_USER:
@@ -241,26 +267,26 @@ read_fact(Scratch *scratch, Writer *room, Facts *facts, const Ending *ending, Fa
         *value = method_of(head);
         return 1;
     case FACT_HOST:
-        *value = host_of(authority_of(head), room);
+        *value = host_of(authority_of(head), writer);
         return 1;
     case FACT_TARGET:
     case FACT_QUERY:
         target = target_of(head);
         *value = without_first(target, fact == FACT_QUERY ? before(target, '?').size : 0);
         return 1;
-    case FACT_PROTOCOL:
+    case FACT_PROTOCOL: /* `argument` has the texts for HTTP/1.0, HTTP/1.1 and HTTP/2. */
         *value = span_at(argument, facts->is_http2 ? 2 : !facts->is_http10);
         return 1;
     case FACT_FIELD:
-        *value = field_value(head, span_of(argument), room);
+        *value = field_value(head, span_of(argument), writer);
         return 1;
     case FACT_FIELDS_FROM:
-        *value = lines_from(head, span_of(argument), room);
+        *value = lines_from(head, span_of(argument), writer);
         return 1;
     case FACT_COOKIE:
         if (!find_cookies(head, value))
-            return 0;
-        *value = cookie_values(*value, span_of(argument), room);
+            return 0; /* The request has several Cookie fields. */
+        *value = cookie_values(*value, span_of(argument), writer);
         return 1;
     case FACT_LB_COOKIES:
         *value = facts->lb_cookies.size ? facts->lb_cookies : NO_SPAN;
@@ -271,8 +297,8 @@ read_fact(Scratch *scratch, Writer *room, Facts *facts, const Ending *ending, Fa
         return 1;
     case FACT_PARAMETER:
     case FACT_ESCAPED_PARAMETERS:
-        *value =
-            parameters(target_of(head), fact == FACT_PARAMETER ? span_of(argument) : NO_SPAN, room);
+        *value = parameters(target_of(head), fact == FACT_PARAMETER ? span_of(argument) : NO_SPAN,
+                            writer);
         return 1;
     case FACT_PATH_PARAMETER:
         *value = path_parameter(before(target_of(head), '?'), span_of(argument));
@@ -281,22 +307,24 @@ read_fact(Scratch *scratch, Writer *room, Facts *facts, const Ending *ending, Fa
         *value = before(target_of(head), '?');
         return 1;
     case FACT_RULE_KEY:
-        return read_rule_key(scratch, room, head, argument, value);
+        return read_rule_key(scratch, writer, head, argument, value);
     case FACT_PATH_BELOW:
     case FACT_STAR:
     case FACT_PLACE:
-        return read_fact_of_path(scratch, room, facts, fact, argument, value);
+        return read_fact_of_path(scratch, writer, facts, fact, argument, value);
     default:
-        return ending == NULL ? 0
-                              : read_fact_of_ending(scratch, room, ending, fact, argument, value);
+        return summary == NULL
+                   ? 0
+                   : read_fact_of_ending(scratch, writer, summary, fact, argument, value);
     }
 }
 
-/* Writes `value` behind the text in `scratch`. */
+/* Appends `value` to the text in `scratch`, escaped as `escape` says, and grows the buffer. */
 static inline Py_ALWAYS_INLINE int
 write_value(Scratch *scratch, Span value, Escape escape)
 {
     Writer *to = &scratch->text;
+    /* The two extra bytes are for the quotes of a JSON string, or for the CR LF of a key. */
     size_t needed = ESCAPED_BYTES_MAX * value.size + 2;
     if (needed > room_left(to)) {
         size_t used = to->end - to->begin;
@@ -308,12 +336,14 @@ write_value(Scratch *scratch, Span value, Escape escape)
         *to = writer_at(text, used + needed);
         advance(to, used);
     }
+
     if (escape == ESCAPE_JSON)
         write_json(to, value);
     else if (escape == ESCAPE_COMBINED)
         write_combined(to, value);
     else
         append(to, value);
+    /* In a cache key, an LF ends each fact, and a CR tells an empty fact from an absent one. */
     if (escape == ESCAPE_KEY) {
         if (value.at != NULL)
             APPEND(to, "\r");
@@ -323,41 +353,47 @@ write_value(Scratch *scratch, Span value, Escape escape)
 }
 
 int
-fill(Scratch *scratch, Facts *facts, const Ending *ending, PyObject *template, Filled *filled)
+fill(Scratch *scratch, Facts *facts, const Ending *summary, PyObject *template, Filled *filled)
 {
-    int done = 1;
+    int result = 1;
     scratch->text.end = scratch->text.begin;
     scratch->text.has_overflowed = filled->has_value = 0;
-    for (Py_ssize_t i = 0; done > 0 && i < PyTuple_GET_SIZE(template); i++) {
+    for (Py_ssize_t i = 0; result > 0 && i < PyTuple_GET_SIZE(template); i++) {
         PyObject *piece = PyTuple_GET_ITEM(template, i);
         PyObject *escape = PyTuple_GET_ITEM(piece, PIECE_ESCAPE);
         Fact fact = integer_at(piece, PIECE_FACT);
+
+        /* Take a shortcut for literal text, which is about every second piece. */
         if (fact == FACT_TEXT && PyLong_Check(escape) && integer_of(escape) == ESCAPE_NONE) {
-            Span text = span_at(piece, PIECE_ARGUMENT); /* Every second piece is such a constant. */
+            Span text = span_at(piece, PIECE_ARGUMENT);
             if (text.size && text.size <= room_left(&scratch->text)) {
                 append(&scratch->text, text);
                 continue;
             }
         }
-        Span value = NO_SPAN, otherwise = span_at(piece, PIECE_DEFAULT);
-        Writer room = writer_of(scratch->value);
-        done = read_fact(scratch, &room, facts, ending, fact,
-                         PyTuple_GET_ITEM(piece, PIECE_ARGUMENT), &value);
-        if (done > 0 && room.has_overflowed)
-            done = 0;
-        if (done <= 0)
+
+        Span value = NO_SPAN, default_text = span_at(piece, PIECE_DEFAULT);
+        Writer writer = writer_of(scratch->value);
+        result = read_fact(scratch, &writer, facts, summary, fact,
+                           PyTuple_GET_ITEM(piece, PIECE_ARGUMENT), &value);
+        if (result > 0 && writer.has_overflowed)
+            result = 0;
+        if (result <= 0)
             break;
         filled->has_value |= fact != FACT_TEXT && value.size;
-        if (!value.size && otherwise.size)
-            done = write_value(scratch, otherwise, ESCAPE_NONE);
+
+        /* `escape` is either a member of `Escape`, or a Python function that escapes the value. */
+        if (!value.size && default_text.size)
+            result = write_value(scratch, default_text, ESCAPE_NONE);
         else if (PyLong_Check(escape))
-            done = write_value(scratch, value, integer_of(escape));
-        else if ((done = read_result(scratch,
-                                     PyObject_CallFunction(escape, "y#", value.size ? value.at : "",
-                                                           (Py_ssize_t)value.size),
-                                     &value)) > 0)
-            done = write_value(scratch, value, ESCAPE_NONE);
+            result = write_value(scratch, value, integer_of(escape));
+        else if ((result =
+                      read_result(scratch,
+                                  PyObject_CallFunction(escape, "y#", value.size ? value.at : "",
+                                                        (Py_ssize_t)value.size),
+                                  &value)) > 0)
+            result = write_value(scratch, value, ESCAPE_NONE);
     }
     filled->text = written(&scratch->text);
-    return done;
+    return result;
 }

@@ -1,7 +1,11 @@
-/* The facts about an exchange, and the templates that are filled in with them.
+/* Reads facts, which are properties of a request or of its response, and fills templates with them.
  *
- * See `plans/facts.py`. Functions here return 1; 0 if only Python can tell a fact; and -1 with
- * an exception.
+ * A template is a tuple of pieces, each a literal text or a fact. For example, the pieces
+ * "https://" and HOST may yield `https://shop.example`. Cache keys, header values, rewritten
+ * targets and access-log lines are all made in this way; see `plans/facts.py`.
+ *
+ * Functions that read a fact return 1; 0 if only Python can determine it; or -1 with an exception
+ * set.
  */
 
 #pragma once
@@ -11,56 +15,61 @@
 #include "steps.h"
 #include "text_syntax.h"
 
-/* The longest request id that is drawn here, and how many bytes are drawn at once. */
+/* The most characters in a request id that C generates. */
 #define REQUEST_ID_ROOM 32
+/* How many random bytes are fetched from the kernel at once. */
 #define RANDOM_ROOM 4096
 
 #define TRACEPARENT_BYTES 55
 
-/* The place of a request in its trace; see `traces.h`. */
+/* The W3C trace context of a request; see `traces.h`. */
 typedef struct {
-    size_t own_bytes; /* 0: the request is not traced. */
-    int is_sampled, is_continued;
-    char own[TRACEPARENT_BYTES]; /* The `traceparent` for the backend. */
+    size_t own_bytes; /* 0 if the request is not traced. */
+    int is_sampled;
+    int is_continued;            /* The request has come with a valid `traceparent`. */
+    char own[TRACEPARENT_BYTES]; /* The value of that field for the backend. */
 } Trace;
 
-/* All that is known about one exchange. It owns its objects. */
+/* The inputs from which the facts about one request are read. It owns its Python objects. */
 typedef struct {
-    Span head; /* The head of the request, as HTTP/1.1. */
-    PyObject *context, *route;
-    PyObject *peer;          /* The address of the connection. */
-    PyObject *client;        /* The `ClientFacts`; NULL: the peer is the client. */
-    PyObject *user;          /* NULL: the route has no login. */
-    PyObject *soap_elements; /* NULL: the request is not SOAP, or no rule asks. */
+    Span head;         /* The head of the request, as HTTP/1.1. */
+    PyObject *context; /* The `ListenerContext` of its listener. */
+    PyObject *route;
+    PyObject *peer;          /* The IP address at the other end of the connection. */
+    PyObject *client;        /* A `ClientFacts`; NULL if the listener has no trusted proxies. */
+    PyObject *user;          /* The user's name; NULL if the route has no login. */
+    PyObject *soap_elements; /* NULL if the request is not SOAP, or no sticky rule reads SOAP. */
     int is_peer_secure, is_http10, is_http2;
-    size_t body_bytes_max;   /* Python continues with a request whose body grows beyond it. */
-    size_t request_id_bytes; /* 0: none has been drawn yet. */
+    size_t body_bytes_max;   /* Python takes over a request whose body grows beyond this. */
+    size_t request_id_bytes; /* 0 until an id has been generated. */
     char request_id[REQUEST_ID_ROOM];
     Trace trace;
-    Span lb_cookies; /* Only until the request has been sent. */
+    Span lb_cookies; /* The load-balancer cookies' values; valid until the request is sent. */
 } Facts;
 
-/* The facts about the end of an exchange. */
+/* The outcome of a finished exchange, for the access log. */
 typedef struct {
-    PyObject *session; /* NULL: this node has answered. */
+    PyObject *session; /* The `KnownSession`; NULL if this node has responded itself. */
     int status;
     size_t sent_bytes;
-    double pin_s, queue_s, connect_s, first_byte_s, total_s;
-    double answered_unix_s;
+    double pin_s; /* The wait for the cluster to agree on the session's backend. */
+    double queue_s, connect_s, first_byte_s, total_s;
+    double answered_unix_s; /* When the response began. */
 } Ending;
 
-/* The memory in which facts are read and templates are filled in. */
+/* The working memory for reading facts and filling templates; all requests share it. */
 typedef struct {
-    Buffer value;   /* One fact; it has room for READ_BYTES. */
-    Buffer path;    /* The plain path; likewise. */
-    Writer text;    /* The result of `fill`; its buffer grows. */
-    PyObject *made; /* The latest result of a call, which a `Span` may point into. */
-    PyObject *head; /* Likewise for the latest head and body that Python has written. */
-    size_t random_bytes;
+    Buffer value; /* The value of one fact; it has READ_BYTES. */
+    Buffer path;  /* The normalised path, or a second temporary value; it has READ_BYTES. */
+    Writer text;  /* The result of `fill`; its buffer grows as needed. */
+    /* These two keep results of Python calls alive while a `Span` points into them. */
+    PyObject *made;      /* The latest result that `read_result` has got. */
+    PyObject *head;      /* The latest response head or body that Python has written. */
+    size_t random_bytes; /* How many bytes at the start of `random` are still unused. */
     char random[RANDOM_ROOM];
 } Scratch;
 
-/* Allocates `scratch`, which is all zeros; 0 if there is no memory. */
+/* Allocates the buffers of a zeroed `scratch`. Returns 1, or 0 if memory runs out. */
 int make_scratch(Scratch *scratch);
 
 /* Frees the memory of `scratch`, also after `make_scratch` has failed. */
@@ -72,6 +81,7 @@ Facts copy_facts(const Facts *facts);
 /* Releases the objects of `facts`. */
 void clear_facts(Facts *facts);
 
+/* Returns the client's IP address, which may be one that a trusted proxy has reported. */
 static inline PyObject *
 address_of(const Facts *facts)
 {
@@ -81,6 +91,7 @@ address_of(const Facts *facts)
 /* Returns whether the client has used TLS, to this node or to a trusted proxy. */
 int is_secure(const Facts *facts);
 
+/* Returns whether the request has come through a trusted proxy. */
 static inline int
 is_relayed(const Facts *facts)
 {
@@ -93,31 +104,39 @@ user_of(const Facts *facts)
     return facts->user == NULL ? TEXT("") : span_of(facts->user);
 }
 
-/* Returns the path as routes compare it; absent: for Python. */
+/* Returns the request's path in the normalised form that routes compare. The result is absent if
+ * Python has to normalise the path.
+ */
 static inline Span
 path_of(Scratch *scratch, const Facts *facts)
 {
     return plain_path(before(target_of(facts->head), '?'), scratch->path);
 }
 
-/* Returns `size` random bytes, which last until the next call; absent if the kernel has none. */
+/* Returns `size` random bytes, valid until the next call; absent if the kernel gives none. */
 Span draw(Scratch *scratch, size_t size);
 
-/* Does as `RequestState.variables` for the id: a trusted proxy's, or else a new one. */
+/* Sets `*value` to the request id that a trusted proxy has sent, or else to a generated one. Python
+ * does this in `RequestState.variables`.
+ */
 int read_request_id(Scratch *scratch, Facts *facts, Span *value);
 
-/* Lets `value` be the bytes that a call has returned. */
+/* Points `*value` at `result`, the bytes that a Python call has returned, and keeps them alive
+ * until the next call. This steals the reference. Returns 1, or -1 if `result` is NULL.
+ */
 int read_result(Scratch *scratch, PyObject *result, Span *value);
 
-/* Reads an attribute of a `TlsClient`, or its item number `at` unless that is negative. The value
- * stays absent if it is empty, and for all other clients. */
-int read_fact_of_tls(const Facts *facts, PyObject *attribute, Py_ssize_t at, Span *value);
+/* Sets `*value` to an attribute of the client's `TlsClient`, or to the item of that attribute with
+ * the index `index` unless that is negative. `*value` stays unchanged if the text is empty, or if
+ * the client has no such TLS details.
+ */
+int read_fact_of_tls(const Facts *facts, PyObject *attribute, Py_ssize_t index, Span *value);
 
-/* A template that has been filled in; `text` lasts until the next one is. */
+/* The result of filling a template. */
 typedef struct {
-    Span text;
-    int has_value; /* Some fact other than a text was not empty. */
+    Span text;     /* Valid until the next template is filled. */
+    int has_value; /* At least one fact, apart from literal text, was not empty. */
 } Filled;
 
-/* Fills in `template`, a tuple of pieces. `ending` is NULL until the exchange has ended. */
-int fill(Scratch *scratch, Facts *facts, const Ending *ending, PyObject *template, Filled *filled);
+/* Fills in `template`, a tuple of pieces. `summary` is NULL until the exchange has ended. */
+int fill(Scratch *scratch, Facts *facts, const Ending *summary, PyObject *template, Filled *filled);

@@ -1,3 +1,6 @@
+/* Edits the head of a request or a response. An edit that C cannot make is not an error: it marks
+ * the head, and Python then writes all of it.
+ */
 #include "heads.h"
 
 #include "../http2/syntax.h"
@@ -5,25 +8,29 @@
 #include "steps.h"
 #include "text_syntax.h"
 
-/* Returns whether `name` is one of `names`. In a request, any punctuation may stand for a hyphen
- * if `may_be_disguised`. */
+/* Returns whether `name` is one of the lower-case `names`, ignoring case.
+ *
+ * If `matches_lookalikes` is set, any punctuation also matches a hyphen. That matters in requests,
+ * because CGI, WSGI and PHP cannot tell `X_User` from `X-User`.
+ */
 static inline int
-is_among(Span name, PyObject *names, int may_be_disguised)
+is_among(Span name, PyObject *names, int matches_lookalikes)
 {
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(names); i++) {
-        Span lower = span_at(names, i);
-        if (name.size == lower.size && (equals_in_lower_case(name, lower) ||
-                                        (may_be_disguised && equals_hyphenated(name, lower))))
+        Span lower_name = span_at(names, i);
+        if (name.size == lower_name.size &&
+            (equals_in_lower_case(name, lower_name) ||
+             (matches_lookalikes && equals_hyphenated(name, lower_name))))
             return 1;
     }
     return 0;
 }
 
 int
-has_field(Span lines, PyObject *names, int may_be_disguised)
+has_field(Span lines, PyObject *names, int matches_lookalikes)
 {
     for (Span line; next_part(&lines, '\n', &line);)
-        if (is_among(before(line, ':'), names, may_be_disguised))
+        if (is_among(before(line, ':'), names, matches_lookalikes))
             return 1;
     return 0;
 }
@@ -32,14 +39,15 @@ void
 remove_fields(Head *head, PyObject *names)
 {
     Span lines = lines_of(head), line;
-    char *to = head->text.end - lines.size;
+    /* Move the lines that stay towards the start, in place. */
+    char *write_at = head->text.end - lines.size;
     while (next_part(&lines, '\n', &line) && line.size)
         if (!is_among(before(line, ':'), names, head->is_request)) {
-            if (to != line.at)
-                memmove(to, line.at, line.size + 1);
-            to += line.size + 1;
+            if (write_at != line.at)
+                memmove(write_at, line.at, line.size + 1);
+            write_at += line.size + 1;
         }
-    head->text.end = to;
+    head->text.end = write_at;
 }
 
 int
@@ -54,32 +62,38 @@ replace_chunked_line(Head *head, Span text)
     return 0;
 }
 
-/* Replaces `part` of `head` by the filled-in `template`; -1 with an exception. */
+/* Replaces `part` of `head` by the filled-in `template`; an empty `part` is a position to insert
+ * at. Returns 0, or -1 with an exception set.
+ */
 static int
 replace(Scratch *scratch, Facts *facts, Head *head, Span part, PyObject *template)
 {
-    Filled with;
-    int done = fill(scratch, facts, NULL, template, &with);
-    if (done <= 0 || !may_grow(head, with.text.size, part.size)) {
+    Filled replacement;
+    int result = fill(scratch, facts, NULL, template, &replacement);
+    if (result <= 0 || !may_grow(head, replacement.text.size, part.size)) {
         head->is_for_python = 1;
-        return Py_MIN(done, 0);
+        return Py_MIN(result, 0);
     }
-    replace_text(&head->text, part, with.text);
+    replace_text(&head->text, part, replacement.text);
     return 0;
 }
 
-/* Replaces the target of a request; a path that `Rewrite` would mend is for Python. */
+/* Replaces the target of a request. Returns 0, or -1 with an exception set. */
 static int
 set_target(Scratch *scratch, Facts *facts, Head *head, PyObject *template)
 {
     Span target = target_of(text_of(head));
-    int done = replace(scratch, facts, head, target, template);
+    int result = replace(scratch, facts, head, target, template);
     Span path = before(target_of(text_of(head)), '?');
+    /* Python's `Rewrite` repairs a path that lacks its first slash, or that has a `..` segment. */
     head->is_for_python |= !begins_with(path, TEXT("/")) || contains(path, TEXT("/.."));
-    return done;
+    return result;
 }
 
-/* Does as `old_proxy.without_prefix`; several such cookies are for Python. */
+/* Removes the prefix `SERVER~`, which the previous proxy has added, from the value of the cookie
+ * `name`. Python does this in `old_proxy.without_prefix`, and takes over if several cookies have
+ * such a prefix.
+ */
 static void
 cut_cookie_prefix(Head *head, Span name)
 {
@@ -103,38 +117,40 @@ cut_cookie_prefix(Head *head, Span name)
 int
 change_head(Scratch *scratch, Facts *facts, Head *head, PyObject *step)
 {
-    PyObject *first = PyTuple_GET_ITEM(step, STEP_FIRST);
+    PyObject *argument = PyTuple_GET_ITEM(step, STEP_FIRST);
     if (head->is_for_python)
         return 0;
     switch ((Do)integer_at(step, STEP_DO)) {
     case DO_SET_TARGET:
-        return set_target(scratch, facts, head, first);
+        return set_target(scratch, facts, head, argument);
     case DO_REMOVE:
-        remove_fields(head, first);
+        remove_fields(head, argument);
         return 0;
     case DO_PREPEND:
-        return replace(scratch, facts, head, (Span){lines_of(head).at, 0}, first);
-    case DO_ADD_IF_MISSING:
+        return replace(scratch, facts, head, (Span){lines_of(head).at, 0}, argument);
+    case DO_ADD_IF_MISSING: /* The second argument has the name of the field. */
         if (head->searched.at == NULL)
             head->searched = lines_of(head);
         if (has_field(head->searched, PyTuple_GET_ITEM(step, STEP_SECOND), head->is_request))
             return 0;
-        return replace(scratch, facts, head, (Span){head->text.end, 0}, first);
+        return replace(scratch, facts, head, (Span){head->text.end, 0}, argument);
     case DO_ADD_IF_CERTIFICATE: {
+        /* The first item of the TLS identity is present if the client has a certificate. */
         Span verified = NO_SPAN;
         if (read_fact_of_tls(facts, IDENTITY_OBJECT, 0, &verified) < 0)
             return -1;
-        return verified.size ? replace(scratch, facts, head, (Span){head->text.end, 0}, first) : 0;
+        return verified.size ? replace(scratch, facts, head, (Span){head->text.end, 0}, argument)
+                             : 0;
     }
     case DO_ADD:
-        return replace(scratch, facts, head, (Span){head->text.end, 0}, first);
+        return replace(scratch, facts, head, (Span){head->text.end, 0}, argument);
     case DO_CUT_COOKIE_PREFIX:
-        cut_cookie_prefix(head, span_of(first));
+        cut_cookie_prefix(head, span_of(argument));
         return 0;
     case DO_ASK_IF_FIELD:
-        head->is_for_python = has_field(lines_of(head), first, 0);
+        head->is_for_python = has_field(lines_of(head), argument, 0);
         return 0;
-    default: /* ASK, and whatever else has no meaning here. */
+    default: /* The step ASK, and any step that this function does not implement. */
         head->is_for_python = 1;
         return 0;
     }

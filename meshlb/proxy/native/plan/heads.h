@@ -1,4 +1,6 @@
-/* Carries out the steps that change the head of a request or a response. */
+/* Edits the head of a request or a response, for the steps of a route's plan that add or remove
+ * fields, or rewrite the target. If C cannot make a change, Python writes the whole head instead.
+ */
 
 #pragma once
 
@@ -6,17 +8,17 @@
 #include "../span.h"
 #include "facts.h"
 
-/* Room for the line that states the framing of a body, or for the name of the field ETag. */
+/* The space for a Content-Length or Transfer-Encoding line, or for making an ETag weak. */
 #define SHORT_LINE_ROOM 48
 
-/* A head that is being changed. It lacks its last line. */
+/* A head that is being edited. It does not have its final empty line yet. */
 typedef struct {
     Writer text;
-    size_t reserved_bytes; /* The steps leave this much room for what follows them. */
+    size_t reserved_bytes; /* The space to keep free for what is appended after the steps. */
     int is_request;
-    Span searched;     /* The lines in which ADD_IF_MISSING looks; absent before the first one. */
-    int is_for_python; /* Python is asked for the head, so the remaining changes are skipped. */
-    PyObject *coding;  /* A reference to the `ResponseCoding` that COMPRESS has found; or NULL. */
+    Span searched; /* The field lines as the first ADD_IF_MISSING found them; absent until then. */
+    int is_for_python; /* Python will write the head, so the remaining edits are skipped. */
+    PyObject *coding;  /* A reference to the `ResponseCoding` that COMPRESS has chosen; or NULL. */
 } Head;
 
 /* Returns the head so far. The steps write whole lines, so it is valid even after an overflow. */
@@ -39,17 +41,23 @@ may_grow(const Head *head, size_t added_bytes, size_t removed_bytes)
     return added_bytes + head->reserved_bytes <= room_left(&head->text) + removed_bytes;
 }
 
-/* Returns whether `lines` have a field with one of `names`. */
-int has_field(Span lines, PyObject *names, int may_be_disguised);
+/* Returns whether `lines` have a field with one of the lower-case `names`. If `matches_lookalikes`
+ * is set, a name with other punctuation also matches, such as `X_User` for `x-user`.
+ */
+int has_field(Span lines, PyObject *names, int matches_lookalikes);
 
-/* Removes the fields that have one of `names`. */
+/* Removes the fields that have one of `names`; in a request, also their lookalikes. */
 void remove_fields(Head *head, PyObject *names);
 
-/* Replaces the line that announces chunks by `text`, which is no longer; 0 if there is none. */
+/* Replaces the line `Transfer-Encoding: chunked` by `text`, which must not be longer. Returns 1, or
+ * 0 if there is no such line.
+ */
 int replace_chunked_line(Head *head, Span text);
 
-/* Carries out a step that is the same for requests and responses; -1 with an exception. */
+/* Carries out a step that edits the head, of a request or a response. Returns 0, or -1 with an
+ * exception set.
+ */
 int change_head(Scratch *scratch, Facts *facts, Head *head, PyObject *step);
 
-/* Lets `head` be the `text` that Python has written; 0 if there is no room for it. */
+/* Replaces all of `head` by `text`, which Python has written. Returns 0 if it does not fit. */
 int use_text(Head *head, Span text);

@@ -1,37 +1,48 @@
+/* Finds the routes that match a request's path, as `routing/route_matching.py` does in Python. */
 #include "paths.h"
 
 #include "../python_objects.h"
 
 #include <strings.h>
 
-/* Does as `path_patterns.starred`, and returns whether `path` matches. The text for the star with
- * the index `star` goes to `starred`, if there is such a star. */
+/* Returns whether `path` matches a pattern with stars, ignoring case. `pieces` are the literal
+ * texts around the stars. Unless `starred` is NULL, it gets the text that star number `star` has
+ * matched, if there is such a star. Python's version is `path_patterns.starred`.
+ */
 static int
-matches_pattern(PyObject *pieces, Span path, Py_ssize_t star, Span *starred)
+matches_pattern(PyObject *pieces, Span path, Py_ssize_t star_index, Span *capture)
 {
     Py_ssize_t last = PySequence_Fast_GET_SIZE(pieces) - 1;
     for (Py_ssize_t i = 0; i <= last; i++) {
         Span piece = span_of(PySequence_Fast_GET_ITEM(pieces, i));
         if (piece.size > path.size)
             return 0;
-        size_t latest = i == 0 ? 0 : path.size - piece.size, at = i == last ? latest : 0;
-        while (at <= latest && strncasecmp(path.at + at, piece.at, piece.size))
-            at++;
-        if (at > latest)
+        /* The first piece has to be at the start of the path, and the last one at its end. */
+        size_t offset_max = i == 0 ? 0 : path.size - piece.size,
+               offset = i == last ? offset_max : 0;
+        while (offset <= offset_max && strncasecmp(path.at + offset, piece.at, piece.size))
+            offset++;
+        if (offset > offset_max)
             return 0;
-        if (i == star + 1 && starred != NULL)
-            *starred = (Span){path.at, at};
-        path = without_first(path, at + piece.size);
+        if (i == star_index + 1 &&
+            capture != NULL) /* The star has matched the bytes that were skipped. */
+            *capture = (Span){path.at, offset};
+        path = without_first(path, offset + piece.size);
     }
     return last >= 0;
 }
 
-/* The latest match of an expression, whose groups the route's steps are about to read. */
+/* The latest successful match of a regular expression. The route's steps are about to read its
+ * groups, and this saves searching again. `spans` has the start and end of the match, and of each
+ * group.
+ */
 static struct {
     PyObject *expression, *path, *spans;
 } latest_match;
 
-/* Lets `latest_match` be that of `expression` in `path`; 0: there is none; -1 with an exception. */
+/* Searches `path` for `expression`, and stores a match in `latest_match`. Returns 1, 0 if there is
+ * no match, or -1 with an exception set.
+ */
 static int
 search_path(PyObject *expression, Span path)
 {
@@ -41,10 +52,12 @@ search_path(PyObject *expression, Span path)
     PyObject *text = PyBytes_FromStringAndSize(path.at, path.size);
     if (text == NULL)
         return -1;
+    /* Python's method decodes percent escapes first; without any, the search is called directly. */
     PyObject *spans = memchr(path.at, '%', path.size) != NULL
                           ? call_method(expression, "search_path", "O", text)
                           : PyObject_CallFunction(GET(expression, search, expression), "Oin", text,
                                                   0, (Py_ssize_t)path.size);
+    /* A negative start means that there is no match. */
     int found = spans == NULL ? -1 : integer_at(PySequence_Fast_GET_ITEM(spans, 0), 0) >= 0;
     if (found > 0) {
         Py_XSETREF(latest_match.expression, Py_NewRef(expression));
@@ -56,29 +69,34 @@ search_path(PyObject *expression, Span path)
     return found;
 }
 
-/* Does as `Expression.groups_in`, with arguments as `matches_pattern`; -1 with an exception. */
+/* Returns whether `path` matches a regular expression, or -1 with an exception set. Unless
+ * `capture` is NULL, it gets the text of the group with the index `group`, if that has matched.
+ * Python's version is `Expression.groups_in`.
+ */
 static int
-matches_expression(PyObject *expression, Span path, Py_ssize_t group, Span *grouped)
+matches_expression(PyObject *expression, Span path, Py_ssize_t group, Span *capture)
 {
-    Span beginning = span_of(GET(expression, beginning, expression));
-    if (path.size < beginning.size || strncasecmp(path.at, beginning.at, beginning.size))
+    /* Compare the literal start of the expression first, which saves most calls of Python. */
+    Span literal_prefix = span_of(GET(expression, beginning, expression));
+    if (path.size < literal_prefix.size ||
+        strncasecmp(path.at, literal_prefix.at, literal_prefix.size))
         return 0;
     int found = search_path(expression, path);
-    if (found > 0 && grouped != NULL && group + 1 < PySequence_Fast_GET_SIZE(latest_match.spans)) {
+    if (found > 0 && capture != NULL && group + 1 < PySequence_Fast_GET_SIZE(latest_match.spans)) {
         PyObject *span = PySequence_Fast_GET_ITEM(latest_match.spans, group + 1);
         long start = integer_at(span, 0);
         if (start >= 0)
-            *grouped = (Span){path.at + start, integer_at(span, 1) - start};
+            *capture = (Span){path.at + start, integer_at(span, 1) - start};
     }
     return found;
 }
 
 int
-matches_path(PyObject *pattern, Span path, Py_ssize_t index, Span *part)
+matches_path(PyObject *pattern, Span path, Py_ssize_t index, Span *capture)
 {
     return (PyObject *)Py_TYPE(pattern) == expression_class
-               ? matches_expression(pattern, path, index, part)
-               : matches_pattern(pattern, path, index, part);
+               ? matches_expression(pattern, path, index, capture)
+               : matches_pattern(pattern, path, index, capture);
 }
 
 inline size_t
@@ -88,10 +106,15 @@ most_work(PyObject *paths, Span path, Span head)
            head.size * AS(Paths, paths)->work_per_head_byte;
 }
 
-/* The kinds of paths, as `route_matching.py` numbers them. */
+/* How a route's path is compared, as `route_matching.py` numbers it. BEGINNING matches any leading
+ * bytes, and PREFIX only whole segments: `/api` matches `/apis` with the former, but not the
+ * latter.
+ */
 enum { PATTERN, EXACT, BEGINNING, PREFIX };
 
-/* Does as `_is_path_for`, of an entry in `_patterns`; -1 with an exception. */
+/* Returns whether `path` matches an entry of `Paths._patterns`, or -1 with an exception set. An
+ * entry has the pattern or the literal path, the route, and the kind of comparison.
+ */
 static int
 is_path_for(PyObject *entry, Span path)
 {
@@ -104,31 +127,35 @@ is_path_for(PyObject *entry, Span path)
            (kind == BEGINNING || size == path.size || (kind == PREFIX && path.at[size] == '/'));
 }
 
-/* Tries `route`, which may be NULL, and those behind it; 1: one of them is `found`; -1 with an
- * exception. */
+/* Offers the request to `route`, which is NULL after a failed look-up, and to the later routes with
+ * the same host and path. Returns 1 if one accepts it, 0 if none does, or -1 with an exception set.
+ */
 static int
 try_place(Search *search, PyObject *route)
 {
     if (route == NULL)
         return PyErr_Occurred() ? -1 : 0;
     for (; route != Py_None; route = GET(route, next_at_place, route)) {
-        int takes = search->takes == NULL ? 1 : search->takes(search, route);
+        int is_accepted = search->takes == NULL ? 1 : search->takes(search, route);
         search->found = route;
-        if (takes)
-            return takes;
+        if (is_accepted)
+            return is_accepted;
     }
     return 0;
 }
 
-/* Tries the entries of `_beginnings` from `*next` on that have at least `least_bytes`. */
+/* Tries the byte prefixes in `byte_prefixes`, from the index `*next` on, as long as they have at
+ * least `prefix_bytes_min`. The list has pairs of a prefix and a route, longest prefix first. The
+ * result is that of `try_place`.
+ */
 static int
-try_beginnings(Search *search, PyObject *beginnings, Py_ssize_t *next, size_t least_bytes,
-               Span path)
+try_beginnings(Search *search, PyObject *byte_prefixes, Py_ssize_t *next_index,
+               size_t prefix_bytes_min, Span path)
 {
     int found = 0;
-    for (; !found && *next < PyList_GET_SIZE(beginnings); ++*next) {
-        PyObject *pair = PyList_GET_ITEM(beginnings, *next);
-        if (span_at(pair, 0).size < least_bytes)
+    for (; !found && *next_index < PyList_GET_SIZE(byte_prefixes); ++*next_index) {
+        PyObject *pair = PyList_GET_ITEM(byte_prefixes, *next_index);
+        if (span_at(pair, 0).size < prefix_bytes_min)
             break;
         if (begins_with(path, span_at(pair, 0)))
             found = try_place(search, PyTuple_GET_ITEM(pair, 1));
@@ -141,23 +168,28 @@ try_paths(Search *search, PyObject *paths, Span path)
 {
     assert(path.size > 0 && path.at[0] == '/');
     PyObject *exact = AS(Paths, paths)->_exact, *patterns = AS(Paths, paths)->_patterns;
-    PyObject *prefixes = AS(Paths, paths)->_prefixes, *beginnings = AS(Paths, paths)->_beginnings;
+    PyObject *segment_prefixes = AS(Paths, paths)->_prefixes,
+             *byte_prefixes = AS(Paths, paths)->_beginnings;
     int found = PyDict_GET_SIZE(exact) ? try_place(search, look_up(exact, path.at, path.size)) : 0;
     for (Py_ssize_t i = 0; !found && i < PyList_GET_SIZE(patterns); i++)
         if ((found = is_path_for(PyList_GET_ITEM(patterns, i), path)) > 0)
             found = try_place(search, PyTuple_GET_ITEM(PyList_GET_ITEM(patterns, i), 1));
-    size_t end = 0;
+
+    /* Find the end of the longest prefix that a route can have; deeper segments do not matter. */
+    size_t prefix_end = 0;
     long depth = AS(Paths, paths)->_depth;
-    while (end < path.size && (path.at[end] != '/' || depth--))
-        end++;
-    Py_ssize_t next = 0;
-    while (!found && PyDict_GET_SIZE(prefixes)) {
-        if (!(found = try_beginnings(search, beginnings, &next, end + 1, path)))
-            found = try_place(search, look_up(prefixes, path.at, end));
-        if (!end)
+    while (prefix_end < path.size && (path.at[prefix_end] != '/' || depth--))
+        prefix_end++;
+
+    /* Shorten the prefix segment by segment. Before each, try the byte prefixes that are longer. */
+    Py_ssize_t next_index = 0;
+    while (!found && PyDict_GET_SIZE(segment_prefixes)) {
+        if (!(found = try_beginnings(search, byte_prefixes, &next_index, prefix_end + 1, path)))
+            found = try_place(search, look_up(segment_prefixes, path.at, prefix_end));
+        if (!prefix_end)
             break;
-        while (path.at[--end] != '/')
+        while (path.at[--prefix_end] != '/')
             ;
     }
-    return found ? found : try_beginnings(search, beginnings, &next, 0, path);
+    return found ? found : try_beginnings(search, byte_prefixes, &next_index, 0, path);
 }

@@ -1,22 +1,34 @@
-/* Finds the routes whose places match a path; see `routing/route_matching.py`. */
+/* Finds the routes that match a request's path, as `routing/route_matching.py` does in Python. */
 
 #pragma once
 
 #include "../span.h"
 
-/* Does as one of these two, whichever `pattern` is for. */
-int matches_path(PyObject *pattern, Span path, Py_ssize_t index, Span *part);
+/* Returns whether `path` matches `pattern`, or -1 with an exception set. `pattern` is a regular
+ * expression, or a pattern with stars, given as the literal pieces between them.
+ *
+ * Unless `capture` is NULL, it gets the text that the group or star number `index` has matched, if
+ * any.
+ */
+int matches_path(PyObject *pattern, Span path, Py_ssize_t index, Span *capture);
 
-/* Returns the most that the routes of `paths` can charge to the `RegexBudget` of a request. */
+/* Returns the worst-case cost of the regular expressions in the routes of `paths` for one request,
+ * in the units of `RegexBudget`.
+ */
 size_t most_work(PyObject *paths, Span path, Span head);
 
-/* A search for the first route that takes a request. */
+/* A search for the first route that matches a path and accepts the request. */
 typedef struct Search {
-    /* Returns whether `route` does; -1 with an exception. NULL: any route does. */
+    /* Returns whether `route` accepts the request, or -1 with an exception set. If this pointer is
+     * NULL, every route does. */
     int (*takes)(struct Search *search, PyObject *route);
-    PyObject *found;
+    PyObject *found; /* The route that was tried last, which is the result after a success. */
 } Search;
 
-/* Tries the routes in the order of `Paths.matching`: the exact path, the patterns, and then the
- * prefixes from the longest one, of whole segments or not. `path` begins with a slash. */
+/* Searches `paths`, the routes of one host, for `path`, which begins with a slash. Returns 1 if a
+ * route accepts the request, 0 if none does, or -1 with an exception set.
+ *
+ * The order is that of `Paths.matching`: the exact path, the patterns, and then the prefixes from
+ * the longest one.
+ */
 int try_paths(Search *search, PyObject *paths, Span path);

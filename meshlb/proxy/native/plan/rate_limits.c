@@ -1,45 +1,60 @@
+/* The common case of a rate limit's leaky bucket; `core/load/rate_limits.py` explains the
+ * algorithm.
+ *
+ * A bucket's `level` rises by one for each request, and leaks at the limit's rate. If several
+ * processes share the limit, they report busy clients to each other: those whose `heat`, a second
+ * level that leaks more slowly, is above a threshold.
+ */
 #include "rate_limits.h"
 
 #include "../python_objects.h"
 
 int
-admit(PyObject *limit, PyObject *key, PyObject *now, int *is_beyond)
+admit(PyObject *limit, PyObject *key, PyObject *now, int *is_over_limit)
 {
     const Limit *params = AS(Limit, limit);
     PyObject *found = PyDict_GetItemWithError(params->_buckets, key);
     if (found == NULL)
         return PyErr_Occurred() ? -1 : 0;
-    Bucket *bucket = AS(Bucket, found), next = *bucket;
-    double now_s = PyFloat_AsDouble(now), leaks = (now_s - next.at) * params->_rate_per_s;
-    if (leaks > 0) {
-        next.at = now_s;
-        next.level -= leaks;
-        if (next.level < 0) {
-            next.credit = Py_MIN(next.credit - next.level, params->_credit_max);
-            next.level = 0;
+
+    /* Work on a copy, so that the bucket is unchanged if Python has to decide. */
+    Bucket *bucket = AS(Bucket, found), updated = *bucket;
+    double now_s = PyFloat_AsDouble(now), leaked = (now_s - updated.at) * params->_rate_per_s;
+    if (leaked > 0) {
+        updated.at = now_s;
+        updated.level -= leaked;
+        if (updated.level < 0) {
+            /* The bucket has run empty. The rest of the leak offsets requests that are reported
+             * late.
+             */
+            updated.credit = Py_MIN(updated.credit - updated.level, params->_credit_max);
+            updated.level = 0;
         }
+        /* The threshold is 0 if no other process shares the limit. */
         if (params->_warm)
-            next.heat = Py_MAX(next.heat - leaks * params->_calm, 0);
-        if (params->_warm && !next.is_news)
-            next.untold = Py_MAX(next.untold - leaks, 0);
+            updated.heat = Py_MAX(updated.heat - leaked * params->_calm, 0);
+        if (params->_warm && !updated.is_news)
+            updated.untold = Py_MAX(updated.untold - leaked, 0);
     }
-    *is_beyond = next.level > params->_brim;
-    next.level += 1;
+
+    *is_over_limit = updated.level > params->_brim;
+    updated.level += 1;
     if (params->_warm) {
-        next.heat = Py_MIN(next.heat + 1, params->_heat_max);
-        next.untold += 1;
+        updated.heat = Py_MIN(updated.heat + 1, params->_heat_max);
+        updated.untold += 1;
     }
-    if (*is_beyond || (params->_warm && next.heat > params->_warm && !next.is_news))
+    /* Only Python can queue a client for the next report. */
+    if (*is_over_limit || (params->_warm && updated.heat > params->_warm && !updated.is_news))
         return 0;
-    *bucket = next;
+    *bucket = updated;
     return 1;
 }
 
 int
 call_limit(PyObject *limit, PyObject *method, PyObject *key, PyObject *now)
 {
-    PyObject *said = PyObject_CallMethodObjArgs(limit, method, key, now, NULL);
-    int result = said == NULL ? -1 : said != Py_False;
-    Py_XDECREF(said);
+    PyObject *returned = PyObject_CallMethodObjArgs(limit, method, key, now, NULL);
+    int result = returned == NULL ? -1 : returned != Py_False;
+    Py_XDECREF(returned);
     return result;
 }

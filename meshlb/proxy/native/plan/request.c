@@ -1,3 +1,12 @@
+/* Carries out the steps of a route's plan for a request; `plans/steps.py` documents the steps.
+ *
+ * Unless they say otherwise, functions return 1 to continue, 0 to leave the request to Python, or
+ * -1 with an exception set. They often leave through `count`, which counts the reason, and returns
+ * 0.
+ *
+ * A `question` is a Python callback whose result is cached. A `session` is a `KnownSession`, the
+ * decision on a request's backend. A pin is the stick-table entry of a session.
+ */
 #include "request.h"
 
 #include "../backend/requests.h"
@@ -14,18 +23,19 @@
 #include "text_syntax.h"
 #include "traces.h"
 
-/* A request on its way through the steps of its plan. */
+/* The state of a request while the steps of its plan are carried out. */
 typedef struct {
     const Client *client;
     Outgoing *outgoing;
     Facts *facts;
-    Head head;
-    PyObject *limit, *limit_key; /* Set once a rate limit has counted the request. */
-    PyObject *versions;          /* See `Route.versions`; NULL: the route does not split. */
-    PyObject *id_key;            /* The key of its session if it has an issued id; else NULL. */
-    int is_answered;
+    Head head; /* The head for the backend, as the steps have changed it so far. */
+    PyObject *limit, *limit_key; /* The rate limit that has counted the request, and the key. */
+    PyObject *versions; /* The route for each pool of a weighted split; NULL without a split. */
+    PyObject *id_key; /* The session's cache key if the request has a backend-issued id; or NULL. */
+    int is_answered;  /* This node responds itself, so no further step is carried out. */
 } Passage;
 
+/* Identifies the user of a route with a login. Python handles a request without a valid user. */
 static int
 log_in(FastPath *self, Facts *facts, PyObject *question)
 {
@@ -36,26 +46,29 @@ log_in(FastPath *self, Facts *facts, PyObject *question)
     return user == Py_None ? count(facts, COUNT_LOGIN) : 1;
 }
 
+/* Leaves the request to Python, and counts `reason`, unless the result of `question` is True. */
 static int
 leave_unless(FastPath *self, Facts *facts, PyObject *question, Count reason)
 {
-    PyObject *holds = decide(self, facts, question);
-    int done = holds == NULL ? -1 : holds == Py_True ? 1 : count(facts, reason);
-    Py_XDECREF(holds);
-    return done;
+    PyObject *decision = decide(self, facts, question);
+    int result = decision == NULL ? -1 : decision == Py_True ? 1 : count(facts, reason);
+    Py_XDECREF(decision);
+    return result;
 }
 
+/* Leaves the request to Python unless the route certainly has no static file for it. */
 static int
 look_for_file(const Facts *facts)
 {
     Span method = method_of(facts->head), target = target_of(facts->head);
     PyObject *lacks = call_method(facts->route, "lacks_file", "y#y#", method.at,
                                   (Py_ssize_t)method.size, target.at, (Py_ssize_t)target.size);
-    int done = lacks == NULL ? -1 : lacks == Py_True ? 1 : count(facts, COUNT_FILE);
+    int result = lacks == NULL ? -1 : lacks == Py_True ? 1 : count(facts, COUNT_FILE);
     Py_XDECREF(lacks);
-    return done;
+    return result;
 }
 
+/* Returns whether the request line of `head` contains one of `texts`. */
 static int
 line_has(Span head, PyObject *texts)
 {
@@ -66,105 +79,124 @@ line_has(Span head, PyObject *texts)
     return 0;
 }
 
-/* Answers the request in place of a backend, which ends its plan. */
+/* Responds to the request in place of a backend, which ends its plan. */
 static int
-answer_request(FastPath *self, Passage *passage, PyObject *question, Count reason)
+answer_request(FastPath *self, Passage *run, PyObject *question, Count reason)
 {
-    passage->is_answered = 1;
-    return answer(self, passage->client, passage->facts, passage->outgoing, question, reason);
+    run->is_answered = 1;
+    return prepare_local_response(self, run->client, run->facts, run->outgoing, question, reason);
 }
 
-/* `params` are the `Limit`, and the question for its refusal. */
+/* Counts the request against a rate limit, or refuses it. `question` yields the client's key.
+ * `params` has the `Limit`, and the question that yields the response for a refusal.
+ */
 static int
-limit_rate(FastPath *self, Passage *passage, PyObject *question, PyObject *params)
+limit_rate(FastPath *self, Passage *run, PyObject *question, PyObject *params)
 {
-    PyObject *key = decide(self, passage->facts, question), *limit = PyTuple_GET_ITEM(params, 0);
-    int is_beyond = 0, done = key == NULL ? -1 : admit(limit, key, self->now, &is_beyond);
-    if (done == 0 && !is_beyond)
-        done = call_limit(limit, ADMIT_OBJECT, key, self->now);
-    if (done <= 0) {
+    PyObject *key = decide(self, run->facts, question), *limit = PyTuple_GET_ITEM(params, 0);
+    int is_over_limit = 0, result = key == NULL ? -1 : admit(limit, key, self->now, &is_over_limit);
+    if (result == 0 &&
+        !is_over_limit) /* The client is new, or has to be reported to other processes. */
+        result = call_limit(limit, ADMIT_OBJECT, key, self->now);
+    if (result <= 0) {
         Py_XDECREF(key);
-        return done < 0 ? -1
-                        : answer_request(self, passage, PyTuple_GET_ITEM(params, 1), COUNT_LIMIT);
+        return result < 0 ? -1
+                          : answer_request(self, run, PyTuple_GET_ITEM(params, 1), COUNT_LIMIT);
     }
-    passage->limit = limit;
-    passage->limit_key = key;
+
+    /* Remember the limit, so that `follow_plan` can undo the count if Python takes the request. */
+    run->limit = limit;
+    run->limit_key = key;
     return 1;
 }
 
+/* Returns whether a query parameter begins with one of `prefixes`, such as `sid=`. */
 static int
-has_id_parameter(Span target, PyObject *starts)
+has_id_parameter(Span target, PyObject *prefixes)
 {
     for (Span query = behind(target, '?'), pair; next_part(&query, '&', &pair);)
-        for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(starts); i++)
-            if (begins_with(pair, span_at(starts, i)))
+        for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(prefixes); i++)
+            if (begins_with(pair, span_at(prefixes, i)))
                 return 1;
     return 0;
 }
 
-/* Sets `id_key` if the request has a session id that may outrank its cookies. Python is asked about
- * a new parameter, because most that are called `id` are something else. */
+/* Looks for a session id that a backend has issued, and which may take precedence over the
+ * request's cookies. If there is one, this makes the session's cache key from `template`.
+ * `id_locations` is an `IdPlaces`, with the fields and query parameters that may have an id.
+ */
 static int
-look_for_id(FastPath *self, Passage *passage, PyObject *template, PyObject *places)
+look_for_id(FastPath *self, Passage *run, PyObject *template, PyObject *id_locations)
 {
-    Facts *facts = passage->facts;
-    int has_value,
-        is_in_field = has_field(field_lines(facts->head), PyTuple_GET_ITEM(places, ID_FIELDS), 0);
+    Facts *facts = run->facts;
+    int has_value, is_in_field = has_field(field_lines(facts->head),
+                                           PyTuple_GET_ITEM(id_locations, ID_FIELDS), 0);
     if (!is_in_field &&
-        !has_id_parameter(target_of(facts->head), PyTuple_GET_ITEM(places, ID_PARAMETERS)))
+        !has_id_parameter(target_of(facts->head), PyTuple_GET_ITEM(id_locations, ID_PARAMETERS)))
         return 1;
-    if ((passage->id_key = make_key(self, facts, template, &has_value)) == NULL)
+
+    if ((run->id_key = make_key(self, facts, template, &has_value)) == NULL)
         return -1;
-    if (is_in_field || PyDict_GetItem(decisions_of(facts)->sessions, passage->id_key) != NULL)
+    if (is_in_field || PyDict_GetItem(decisions_of(facts)->sessions, run->id_key) != NULL)
         return 1;
+
+    /* Most parameters with a name such as `id` are not session ids, so Python checks a new one. */
     Span line = request_line(facts->head);
-    PyObject *has = PyObject_CallFunction(PyTuple_GET_ITEM(places, ID_IS_IN_LINE), "y#", line.at,
-                                          (Py_ssize_t)line.size);
-    if (has != Py_True)
-        Py_CLEAR(passage->id_key);
-    return succeeded(has) < 0 ? -1 : 1;
+    PyObject *is_issued_id = PyObject_CallFunction(PyTuple_GET_ITEM(id_locations, ID_IS_IN_LINE),
+                                                   "y#", line.at, (Py_ssize_t)line.size);
+    if (is_issued_id != Py_True)
+        Py_CLEAR(run->id_key);
+    return succeeded(is_issued_id) < 0 ? -1 : 1;
 }
 
-/* Completes what the backend gets: the head, which Python may have to write, and the body. */
+/* Assembles the bytes for the backend in `outgoing->unsent`: the head, which Python writes if a
+ * step has asked for that, and as much of the body as has arrived.
+ */
 static int
-complete_request(FastPath *self, Passage *passage)
+complete_request(FastPath *self, Passage *run)
 {
-    Facts *facts = passage->facts;
-    Head *head = &passage->head;
+    Facts *facts = run->facts;
+    Head *head = &run->head;
     if (head->is_for_python) {
-        Span id;
-        int done = read_request_id(&self->scratch, facts, &id);
-        if (done > 0)
-            done = read_result(&self->scratch,
-                               PyObject_CallFunction(request_head_OBJECT, ASKING VARIABLES,
-                                                     ASKING_OF(facts), VARIABLES_OF(facts)),
-                               &id);
-        if (done <= 0 || !use_text(head, id))
-            return Py_MIN(done, 0);
+        /* Python's placeholders need the request id. `text` is then reused for Python's head. */
+        Span text;
+        int result = read_request_id(&self->scratch, facts, &text);
+        if (result > 0)
+            result = read_result(&self->scratch,
+                                 PyObject_CallFunction(request_head_OBJECT, ASKING VARIABLES,
+                                                       ASKING_OF(facts), VARIABLES_OF(facts)),
+                                 &text);
+        if (result <= 0 || !use_text(head, text))
+            return Py_MIN(result, 0);
     }
-    else if (passage->outgoing->request.opens_websocket)
+    else if (run->outgoing->request.opens_websocket)
         APPEND(&head->text, WEBSOCKET_LINES);
+
     if (facts->trace.own_bytes)
         write_parent(head, &facts->trace);
     APPEND(&head->text, "\r\n");
-    append(&head->text, passage->outgoing->request.body);
-    passage->outgoing->unsent = written(&head->text);
+    append(&head->text, run->outgoing->request.body);
+    run->outgoing->unsent = written(&head->text);
     return !head->text.has_overflowed;
 }
 
-/* Lets a request of a split continue on the route for the pool of `session`; -1 with an exception.
+/* If the route splits its traffic between pools, switches to the route for the pool of `session`,
+ * whose plan has the steps for the response. Returns 0, or -1 with an exception set.
  */
 static int
-use_version(Passage *passage, PyObject *session)
+use_version(Passage *run, PyObject *session)
 {
-    if (passage->versions == NULL)
+    if (run->versions == NULL)
         return 0;
-    PyObject *route = PyObject_GetItem(passage->versions, PyTuple_GET_ITEM(session, CONNECTOR));
-    int done = route == NULL || use_route(passage->facts, route) == NULL ? -1 : 0;
+    PyObject *route = PyObject_GetItem(run->versions, PyTuple_GET_ITEM(session, CONNECTOR));
+    int result = route == NULL || use_route(run->facts, route) == NULL ? -1 : 0;
     Py_XDECREF(route);
-    return done;
+    return result;
 }
 
+/* Has Python store the pin of a session that begins with a WebSocket. Other new pins are stored
+ * when their cookie comes back, which may not happen here.
+ */
 static int
 record_pin(FastPath *self, const Facts *facts, PyObject *session)
 {
@@ -174,12 +206,14 @@ record_pin(FastPath *self, const Facts *facts, PyObject *session)
     return failed ? -1 : 1;
 }
 
-/* Holds a request until the cluster has agreed on the pin that `session` proposes. */
+/* Claims the pin that `session` proposes, that is, asks the cluster to agree on it, and holds the
+ * request until the cluster has answered.
+ */
 static int
-claim_and_hold(FastPath *self, Passage *passage, PyObject *session)
+claim_and_hold(FastPath *self, Passage *run, PyObject *session)
 {
-    const Facts *facts = passage->facts;
-    Exchange *exchange = hold_request(self, passage->client, session, passage->outgoing);
+    const Facts *facts = run->facts;
+    Exchange *exchange = hold_request(self, run->client, session, run->outgoing);
     if (exchange == NULL)
         return count(facts, COUNT_NEW_PIN);
     exchange->claimed_at = self->now_s;
@@ -192,83 +226,93 @@ claim_and_hold(FastPath *self, Passage *passage, PyObject *session)
     return -1;
 }
 
-/* Sends the request to the backend of its session, whose key `template` makes; without a key, to
- * the next one of `picks`. */
+/* Chooses the request's backend, and sends the request there. `template` makes the cache key of its
+ * session. A request without a session key gets the next of the balancer's prepared `picks`.
+ */
 static int
-choose_and_send(FastPath *self, Passage *passage, PyObject *template, PyObject *picks)
+choose_and_send(FastPath *self, Passage *run, PyObject *template, PyObject *picks)
 {
-    Facts *facts = passage->facts;
-    int has_key = 1, has_id = passage->id_key != NULL;
-    int opens_websocket = passage->outgoing->request.opens_websocket;
-    PyObject *key = has_id ? Py_NewRef(passage->id_key) : make_key(self, facts, template, &has_key);
+    Facts *facts = run->facts;
+    int has_key = 1, has_id = run->id_key != NULL;
+    int opens_websocket = run->outgoing->request.opens_websocket;
+    PyObject *key = has_id ? Py_NewRef(run->id_key) : make_key(self, facts, template, &has_key);
     if (key == NULL)
         return -1;
     PyObject *session = has_key ? find_session(self, facts, key, has_id, opens_websocket)
                                 : next_pick(self, facts, picks);
     Py_DECREF(key);
-    if (session == Py_False) { /* Its cookies are those of other pools, or its ids unknown. */
+    if (session == Py_False) {
+        /* It has no session after all: its cookies are for other pools, or its ids are unknown. */
         has_key = 0;
         Py_SETREF(session, next_pick(self, facts, picks));
     }
     if (session == NULL)
         return -1;
-    int done = 0;
-    if (session == Py_None)
+
+    int result = 0;
+    if (session == Py_None) /* No backend can be chosen without Python. */
         count(facts, has_id ? COUNT_ISSUED_ID : COUNT_NEW_PIN);
-    else if (integer_at(session, COUNTED) == COUNT_PINS_CLAIMED)
-        done = claim_and_hold(self, passage, session);
+    else if (integer_at(session, COUNTED) == COUNT_PINS_CLAIMED) /* The session key is new. */
+        result = claim_and_hold(self, run, session);
     else if ((!has_key && drop_last(AS(PreparedPicks, picks)->prepared) < 0) ||
-             use_version(passage, session) < 0)
-        done = -1;
-    else if ((done = send_to_backend(self, passage->client, session, passage->outgoing)) >= 0)
-        count(facts, done ? (Count)integer_at(session, COUNTED) : COUNT_BACKEND);
-    if (done > 0)
+             use_version(run, session) < 0)
+        result = -1;
+    else if ((result = send_to_backend(self, run->client, session, run->outgoing)) >= 0)
+        count(facts, result ? (Count)integer_at(session, COUNTED) : COUNT_BACKEND);
+
+    if (result > 0)
         count_session(session);
-    if (!done && !has_key && session != Py_None)
-        done = succeeded(call_method(picks, "put_back", "(O)", session));
-    else if (done > 0 && opens_websocket && integer_at(session, COUNTED) == COUNT_PINS_NEW)
-        done = record_pin(self, facts, session);
+    /* Return an unused pick to the balancer, or its backend would lose its turn. */
+    if (!result && !has_key && session != Py_None)
+        result = succeeded(call_method(picks, "put_back", "(O)", session));
+    else if (result > 0 && opens_websocket && integer_at(session, COUNTED) == COUNT_PINS_NEW)
+        result = record_pin(self, facts, session);
     Py_DECREF(session);
-    return done;
+    return result;
 }
 
-/* Calls `ReactorStream.check_by`, unless the next check of `connection` is early enough. */
+/* Makes sure that the time-outs of the client's `connection` are checked by the time `deadline`. */
 static int
-check_by(FastPath *self, PyObject *connection, double at)
+check_by(FastPath *self, PyObject *connection, double deadline)
 {
     HttpClient *client = struct_in(&connection);
     if (client != NULL)
-        return check_http_client_by(client, at) < 0 ? -1 : 1;
+        return check_http_client_by(client, deadline) < 0 ? -1 : 1;
+    /* `tick` is the timer-wheel slot of the next check, or 0 if none is planned.
+     * `ReactorStream.check_by` has the same test; making it here saves the call.
+     */
     long tick = INTEGER(stream, _tick, connection);
-    if (tick && (double)(tick - 1) * TICK_S <= at)
+    if (tick && (double)(tick - 1) * TICK_S <= deadline)
         return 1;
-    PyObject *time = PyFloat_FromDouble(at);
-    int done = time == NULL || call(self, connection, "check_by", time) < 0 ? -1 : 1;
-    Py_XDECREF(time);
-    return done;
+    PyObject *deadline_object = PyFloat_FromDouble(deadline);
+    int result =
+        deadline_object == NULL || call(self, connection, "check_by", deadline_object) < 0 ? -1 : 1;
+    Py_XDECREF(deadline_object);
+    return result;
 }
 
+/* Carries out one step. The meaning of its arguments, `first` and `second`, depends on the step. */
 static int
-take_request_step(FastPath *self, Passage *passage, PyObject *step)
+take_request_step(FastPath *self, Passage *run, PyObject *step)
 {
-    const Request *request = &passage->outgoing->request;
-    Facts *facts = passage->facts;
+    const Request *request = &run->outgoing->request;
+    Facts *facts = run->facts;
     PyObject *first = PyTuple_GET_ITEM(step, STEP_FIRST);
     PyObject *second = PyTuple_GET_ITEM(step, STEP_SECOND);
-    int done;
+    int result;
     switch ((Do)integer_at(step, STEP_DO)) {
     case DO_LEAVE:
         return count(facts, integer_of(first));
     case DO_TRACE:
         return begin_trace(&self->scratch, facts, first);
-    case DO_ANSWER:
+    case DO_ANSWER: /* `second` is the only method that gets this response, or None for all. */
         if (second != Py_None && !equals(method_of(facts->head), span_of(second)))
             return 1;
-        return answer_request(self, passage, first, COUNT_OWN_ANSWER);
+        return answer_request(self, run, first, COUNT_OWN_ANSWER);
     case DO_LIMIT_BODY:
         facts->body_bytes_max = Py_MIN(facts->body_bytes_max, PyLong_AsSize_t(first));
-        done = request->body.size + request->rest.left_bytes <= facts->body_bytes_max;
-        return done ? 1 : count(facts, COUNT_LIMIT);
+        result = request->body.size + request->rest.left_bytes <= facts->body_bytes_max;
+        return result ? 1 : count(facts, COUNT_LIMIT);
     case DO_LEAVE_UNLESS_WHOLE:
         return request->rest.is_over && !request->rest.is_chunked ? 1 : count(facts, COUNT_BUFFER);
     case DO_LOG_IN:
@@ -278,31 +322,35 @@ take_request_step(FastPath *self, Passage *passage, PyObject *step)
     case DO_LOOK_FOR_FILE:
         return look_for_file(facts);
     case DO_LEAVE_IF_LINE_HAS:
-        done = request->opens_websocket || !line_has(facts->head, first);
-        return done ? 1 : count(facts, integer_of(second));
+        /* A WebSocket handshake stays in C: Python sees every response to it except a 101 anyway.
+         */
+        result = request->opens_websocket || !line_has(facts->head, first);
+        return result ? 1 : count(facts, integer_of(second));
     case DO_ASK_IF_COOKIES_REPEAT:
-        passage->head.is_for_python |= may_repeat_cookie(facts->head);
+        run->head.is_for_python |= may_repeat_cookie(facts->head);
         return 1;
     case DO_LIMIT_RATE:
-        return limit_rate(self, passage, first, second);
+        return limit_rate(self, run, first, second);
     case DO_READ_SOAP:
-        return read_soap_header(self, facts, passage->outgoing, first, second == Py_True);
+        return read_soap_header(self, facts, run->outgoing, first, second == Py_True);
     case DO_LOOK_FOR_ID:
-        return look_for_id(self, passage, first, second);
-    case DO_CHECK_WITHIN:
-        return check_by(self, passage->client->connection, self->now_s + PyFloat_AsDouble(first));
+        return look_for_id(self, run, first, second);
+    case DO_CHECK_WITHIN: /* The route has a short time-out, or its sessions a short lifetime. */
+        return check_by(self, run->client->connection, self->now_s + PyFloat_AsDouble(first));
     case DO_SPLIT:
-        passage->versions = first;
+        run->versions = first;
         return 1;
     case DO_SEND:
-        done = complete_request(self, passage);
-        return done <= 0 ? done : choose_and_send(self, passage, first, second);
+        result = complete_request(self, run);
+        return result <= 0 ? result : choose_and_send(self, run, first, second);
     default:
-        return change_head(&self->scratch, facts, &passage->head, step) < 0 ? -1 : 1;
+        return change_head(&self->scratch, facts, &run->head, step) < 0 ? -1 : 1;
     }
 }
 
-/* Finds out who the client is, and writes the lines that describe it. */
+/* Appends the forwarding fields, such as X-Forwarded-For, to `head`. If the listener has trusted
+ * proxies, Python identifies the client and supplies those fields.
+ */
 static int
 describe_client(FastPath *self, Facts *facts, Head *head, Span authority)
 {
@@ -316,48 +364,62 @@ describe_client(FastPath *self, Facts *facts, Head *head, Span authority)
     return !head->text.has_overflowed;
 }
 
+/* Finds the request's route, and carries out the steps of its plan. */
 static int
-follow_plan(FastPath *self, Passage *passage)
+follow_plan(FastPath *self, Passage *run)
 {
-    Span authority = passage->outgoing->request.host;
-    int done = describe_client(self, passage->facts, &passage->head, authority);
-    if (done <= 0)
-        return done;
-    PyObject *plan = find_plan(self, passage->facts, authority);
+    Span authority = run->outgoing->request.host;
+    int result = describe_client(self, run->facts, &run->head, authority);
+    if (result <= 0)
+        return result;
+    PyObject *plan = find_plan(self, run->facts, authority);
     if (plan == NULL)
         return -1;
-    PyObject *steps = Py_NewRef(AS(Plan, plan)->request); /* A split changes the route. */
-    if (passage->outgoing->must_await_body)
-        done = integer_at(PyTuple_GET_ITEM(steps, 0), STEP_DO) == DO_READ_SOAP;
-    for (Py_ssize_t i = 0; done > 0 && !passage->is_answered && i < PyTuple_GET_SIZE(steps); i++)
-        done = take_request_step(self, passage, PyTuple_GET_ITEM(steps, i));
-    if (done > 0 && !passage->is_answered && passage->outgoing->request.drops_upgrade)
-        done = succeeded(decide(self, passage->facts, LOG_UPGRADE_OBJECT)) < 0 ? -1 : 1;
-    else if (done == 0 && passage->limit != NULL)
-        done = Py_MIN(call_limit(passage->limit, TAKE_BACK_OBJECT, passage->limit_key, NULL), 0);
+
+    /* Keep a reference to the steps, because a split changes the request's route on the way. */
+    PyObject *steps = Py_NewRef(AS(Plan, plan)->request);
+    /* The caller may only want to know whether the route needs the body. That can be so only if its
+     * first step reads SOAP. */
+    if (run->outgoing->must_await_body)
+        result = integer_at(PyTuple_GET_ITEM(steps, 0), STEP_DO) == DO_READ_SOAP;
+    for (Py_ssize_t i = 0; result > 0 && !run->is_answered && i < PyTuple_GET_SIZE(steps); i++)
+        result = take_request_step(self, run, PyTuple_GET_ITEM(steps, i));
+
+    if (result > 0 && !run->is_answered && run->outgoing->request.drops_upgrade) {
+        /* Log the dropped Upgrade field. The cached result keeps these calls of Python rare. */
+        result = succeeded(decide(self, run->facts, LOG_UPGRADE_OBJECT)) < 0 ? -1 : 1;
+    }
+    else if (result == 0 && run->limit != NULL) {
+        /* Python will check the rate limit again, so undo this count. */
+        result = Py_MIN(call_limit(run->limit, TAKE_BACK_OBJECT, run->limit_key, NULL), 0);
+    }
     Py_DECREF(steps);
-    return done;
+    return result;
 }
 
-/* Does as `write_cookies`, with the names that `decisions` has for the request's host. */
+/* Writes the request's Cookie fields without the load-balancer cookies, whose names may depend on
+ * the request's host. Returns 1, or 0 to leave the request to Python.
+ */
 static int
 write_cookies_of_host(PyObject *decisions, Request *request, Writer *out)
 {
     PyObject *names = AS(Decisions, decisions)->cookie_names;
     if (!request->cookie_count)
         return write_cookies(request, NO_SPAN, out);
-    if (PyBytes_Check(names))
+    if (PyBytes_Check(names)) /* All hosts have the same names. */
         return write_cookies(request, span_of(names), out);
+
+    /* Otherwise `names` maps each host to its cookie names. */
     PyObject *host = PyBytes_FromStringAndSize(request->host.at, request->host.size);
     names = host == NULL ? NULL : PyObject_GetItem(names, host);
     Py_XDECREF(host);
     if (names == NULL) {
-        PyErr_Clear(); /* Python carries the request, and meets the same error. */
+        PyErr_Clear(); /* Python takes the request, and runs into the same error. */
         return 0;
     }
-    int done = write_cookies(request, span_of(names), out);
+    int result = write_cookies(request, span_of(names), out);
     Py_DECREF(names);
-    return done;
+    return result;
 }
 
 int
@@ -379,6 +441,7 @@ read_outgoing(FastPath *self, const Client *client, Span message, Outgoing *outg
 int
 forward_request(FastPath *self, const Client *client, Outgoing *outgoing)
 {
+    /* Until routing has run, the request has the route of those that match no other. */
     Facts facts = {.head = outgoing->head,
                    .context = Py_NewRef(client->context),
                    .route = Py_NewRef(AS(Decisions, cache_of(client->context)->decisions)->nowhere),
@@ -392,13 +455,15 @@ forward_request(FastPath *self, const Client *client, Outgoing *outgoing)
                  .reserved_bytes = sizeof(WEBSOCKET_LINES "\r\n") + PARENT_LINE_BYTES +
                                    outgoing->request.body.size,
                  .is_request = 1};
+    /* `read_outgoing` has already written the start of the head to `self->out`. */
     advance(&head.text, outgoing->unsent.size);
-    Passage passage = {.client = client, .outgoing = outgoing, .facts = &facts, .head = head};
+
+    Passage run = {.client = client, .outgoing = outgoing, .facts = &facts, .head = head};
     outgoing->facts = &facts;
-    int done = follow_plan(self, &passage);
+    int result = follow_plan(self, &run);
     outgoing->facts = NULL;
-    Py_XDECREF(passage.limit_key);
-    Py_XDECREF(passage.id_key);
+    Py_XDECREF(run.limit_key);
+    Py_XDECREF(run.id_key);
     clear_facts(&facts);
-    return done;
+    return result;
 }

@@ -1,4 +1,6 @@
-/* Carries out the steps of a plan for a request. For the results, see `../exchange.h`. */
+/* Routes a request, and carries out its route's plan: the steps that Python has compiled the route
+ * into, such as checking a limit, changing a field, and sending the request to its backend.
+ */
 
 #pragma once
 
@@ -6,9 +8,15 @@
 #include "../in_flight.h"
 #include "../span.h"
 
-/* Reads `message`, a head with the start of its body, into `outgoing`; 0: for Python. */
+/* Parses `message`, a request head and perhaps the start of its body, into `outgoing`. Returns 1,
+ * or 0 to leave the request to Python.
+ */
 int read_outgoing(FastPath *self, const Client *client, Span message, Outgoing *outgoing);
 
-/* Forwards the request that `read_outgoing` has read.
- * If `outgoing` has no exchange after that, the caller has to send its answer. */
+/* Forwards the request that `read_outgoing` has parsed. Returns 1, 0 to leave the request to
+ * Python, or -1 with an exception set.
+ *
+ * If the result is 1 and `outgoing` has no exchange, this node responds itself, and the caller has
+ * to send the response in `outgoing->unsent`.
+ */
 int forward_request(FastPath *self, const Client *client, Outgoing *outgoing);

@@ -1,3 +1,8 @@
+/* Carries out the steps of a route's plan for a response; `plans/steps.py` documents the steps.
+ *
+ * Unless they say otherwise, functions return 1 to continue, 0 to leave the response to Python, or
+ * -1 with an exception set. They may leave through `count`, which counts the reason, and returns 0.
+ */
 #include "response.h"
 
 #include "../http1_syntax.h"
@@ -12,112 +17,133 @@
 
 #include <time.h>
 
+/* Returns whether a response may be a live stream: its Content-Type begins with one of
+ * `media_types`, or its field `lines` have one of `field_names`.
+ */
 static int
-may_be_stream(const Response *response, Span lines, PyObject *kinds, PyObject *names)
+may_be_stream(const Response *response, Span lines, PyObject *media_types, PyObject *field_names)
 {
-    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(kinds); i++)
-        if (begins_in_lower_case(response->kind, span_at(kinds, i)))
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(media_types); i++)
+        if (begins_in_lower_case(response->kind, span_at(media_types, i)))
             return 1;
-    return has_field(lines, names, 0);
+    return has_field(lines, field_names, 0);
 }
 
 int
 take_response_steps(FastPath *self, Exchange *exchange, Head *head, PyObject *steps)
 {
     const Response *response = &exchange->response;
-    int done = 1;
-    for (Py_ssize_t i = 0; done > 0 && i < PyTuple_GET_SIZE(steps); i++) {
+    int result = 1;
+    for (Py_ssize_t i = 0; result > 0 && i < PyTuple_GET_SIZE(steps); i++) {
         PyObject *step = PyTuple_GET_ITEM(steps, i), *first = PyTuple_GET_ITEM(step, STEP_FIRST);
         switch ((Do)integer_at(step, STEP_DO)) {
         case DO_LEAVE:
-            done = 0;
+            result = 0;
             break;
         case DO_WATCH_EVENTS:
+            /* The first event of a Server-Sent Events stream may issue a session id. C can check
+             * that only in a chunked, uncompressed stream that has the status in `first`.
+             */
             exchange->awaits_first_event =
                 is_get(exchange->facts.head) &&
                 begins_in_lower_case(response->kind, span_of(EVENT_STREAM_OBJECT));
-            done = !exchange->awaits_first_event ||
-                   (response->rest.is_chunked && !response->is_coded &&
-                    response->status == integer_of(first));
+            result = !exchange->awaits_first_event ||
+                     (response->rest.is_chunked && !response->is_coded &&
+                      response->status == integer_of(first));
             break;
         case DO_LEAVE_IF_STREAM:
+            /* The route buffers responses for slow clients, except live streams. Python decides on
+             * an incomplete response that may be one, unless it is Server-Sent Events.
+             */
             exchange->is_buffered = !response->is_events;
-            done = response->rest.is_over || response->is_events ||
-                   !may_be_stream(response, lines_of(head), first,
-                                  PyTuple_GET_ITEM(step, STEP_SECOND));
+            result = response->rest.is_over || response->is_events ||
+                     !may_be_stream(response, lines_of(head), first,
+                                    PyTuple_GET_ITEM(step, STEP_SECOND));
             break;
         case DO_COMPRESS:
-            done = plan_compression(self, exchange, head, step);
+            result = plan_compression(self, exchange, head, step);
             break;
         case DO_ASK_IF_COOKIE_SET:
             head->is_for_python |= sets_cookie(lines_of(head), span_of(first));
             break;
         case DO_ASK_IF_LOGIN:
+            /* From a certain time on, a possible login has to renew the load-balancer cookie. */
             head->is_for_python |=
                 response->may_begin_login &&
                 self->now_s >
                     PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(exchange->session, CHECK_LOGINS_FROM));
             break;
-        case DO_BY_STATUS: {
+        case DO_BY_STATUS: { /* `first` maps each status to further steps. */
             PyObject *status = PyLong_FromLong(response->status);
-            PyObject *chosen = status == NULL ? NULL : PyObject_GetItem(first, status);
-            done = chosen == NULL ? -1 : take_response_steps(self, exchange, head, chosen);
+            PyObject *status_steps = status == NULL ? NULL : PyObject_GetItem(first, status);
+            result =
+                status_steps == NULL ? -1 : take_response_steps(self, exchange, head, status_steps);
             Py_XDECREF(status);
-            Py_XDECREF(chosen);
+            Py_XDECREF(status_steps);
             break;
         }
         default:
-            done = change_head(&self->scratch, &exchange->facts, head, step) < 0 ? -1 : 1;
+            result = change_head(&self->scratch, &exchange->facts, head, step) < 0 ? -1 : 1;
         }
     }
-    return done;
+    return result;
 }
 
-/* Lets Python write `head` for the response with `received_head`, and perhaps change `body`. */
+/* Has Python write `head` for the response whose original head is `received_head`. Python may also
+ * change the status, and a complete `body`.
+ */
 static int
 ask_for_response(FastPath *self, Exchange *exchange, Span received_head, Head *head, Span *body)
 {
     Facts *facts = &exchange->facts;
-    Span id;
-    int done = read_request_id(&self->scratch, facts, &id);
-    if (done <= 0 || sync_reactor(self) < 0)
-        return done ? -1 : 0;
-    PyObject *answer = PyObject_CallFunction(
+    /* Generate the request id if there is none yet; Python's placeholders need it. */
+    Span request_id;
+    int result = read_request_id(&self->scratch, facts, &request_id);
+    if (result <= 0 || sync_reactor(self) < 0)
+        return result ? -1 : 0;
+    PyObject *rewritten = PyObject_CallFunction(
         response_head_OBJECT, ASKING VARIABLES "Oy#y#O", ASKING_OF(facts), VARIABLES_OF(facts),
         exchange->session, received_head.at, (Py_ssize_t)received_head.size, body->at,
         (Py_ssize_t)body->size, boolean(is_whole(&exchange->response)));
-    Py_XSETREF(self->scratch.head, answer);
-    if (answer == NULL)
+    Py_XSETREF(self->scratch.head, rewritten);
+    if (rewritten == NULL)
         return -1;
-    exchange->response.status = (int)integer_at(answer, 0);
-    *body = span_at(answer, 2);
-    return body->size <= (size_t)READ_BYTES && use_text(head, span_at(answer, 1));
+
+    /* Python has returned the status, the head and the body. */
+    exchange->response.status = (int)integer_at(rewritten, 0);
+    *body = span_at(rewritten, 2);
+    return body->size <= (size_t)READ_BYTES && use_text(head, span_at(rewritten, 1));
 }
 
-/* Adds this node's lines to `head` after the steps, or lets Python write all of it. */
+/* Finishes `head` after the steps: begins any compression, and adds this node's own fields, such as
+ * its cookie. If C cannot write the head, Python writes all of it.
+ */
 static int
 complete_head(FastPath *self, Exchange *exchange, Span received_head, Head *head, Span *body)
 {
     const Response *response = &exchange->response;
     Span cookie_lines = span_at(exchange->session, COOKIE_LINES);
-    if (head->is_for_python || !may_grow(head, cookie_lines.size, 0))
+    if (head->is_for_python || !may_grow(head, cookie_lines.size, 0)) {
+        /* That call can compress only a complete body; otherwise Python takes the exchange. */
         return head->coding == NULL || is_whole(response)
                    ? ask_for_response(self, exchange, received_head, head, body)
                    : 0;
-    int done = head->coding == NULL ? 1 : begin_compression(self, exchange, head, body);
+    }
+    int result = head->coding == NULL ? 1 : begin_compression(self, exchange, head, body);
     write_own_lines(&head->text, lines_of(head), cookie_lines, response, time(NULL));
-    return done;
+    return result;
 }
 
+/* Passes the exchange, with the response's field `lines`, to its pool's sample of sessions. */
 static int
 take_sample(FastPath *self, const Exchange *exchange, Span lines)
 {
     if (sync_reactor(self) < 0)
         return -1;
-    PyObject *result = PyObject_CallFunction(
+    PyObject *returned = PyObject_CallFunction(
         take_sample_OBJECT, ASKING "Oiy#", ASKING_OF(&exchange->facts), exchange->session,
         exchange->response.status, lines.at, (Py_ssize_t)lines.size);
-    return succeeded(result) < 0 ? -1 : 1;
+    return succeeded(returned) < 0 ? -1 : 1;
 }
 
 int
@@ -131,18 +157,23 @@ read_first_piece(FastPath *self, Exchange *exchange, size_t size, Piece *piece)
                           begins_in_lower_case(response->kind, span_of(EVENT_STREAM_OBJECT));
     Span received_head = {self->in, size - response->body_bytes};
     piece->body = (Span){self->in + received_head.size, response->body_bytes};
+
     PyObject *plan = GET(route, plan, exchange->facts.route);
-    int done = take_response_steps(self, exchange, &head, AS(Plan, plan)->response);
-    if (done > 0 && !exchange->has_learned)
-        done = look_for_session(self, exchange, (Span){self->in, size}, AS(Plan, plan)->learning);
-    if (done > 0)
-        done = complete_head(self, exchange, received_head, &head, &piece->body);
-    if (done > 0 && self->now_s >= meter_of(exchange->session)->sample_at)
-        done = take_sample(self, exchange, lines_of(&head));
+    int result = take_response_steps(self, exchange, &head, AS(Plan, plan)->response);
+    /* A response that has waited for its session's claim is parsed again, and not claimed twice. */
+    if (result > 0 && !exchange->has_learned)
+        result = look_for_session(self, exchange, (Span){self->in, size}, AS(Plan, plan)->learning);
+    if (result > 0)
+        result = complete_head(self, exchange, received_head, &head, &piece->body);
+    if (result > 0 && self->now_s >= meter_of(exchange->session)->sample_at)
+        result = take_sample(self, exchange, lines_of(&head));
     Py_XDECREF(head.coding);
-    if (done <= 0)
-        return done < 0 || exchange->claim != NULL ? 0 : count(&exchange->facts, COUNT_RESPONSE);
-    if (exchange->facts.is_http10)
+    if (result <= 0)
+        /* Neither an exception nor a wait for the cluster counts as leaving the response to Python.
+         */
+        return result < 0 || exchange->claim != NULL ? 0 : count(&exchange->facts, COUNT_RESPONSE);
+
+    if (exchange->facts.is_http10) /* An HTTP/1.0 client does not understand chunks. */
         replace_chunked_line(&head, TEXT(""));
     end_head(&head.text, exchange->is_last);
     if (head.text.has_overflowed)
@@ -151,6 +182,6 @@ read_first_piece(FastPath *self, Exchange *exchange, size_t size, Piece *piece)
     piece->rest = response->rest;
     piece->before = (Rest){.is_chunked = response->rest.is_chunked,
                            .is_until_close = response->rest.is_until_close};
-    response->body_bytes = 0; /* `note_piece` counts them. */
+    response->body_bytes = 0; /* `note_piece` adds the bytes of each piece, including this one. */
     return 1;
 }

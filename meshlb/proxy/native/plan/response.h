@@ -1,7 +1,4 @@
-/* Carries out the steps of a plan for a response, and logs the exchange.
- *
- * For the results of functions, see `../exchange.h`.
- */
+/* Parses the head of a backend's response, and carries out the steps of its route's plan on it. */
 
 #pragma once
 
@@ -9,9 +6,16 @@
 #include "../in_flight.h"
 #include "heads.h"
 
-/* Carries out `steps` on the `head` of the response of `exchange`. */
+/* Carries out `steps` on `head`, the head of the response of `exchange`. Returns 1, 0 to leave the
+ * response to Python, or -1 with an exception set.
+ */
 int take_response_steps(FastPath *self, Exchange *exchange, Head *head, PyObject *steps);
 
-/* Reads the first piece of a response, which has its head; 0: for Python, or an exception, or it
- * waits for `exchange->claim`. */
+/* Parses the first `size` bytes of a response in `self->in`, and fills `piece` with the head for
+ * the client and the start of the body.
+ *
+ * Returns 1, or 0 if nothing can be forwarded. In that case an exception may be set, or the
+ * response may be waiting for the cluster in `exchange->claim`; otherwise Python has to take the
+ * response.
+ */
 int read_first_piece(FastPath *self, Exchange *exchange, size_t size, Piece *piece);

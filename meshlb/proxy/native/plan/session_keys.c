@@ -1,21 +1,32 @@
+/* Looks for session keys in a request's SOAP Header, and in responses that may issue a new key.
+ *
+ * The checks of a response only have to rule out a new key cheaply; if in doubt, Python is called.
+ * A pin is the stick-table entry that binds a key to its backend, and a claim asks the cluster to
+ * agree on a new pin.
+ */
 #include "session_keys.h"
 
 #include "decisions.h"
 #include "soap_syntax.h"
 #include "text_syntax.h"
 
-/* Finds the XML in the start of a `body`; it is absent if the message cannot be SOAP. */
+/* Sets `*xml` to the XML at the start of `body`, without chunk framing; it is absent if the message
+ * cannot be SOAP. Returns 1, 0 if only Python can read the body, or -1 with an exception set.
+ */
 static int
-find_xml(Scratch *scratch, Span head, Span body, Rest rest, Span *xml)
+find_xml(Scratch *scratch, Span head, Span body, Rest body_state, Span *xml)
 {
     *xml = NO_SPAN;
-    if (!body.size && rest.is_over)
+    if (!body.size && body_state.is_over)
         return 1;
-    Writer room = writer_of(scratch->value);
-    Span kind = content_type_of(head, &room);
-    if (room.has_overflowed)
+    Writer writer = writer_of(scratch->value);
+    Span content_type = content_type_of(head, &writer);
+    if (writer.has_overflowed)
         return 0;
-    PyObject *key = PyBytes_FromStringAndSize(kind.at, kind.size);
+
+    /* Python's table classifies the Content-Type: None if it is not SOAP, True for bare XML, and
+     * False for attachments or a charset that C cannot read. */
+    PyObject *key = PyBytes_FromStringAndSize(content_type.at, content_type.size);
     PyObject *is_plain = key == NULL ? NULL : PyObject_GetItem(PLAIN_XML_OBJECT, key);
     Py_XDECREF(key);
     int is_soap = is_plain != Py_None, is_readable = is_plain == Py_True;
@@ -25,26 +36,29 @@ find_xml(Scratch *scratch, Span head, Span body, Rest rest, Span *xml)
         return 1;
     if (!is_readable || has_content_encoding(head))
         return 0;
+
     *xml = (Span){body.at, Py_MIN(body.size, (size_t)SCANNED_BYTES_MAX)};
-    if (!rest.is_chunked)
+    if (!body_state.is_chunked)
         return 1;
     Writer content = writer_of(scratch->value);
-    int done = read_body(&(Rest){.is_chunked = 1}, xml->at, xml->at + xml->size, &content);
+    int result = read_body(&(Rest){.is_chunked = 1}, xml->at, xml->at + xml->size, &content);
     *xml = written(&content);
-    return done;
+    return result;
 }
 
-/* Does as `facts.pack_elements`, in `room`. */
+/* Writes the texts of the Header elements with `names` to `buffer`, separated by zero bytes, as
+ * `facts.pack_elements` does in Python. Returns 1, or 0 if Python has to read the XML.
+ */
 static int
-pack_elements(Span xml, PyObject *names, Buffer room, Span *packed)
+pack_elements(Span xml, PyObject *names, Buffer buffer, Span *packed)
 {
-    Writer to = writer_of(room);
+    Writer to = writer_of(buffer);
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(names); i++) {
         Span text;
         if (!find_soap_element(xml, span_at(names, i), &text))
             return 0;
         append(&to, text);
-        if (text.size)
+        if (text.size) /* The result ends with the last text that is not empty. */
             *packed = written(&to);
         append_byte(&to, '\0');
     }
@@ -52,20 +66,26 @@ pack_elements(Span xml, PyObject *names, Buffer room, Span *packed)
 }
 
 int
-read_soap_header(FastPath *self, Facts *facts, Outgoing *outgoing, PyObject *names, int is_needed)
+read_soap_header(FastPath *self, Facts *facts, Outgoing *outgoing, PyObject *names,
+                 int waits_for_body)
 {
     const Request *request = &outgoing->request;
     Span body = request->body, packed = TEXT(""), xml;
-    int done = find_xml(&self->scratch, facts->head, body, request->rest, &xml);
-    if (done < 0)
+    int result = find_xml(&self->scratch, facts->head, body, request->rest, &xml);
+    if (result < 0)
         return -1;
-    outgoing->awaits_body = xml.at != NULL && !body.size && is_needed && outgoing->may_await_body;
+
+    /* Stop if the request has to wait for its body, or if the caller only wanted to know that. */
+    outgoing->awaits_body =
+        xml.at != NULL && !body.size && waits_for_body && outgoing->may_await_body;
     if (outgoing->awaits_body || outgoing->must_await_body)
         return 0;
-    if (done && xml.at == NULL)
+    if (result && xml.at == NULL) /* The request is not SOAP. */
         return 1;
+
+    /* Try C's small XML reader, and then Python's. None means that more of the body is needed. */
     PyObject *elements = NULL;
-    if (done && pack_elements(xml, names, self->scratch.path, &packed))
+    if (result && pack_elements(xml, names, self->scratch.path, &packed))
         elements = PyBytes_FromStringAndSize(packed.at, packed.size);
     else if (sync_reactor(self) == 0)
         elements = PyObject_CallFunction(soap_elements_OBJECT, "OOy#Oy#", facts->context,
@@ -79,39 +99,49 @@ read_soap_header(FastPath *self, Facts *facts, Outgoing *outgoing, PyObject *nam
 
 /* The response --------------------------------------------------------------------------------- */
 
-/* Returns whether a response gives the key whose pin its request has followed. Many servers repeat
- * that in each response. */
+/* Returns whether a response only repeats the key of its request, and that key still has a valid
+ * pin. Many servers repeat the key in each response. `name` is the field or SOAP element with the
+ * key.
+ */
 static int
-repeats_key(FastPath *self, const Exchange *exchange, Span name, Span sent, Span given)
+repeats_key(FastPath *self, const Exchange *exchange, Span name, Span request_key,
+            Span response_key)
 {
-    return sent.size && equals(sent, given) &&
+    return request_key.size && equals(request_key, response_key) &&
            equals(name, span_at(exchange->session, PINNED_NAME)) &&
            session_holds(self, &exchange->facts, exchange->session);
 }
 
+/* Returns whether the field `name` of the response's `head` may have a key that is not pinned yet.
+ */
 static int
 has_new_key_field(FastPath *self, const Exchange *exchange, Span head, Span name)
 {
-    Writer given_room = writer_of(self->scratch.value), sent_room = writer_of(self->scratch.path);
-    Span given = field_value(head, name, &given_room);
-    Span sent = given.size ? field_value(exchange->facts.head, name, &sent_room) : NO_SPAN;
-    return given_room.has_overflowed || sent_room.has_overflowed ||
-           (given.size && !repeats_key(self, exchange, name, sent, given));
+    Writer response_writer = writer_of(self->scratch.value),
+           request_writer = writer_of(self->scratch.path);
+    Span response_key = field_value(head, name, &response_writer);
+    Span request_key =
+        response_key.size ? field_value(exchange->facts.head, name, &request_writer) : NO_SPAN;
+    return response_writer.has_overflowed || request_writer.has_overflowed ||
+           (response_key.size && !repeats_key(self, exchange, name, request_key, response_key));
 }
 
+/* Returns whether a SOAP Header element with one of `names` in the response may have a key that is
+ * not pinned yet, or -1 with an exception set.
+ */
 static int
 has_new_soap_key(FastPath *self, const Exchange *exchange, Span head, Span body, PyObject *names)
 {
     PyObject *elements = exchange->facts.soap_elements;
-    Span all_sent = elements == NULL ? NO_SPAN : span_of(elements), xml;
-    int done = find_xml(&self->scratch, head, body, exchange->response.rest, &xml);
-    if (done <= 0)
-        return done < 0 ? -1 : 1;
+    Span request_keys = elements == NULL ? NO_SPAN : span_of(elements), xml;
+    int result = find_xml(&self->scratch, head, body, exchange->response.rest, &xml);
+    if (result <= 0) /* A body that C cannot read may have a key. */
+        return result < 0 ? -1 : 1;
     for (Py_ssize_t i = 0; xml.at != NULL && i < PyTuple_GET_SIZE(names); i++) {
-        Span name = span_at(names, i), sent = NO_SPAN, given;
-        next_part(&all_sent, '\0', &sent);
-        if (!find_soap_element(xml, name, &given) ||
-            (given.size && !repeats_key(self, exchange, name, sent, given)))
+        Span name = span_at(names, i), request_key = NO_SPAN, response_key;
+        next_part(&request_keys, '\0', &request_key);
+        if (!find_soap_element(xml, name, &response_key) ||
+            (response_key.size && !repeats_key(self, exchange, name, request_key, response_key)))
             return 1;
     }
     return 0;
@@ -126,18 +156,23 @@ sets_cookie(Span lines, Span name)
     return 0;
 }
 
-/* Returns whether `target` has `hint`, and no parameter with a value behind `unless`. */
+/* Returns whether a request may ask its backend for a new session id. Such a target contains
+ * `hint`, and has no value for the parameter `id_parameter`, such as `sid=`, which marks an
+ * existing session.
+ */
 static int
-asks_for_id(Span target, Span hint, Span unless)
+asks_for_id(Span target, Span hint, Span id_parameter)
 {
     if (!contains(target, hint))
         return 0;
-    for (Span query = behind(target, '?'), pair; unless.size && next_part(&query, '&', &pair);)
-        if (pair.size > unless.size && begins_with(pair, unless))
+    for (Span query = behind(target, '?'), pair;
+         id_parameter.size && next_part(&query, '&', &pair);)
+        if (pair.size > id_parameter.size && begins_with(pair, id_parameter))
             return 0;
     return 1;
 }
 
+/* Returns whether the response is a 201 or 202 whose Location may be a new session key. */
 static int
 names_created_resource(FastPath *self, const Exchange *exchange, Span head)
 {
@@ -146,7 +181,9 @@ names_created_resource(FastPath *self, const Exchange *exchange, Span head)
            has_new_key_field(self, exchange, head, TEXT("location"));
 }
 
-/* Returns whether the JSON of the response may have an id for the rule with this `label`. */
+/* Returns whether the response to a POST may have a new id in its JSON body, for the sticky rule
+ * with this `label`. That is ruled out if the request has already followed a pin of that rule.
+ */
 static int
 may_return_id(const Exchange *exchange, Span label)
 {
@@ -155,47 +192,51 @@ may_return_id(const Exchange *exchange, Span label)
            !equals(label, span_at(exchange->session, PINNED_NAME));
 }
 
-/* Returns -1 with an exception. */
+/* Returns whether one of `steps` finds that the response may begin a session; -1 on an exception.
+ */
 static int
 may_begin_session(FastPath *self, const Exchange *exchange, Span received, PyObject *steps)
 {
     Span head = {received.at, received.size - exchange->response.body_bytes};
-    int may = 0;
-    for (Py_ssize_t i = 0; !may && i < PyTuple_GET_SIZE(steps); i++) {
-        PyObject *step = PyTuple_GET_ITEM(steps, i), *first = PyTuple_GET_ITEM(step, STEP_FIRST);
+    int may_begin = 0;
+    for (Py_ssize_t i = 0; !may_begin && i < PyTuple_GET_SIZE(steps); i++) {
+        PyObject *step = PyTuple_GET_ITEM(steps, i), *argument = PyTuple_GET_ITEM(step, STEP_FIRST);
         switch ((Do)integer_at(step, STEP_DO)) {
         case DO_LEARN_IF_FIELD:
-            may = has_new_key_field(self, exchange, head, span_of(first));
+            may_begin = has_new_key_field(self, exchange, head, span_of(argument));
             break;
         case DO_LEARN_IF_COOKIE_SET:
-            may = exchange->response.may_begin_login &&
-                  sets_cookie(field_lines(head), span_of(first));
+            may_begin = exchange->response.may_begin_login &&
+                        sets_cookie(field_lines(head), span_of(argument));
             break;
         case DO_LEARN_IF_TARGET_HAS:
-            may = asks_for_id(target_of(exchange->facts.head), span_of(first),
-                              span_at(step, STEP_SECOND));
+            may_begin = asks_for_id(target_of(exchange->facts.head), span_of(argument),
+                                    span_at(step, STEP_SECOND));
             break;
         case DO_LEARN_IF_CREATED:
-            may = names_created_resource(self, exchange, head);
+            may_begin = names_created_resource(self, exchange, head);
             break;
         case DO_LEARN_IF_POST:
-            may = may_return_id(exchange, span_of(first));
+            may_begin = may_return_id(exchange, span_of(argument));
             break;
         default:
             assert(integer_at(step, STEP_DO) == DO_LEARN_IF_SOAP);
-            may = has_new_soap_key(self, exchange, head, without_first(received, head.size), first);
+            may_begin = has_new_soap_key(self, exchange, head, without_first(received, head.size),
+                                         argument);
         }
     }
-    return may;
+    return may_begin;
 }
 
 int
 look_for_session(FastPath *self, Exchange *exchange, Span received, PyObject *steps)
 {
-    int may = may_begin_session(self, exchange, received, steps);
-    if (may <= 0)
-        return may < 0 ? -1 : 1;
-    /* A connection that many streams share cannot pause. */
+    int may_begin = may_begin_session(self, exchange, received, steps);
+    if (may_begin <= 0)
+        return may_begin < 0 ? -1 : 1;
+
+    /* Waiting means not reading the backend, which is impossible if many HTTP/2 streams share its
+     * connection. An event stream whose first event is awaited does not wait either. */
     int can_wait = !exchange->backend.stream.id && !exchange->awaits_first_event;
     if (sync_reactor(self) < 0)
         return -1;
@@ -204,10 +245,13 @@ look_for_session(FastPath *self, Exchange *exchange, Span received, PyObject *st
         CLAIMING_OF(exchange, can_wait ? after_claim_of(self) : Py_NewRef(Py_None)), received.at,
         (Py_ssize_t)received.size, (Py_ssize_t)(received.size - exchange->response.body_bytes),
         boolean(exchange->response.rest.is_over));
+    /* A bool means that there is no claim to wait for, and says whether C may forward the response.
+     */
     if (claim == NULL || PyBool_Check(claim)) {
-        int done = claim == Py_True;
-        return succeeded(claim) < 0 ? -1 : done;
+        int may_forward = claim == Py_True;
+        return succeeded(claim) < 0 ? -1 : may_forward;
     }
+
     exchange->claim = claim;
     exchange->claimed_at = self->now_s;
     exchange->has_learned = 1;
@@ -220,11 +264,14 @@ watch_events(Exchange *exchange, const Piece *piece)
 {
     if (!piece->body.size)
         return 1;
-    PyObject *issues = PyObject_CallFunction(may_issue_id_OBJECT, "y#", piece->body.at,
-                                             (Py_ssize_t)piece->body.size);
-    int done = issues == Py_False || (issues == Py_None && !piece->rest.left_bytes);
-    exchange->awaits_first_event = issues != Py_False;
-    if (succeeded(issues) < 0)
+    /* The result is True if the stream may issue an id, False if it issues none, and None if its
+     * first event has not begun. After None, C continues only at a chunk boundary.
+     */
+    PyObject *may_issue = PyObject_CallFunction(may_issue_id_OBJECT, "y#", piece->body.at,
+                                                (Py_ssize_t)piece->body.size);
+    int may_forward = may_issue == Py_False || (may_issue == Py_None && !piece->rest.left_bytes);
+    exchange->awaits_first_event = may_issue != Py_False;
+    if (succeeded(may_issue) < 0)
         return -1;
-    return done ? 1 : count(&exchange->facts, COUNT_RESPONSE);
+    return may_forward ? 1 : count(&exchange->facts, COUNT_RESPONSE);
 }

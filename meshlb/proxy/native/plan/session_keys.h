@@ -1,6 +1,8 @@
-/* Looks for the session keys that templates cannot read: in SOAP Headers, and in responses.
+/* Looks for session keys outside the request's head: in its SOAP Header, and in the response, where
+ * a backend may issue a new key. See `fast_path/session_questions.py`.
  *
- * See `fast_path/session_questions.py`. For the results of functions, see `../exchange.h`.
+ * Unless they say otherwise, the functions return 1 to continue, 0 to leave the exchange to Python,
+ * or -1 with an exception set.
  */
 
 #pragma once
@@ -8,28 +10,42 @@
 #include "../exchange.h"
 #include "../in_flight.h"
 
-/* Sets `facts->soap_elements`, for the elements with `names`. `is_needed`: no earlier rule can
- * decide. */
+/* Reads the SOAP Header elements with `names` into `facts->soap_elements`.
+ *
+ * `waits_for_body` says that the pool's first sticky rule reads SOAP. If the body has not begun to
+ * arrive, this may then set `outgoing->awaits_body`, and return 0.
+ */
 int read_soap_header(FastPath *self, Facts *facts, Outgoing *outgoing, PyObject *names,
-                     int is_needed);
+                     int waits_for_body);
 
-/* Lets Python pin the session that the response in `received` may begin, by the `steps` of
- * `Plan.learning`. 0 with `exchange->claim`: the response waits for the cluster. */
+/* Checks, by the `steps` of `Plan.learning`, whether the response in `received` may begin a
+ * session. If so, Python pins that session to the backend. If this returns 0 and has set
+ * `exchange->claim`, the response waits in C until the cluster has agreed on the pin.
+ */
 int look_for_session(FastPath *self, Exchange *exchange, Span received, PyObject *steps);
 
-/* Returns whether the field `lines` of a response set a cookie that may be called `name`. */
+/* Returns whether a Set-Cookie field in `lines` contains the lower-case `name` anywhere. */
 int sets_cookie(Span lines, Span name);
 
-/* Checks that a `piece` of an event stream that `awaits_first_event` issues no session id. */
+/* Checks a `piece` of a Server-Sent Events stream whose first event is still awaited. It leaves the
+ * stream to Python if that event may issue a session id.
+ */
 int watch_events(Exchange *exchange, const Piece *piece);
 
-/* The arguments with which the functions for claims begin, for `Py_BuildValue`. */
+/* The `Py_BuildValue` format and the values of the arguments with which `claim_for_request` and
+ * `claim_for_response` begin. A claim asks the cluster to agree on a session's backend.
+ */
 #define CLAIMING "OOy#OiN"
-#define CLAIMING_OF(exchange, after) \
-    (exchange)->context, (exchange)->facts.route, (exchange)->head, (Py_ssize_t)(exchange)->head_bytes, \
-        (exchange)->session, (exchange)->client_fd, (after)
+/* clang-format off */
+#define CLAIMING_OF(exchange, on_claim_ended) \
+    (exchange)->context, (exchange)->facts.route, \
+    (exchange)->head, (Py_ssize_t)(exchange)->head_bytes, \
+    (exchange)->session, (exchange)->client_fd, (on_claim_ended)
+/* clang-format on */
 
-/* Returns a new reference to the `AfterClaim`; NULL with an exception. */
+/* Returns a new reference to the method that Python calls when a claim has ended; or NULL with an
+ * exception set.
+ */
 static inline PyObject *
 after_claim_of(FastPath *self)
 {

@@ -1,7 +1,14 @@
+/* A small XML reader that finds an element in the Header of a SOAP envelope.
+ *
+ * Each `take_` function consumes a construct from the start of the unread input. Unless it says
+ * otherwise, it returns 1, or 0 if the input is incomplete, invalid or outside the supported
+ * subset. Python's full parser then reads the body.
+ */
 #include "soap_syntax.h"
 
-/* The most open elements, and the most attributes of all of them; a signed Header has a third of
- * each. The depth must not exceed `soap.DEPTH_MAX`. */
+/* The most open elements, and the most attributes of all open elements together. A Header with a
+ * signature needs about a third of each. The depth must not exceed Python's `soap.DEPTH_MAX`.
+ */
 #define XML_DEPTH_MAX 24
 #define XML_ATTRIBUTES_MAX 64
 
@@ -10,12 +17,14 @@ typedef struct {
 } XmlName;
 
 typedef struct {
-    Span rest;
+    Span rest; /* The input that has not been read yet. */
     int depth, attribute_count;
+    /* The stack of open elements; it has `depth` entries. */
     struct {
         XmlName name;
-        int first_attribute;
+        int first_attribute; /* The index at which its attributes begin. */
     } open[XML_DEPTH_MAX];
+    /* The attributes of the open elements, which include the namespace declarations in scope. */
     struct {
         XmlName name;
         Span value;
@@ -35,7 +44,9 @@ is_in_xml_name(char c)
            c == '-' || c == '.';
 }
 
-/* Returns whether `c` stands for itself in a text and in a value. `]` may end a CDATA section. */
+/* Returns whether `c` has no special meaning in text or in an attribute value. `]` is excluded,
+ * because it may end a CDATA section.
+ */
 static inline int
 is_xml_literal(char c)
 {
@@ -48,104 +59,110 @@ is_in_xml_text(char c)
     return is_xml_literal(c) || is_xml_space(c);
 }
 
-/* Takes the bytes of a kind off the start of `*rest`. */
+/* Consumes and returns the leading bytes of `*rest` for which `predicate` is true. */
 static inline Span
-take_all(Span *rest, int (*is_of_kind)(char))
+take_all(Span *input, int (*predicate)(char))
 {
-    Span taken = {rest->at, 0};
-    while (taken.size < rest->size && is_of_kind(rest->at[taken.size]))
+    Span taken = {input->at, 0};
+    while (taken.size < input->size && predicate(input->at[taken.size]))
         taken.size++;
-    *rest = without_first(*rest, taken.size);
+    *input = without_first(*input, taken.size);
     return taken;
 }
 
-/* Takes `text` off `*rest`, if that begins with it. */
+/* Consumes `text` if `*rest` begins with it, and returns whether it did. */
 static inline int
-take_exactly(Span *rest, Span text)
+take_exactly(Span *input, Span text)
 {
-    if (!begins_with(*rest, text))
+    if (!begins_with(*input, text))
         return 0;
-    *rest = without_first(*rest, text.size);
+    *input = without_first(*input, text.size);
     return 1;
 }
 
 static int
-take_xml_name(Span *rest, XmlName *name)
+take_xml_name(Span *input, XmlName *name)
 {
-    *name = (XmlName){TEXT(""), take_all(rest, is_in_xml_name)};
+    *name = (XmlName){TEXT(""), take_all(input, is_in_xml_name)};
+    /* A name cannot begin with a digit, `-` or `.`, which all come before the letters in ASCII. */
     if (!name->local.size || name->local.at[0] <= '9')
         return 0;
-    if (take_exactly(rest, TEXT(":"))) {
+    if (take_exactly(input, TEXT(":"))) {
         name->prefix = name->local;
-        name->local = take_all(rest, is_in_xml_name);
+        name->local = take_all(input, is_in_xml_name);
     }
     return name->local.size > 0;
 }
 
 static inline int
-is_same_xml_name(XmlName one, XmlName other)
+is_same_xml_name(XmlName left, XmlName right)
 {
-    return equals(one.local, other.local) && equals(one.prefix, other.prefix);
+    return equals(left.local, right.local) && equals(left.prefix, right.prefix);
 }
 
-/* Takes an equals sign and a value in quotes. */
+/* Consumes an equals sign and a quoted attribute value. */
 static int
-take_xml_value(Span *rest, Span *value)
+take_xml_value(Span *input, Span *value)
 {
-    if (!take_exactly(rest, TEXT("=\"")) && !take_exactly(rest, TEXT("='")))
+    if (!take_exactly(input, TEXT("=\"")) && !take_exactly(input, TEXT("='")))
         return 0;
-    Span quote = {rest->at - 1, 1}, quoted = before(*rest, *quote.at);
+    Span quote = {input->at - 1, 1}, quoted = before(*input, *quote.at);
     *value = take_all(&quoted, is_xml_literal);
-    *rest = without_first(*rest, value->size);
-    return take_exactly(rest, quote);
+    *input = without_first(*input, value->size);
+    /* This fails if the value has a special character, or lacks its closing quote. */
+    return take_exactly(input, quote);
 }
 
-/* Takes the XML declaration, if there is one. */
+/* Consumes the XML declaration, if there is one. Only XML 1.0 in UTF-8 or Latin-1 is accepted. */
 static int
-take_xml_declaration(Span *rest)
+take_xml_declaration(Span *input)
 {
     Span value;
-    if (!take_exactly(rest, TEXT("<?xml version")))
+    if (!take_exactly(input, TEXT("<?xml version")))
         return 1;
-    if (!take_xml_value(rest, &value) || !IS(value, "1.0"))
+    if (!take_xml_value(input, &value) || !IS(value, "1.0"))
         return 0;
-    if (take_exactly(rest, TEXT(" encoding")) &&
-        !(take_xml_value(rest, &value) && (equals_in_lower_case(value, TEXT("utf-8")) ||
-                                           equals_in_lower_case(value, TEXT("iso-8859-1")))))
+    if (take_exactly(input, TEXT(" encoding")) &&
+        !(take_xml_value(input, &value) && (equals_in_lower_case(value, TEXT("utf-8")) ||
+                                            equals_in_lower_case(value, TEXT("iso-8859-1")))))
         return 0;
-    if (take_exactly(rest, TEXT(" standalone")) &&
-        !(take_xml_value(rest, &value) && (IS(value, "yes") || IS(value, "no"))))
+    if (take_exactly(input, TEXT(" standalone")) &&
+        !(take_xml_value(input, &value) && (IS(value, "yes") || IS(value, "no"))))
         return 0;
-    take_all(rest, is_xml_space);
-    return take_exactly(rest, TEXT("?>"));
+    take_all(input, is_xml_space);
+    return take_exactly(input, TEXT("?>"));
 }
 
-/* Finds the namespace that `prefix` stands for; 0 if it is not declared. */
+/* Finds the namespace that `prefix` stands for, by the innermost declaration. An empty prefix means
+ * the default namespace, which may be empty. Returns 0 if any other prefix is not declared.
+ */
 static int
-find_namespace(const XmlReader *reader, Span prefix, Span *space)
+find_namespace(const XmlReader *reader, Span prefix, Span *namespace_uri)
 {
-    XmlName declaring =
+    XmlName declaration_name =
         prefix.size ? (XmlName){TEXT("xmlns"), prefix} : (XmlName){TEXT(""), TEXT("xmlns")};
     for (int i = reader->attribute_count; i--;)
-        if (is_same_xml_name(reader->attributes[i].name, declaring)) {
-            *space = reader->attributes[i].value;
+        if (is_same_xml_name(reader->attributes[i].name, declaration_name)) {
+            *namespace_uri = reader->attributes[i].value;
             return 1;
         }
-    *space = TEXT("");
+    *namespace_uri = TEXT("");
     return !prefix.size;
 }
 
+/* Consumes the attributes of a start tag, and pushes them onto the reader's stack. */
 static int
 take_xml_attributes(XmlReader *reader)
 {
-    Span *rest = &reader->rest, value;
-    int first = reader->attribute_count;
-    while (take_all(rest, is_xml_space).size && rest->size && is_in_xml_name(*rest->at)) {
+    Span *input = &reader->rest, value;
+    int first_index = reader->attribute_count;
+    while (take_all(input, is_xml_space).size && input->size && is_in_xml_name(*input->at)) {
         XmlName name;
-        if (reader->attribute_count == XML_ATTRIBUTES_MAX || !take_xml_name(rest, &name) ||
-            !take_xml_value(rest, &value))
+        if (reader->attribute_count == XML_ATTRIBUTES_MAX || !take_xml_name(input, &name) ||
+            !take_xml_value(input, &value))
             return 0;
-        for (int i = first; i < reader->attribute_count; i++)
+        /* XML forbids two attributes with the same name in one tag. */
+        for (int i = first_index; i < reader->attribute_count; i++)
             if (is_same_xml_name(reader->attributes[i].name, name))
                 return 0;
         reader->attributes[reader->attribute_count].name = name;
@@ -155,15 +172,15 @@ take_xml_attributes(XmlReader *reader)
 }
 
 typedef struct {
-    Span space, local;
-    int is_empty; /* The tag ends its element as well. */
+    Span space, local; /* The two parts of the element's expanded name. */
+    int is_empty;      /* The tag closes itself, as in `<a/>`. */
 } StartTag;
 
 static int
 take_start_tag(XmlReader *reader, StartTag *tag)
 {
     XmlName name;
-    int first = reader->attribute_count;
+    int first_index = reader->attribute_count;
     if (reader->depth == XML_DEPTH_MAX || !take_exactly(&reader->rest, TEXT("<")) ||
         !take_xml_name(&reader->rest, &name) || !take_xml_attributes(reader) ||
         !find_namespace(reader, name.prefix, &tag->space))
@@ -171,10 +188,10 @@ take_start_tag(XmlReader *reader, StartTag *tag)
     tag->local = name.local;
     tag->is_empty = take_exactly(&reader->rest, TEXT("/"));
     if (tag->is_empty)
-        reader->attribute_count = first;
+        reader->attribute_count = first_index;
     else {
         reader->open[reader->depth].name = name;
-        reader->open[reader->depth++].first_attribute = first;
+        reader->open[reader->depth++].first_attribute = first_index;
     }
     return take_exactly(&reader->rest, TEXT(">"));
 }
@@ -190,6 +207,7 @@ take_end_tag(XmlReader *reader)
            take_exactly(&reader->rest, TEXT(">"));
 }
 
+/* Returns whether `tag` is called `name`, which is in Clark notation: `{namespace}local`. */
 static int
 has_clark_name(const StartTag *tag, Span name)
 {
@@ -197,7 +215,9 @@ has_clark_name(const StartTag *tag, Span name)
            take_exactly(&name, TEXT("}")) && equals(name, tag->local);
 }
 
-/* Takes the content of an element that has one line of text and no children, and its end. */
+/* Consumes the content and the end tag of an element that has one line of text and no children.
+ * `*text` gets that text without the white space around it.
+ */
 static int
 take_element_text(XmlReader *reader, Span *text)
 {
@@ -209,6 +229,9 @@ take_element_text(XmlReader *reader, Span *text)
     return take_end_tag(reader);
 }
 
+/* Reads on inside the Header until an element called `name` has text, or until the Header ends,
+ * which leaves only the Envelope open. Returns 1, or 0 if Python has to read the body.
+ */
 static int
 search_soap_header(XmlReader *reader, Span name, Span *text)
 {
@@ -235,14 +258,18 @@ find_soap_element(Span xml, Span name, Span *text)
     if (!take_xml_declaration(&xml))
         return 0;
     take_all(&xml, is_xml_space);
+
     reader.rest = xml;
     reader.depth = reader.attribute_count = 0;
     if (!take_start_tag(&reader, &envelope) || envelope.is_empty)
         return 0;
+    /* A document that is not a SOAP 1.1 or 1.2 envelope has no such element. */
     if (!IS(envelope.local, "Envelope") ||
         !(IS(envelope.space, "http://schemas.xmlsoap.org/soap/envelope/") ||
           IS(envelope.space, "http://www.w3.org/2003/05/soap-envelope")))
         return 1;
+
+    /* The Header is optional; if there is one, it is the first child of the Envelope. */
     take_all(&reader.rest, is_xml_space);
     if (!take_start_tag(&reader, &header) || has_clark_name(&header, name))
         return 0;

@@ -1,22 +1,25 @@
+/* Verifies at import that C and Python agree on the enums of `steps.h`. */
 #include "steps.h"
 
 #include "../python_objects.h"
 
-/* Checks that the members of `kind`, an enum, are `names`, each with a blank behind it; -1 with an
- * exception. */
+/* Checks that the Python enum `enum_class` has the members in `names`, which are separated by
+ * spaces. Returns 0, or -1 with an exception set.
+ */
 static int
-check_enum(PyObject *kind, const char *names)
+check_enum(PyObject *enum_class, const char *names)
 {
-    PyObject *members = PyObject_GetAttrString(kind, "__members__");
-    PyObject *theirs = members == NULL ? NULL : PySequence_List(members);
-    PyObject *text = theirs == NULL ? NULL : PyUnicode_FromString(names);
-    PyObject *ours = text == NULL ? NULL : PyUnicode_Split(text, NULL, -1);
-    if (ours != NULL && PyObject_RichCompareBool(ours, theirs, Py_EQ) == 0)
-        PyErr_Format(PyExc_TypeError, "%R has %R, but the C code knows %R", kind, theirs, ours);
+    PyObject *members = PyObject_GetAttrString(enum_class, "__members__");
+    PyObject *python_names = members == NULL ? NULL : PySequence_List(members);
+    PyObject *text = python_names == NULL ? NULL : PyUnicode_FromString(names);
+    PyObject *c_names = text == NULL ? NULL : PyUnicode_Split(text, NULL, -1);
+    if (c_names != NULL && PyObject_RichCompareBool(c_names, python_names, Py_EQ) == 0)
+        PyErr_Format(PyExc_TypeError, "%R has %R, but the C code knows %R", enum_class,
+                     python_names, c_names);
     Py_XDECREF(members);
-    Py_XDECREF(theirs);
+    Py_XDECREF(python_names);
     Py_XDECREF(text);
-    Py_XDECREF(ours);
+    Py_XDECREF(c_names);
     return PyErr_Occurred() ? -1 : 0;
 }
 

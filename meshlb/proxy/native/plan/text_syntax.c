@@ -1,8 +1,11 @@
+/* Reads parts of a validated HTTP/1.1 head, and escapes texts for the access log. `text_syntax.h`
+ * describes the public functions.
+ */
 #include "text_syntax.h"
 
 #include "../http1_syntax.h"
 
-/* Cookies whose names are compared; with more, Python is asked. */
+/* The most cookies whose names `may_repeat_cookie` compares; beyond that, it assumes a repeat. */
 #define COOKIE_NAMES_MAX 64
 
 int
@@ -26,50 +29,53 @@ equals_hyphenated(Span name, Span lower)
 }
 
 Span
-next_value(Span *lines, Span lower)
+next_value(Span *lines, Span lower_name)
 {
-    while (lines->size > lower.size + 2) {
+    /* Each line ends with a CRLF, so a shorter rest cannot have the field. */
+    while (lines->size > lower_name.size + 2) {
         Span line = before(*lines, '\r');
         *lines = without_first(*lines, line.size + 2);
-        if (line.size > lower.size && line.at[lower.size] == ':' &&
-            begins_in_lower_case(line, lower))
-            return without_blanks(without_first(line, lower.size + 1));
+        if (line.size > lower_name.size && line.at[lower_name.size] == ':' &&
+            begins_in_lower_case(line, lower_name))
+            return without_blanks(without_first(line, lower_name.size + 1));
     }
     return NO_SPAN;
 }
 
-/* Adds `part` to the list in `room` that `*list` is, or begins it. A single part is not copied. */
+/* Appends `separator` and `part` to `*list`, or begins the list if it is absent. A list with one
+ * part points into the head; only a second part makes this copy the list to `writer`.
+ */
 static void
-join(Span *list, Span between, Span part, Writer *room)
+join(Span *list, Span separator, Span part, Writer *writer)
 {
     if (list->at == NULL) {
         *list = part;
         return;
     }
-    if (list->at != room->begin)
-        append(room, *list);
-    append(room, between);
-    append(room, part);
-    *list = written(room);
+    if (list->at != writer->begin)
+        append(writer, *list);
+    append(writer, separator);
+    append(writer, part);
+    *list = written(writer);
 }
 
 Span
-field_value(Span head, Span lower, Writer *room)
+field_value(Span head, Span lower_name, Writer *writer)
 {
-    Span all = NO_SPAN, lines = field_lines(head);
-    for (Span value; (value = next_value(&lines, lower)).at != NULL;)
-        join(&all, TEXT(", "), value, room);
-    return all;
+    Span joined = NO_SPAN, lines = field_lines(head);
+    for (Span value; (value = next_value(&lines, lower_name)).at != NULL;)
+        join(&joined, TEXT(", "), value, writer);
+    return joined;
 }
 
 Span
-lines_from(Span head, Span lower, Writer *room)
+lines_from(Span head, Span lower_prefix, Writer *writer)
 {
-    Span all = NO_SPAN, line;
+    Span joined = NO_SPAN, line;
     for (Span lines = field_lines(head); next_part(&lines, '\n', &line);)
-        if (begins_in_lower_case(line, lower))
-            join(&all, TEXT("\0"), before(line, '\r'), room);
-    return all;
+        if (begins_in_lower_case(line, lower_prefix))
+            join(&joined, TEXT("\0"), before(line, '\r'), writer);
+    return joined;
 }
 
 int
@@ -81,15 +87,15 @@ find_cookies(Span head, Span *cookies)
 }
 
 Span
-cookie_values(Span cookies, Span name, Writer *room)
+cookie_values(Span cookies, Span name, Writer *writer)
 {
-    Span all = NO_SPAN;
+    Span joined = NO_SPAN;
     for (Span pair; next_part(&cookies, ';', &pair);)
         if (equals(without_blanks(before(pair, '=')), name)) {
             Span value = behind(pair, '=');
-            join(&all, TEXT(";"), value.at == NULL ? TEXT("") : without_blanks(value), room);
+            join(&joined, TEXT(";"), value.at == NULL ? TEXT("") : without_blanks(value), writer);
         }
-    return all;
+    return joined;
 }
 
 int
@@ -110,23 +116,24 @@ may_repeat_cookie(Span head)
 }
 
 Span
-parameters(Span target, Span name, Writer *room)
+parameters(Span target, Span name, Writer *writer)
 {
-    Span all = NO_SPAN, pair;
+    Span joined = NO_SPAN, pair;
     for (Span query = behind(target, '?'); next_part(&query, '&', &pair);) {
         Span key = before(pair, '=');
+        /* Without a name, select the parameters whose own names have an escape. */
         if (name.at != NULL ? equals(key, name)
                             : contains(key, TEXT("%")) || contains(key, TEXT("+")))
-            join(&all, TEXT("&"), pair, room);
+            join(&joined, TEXT("&"), pair, writer);
     }
-    return all;
+    return joined;
 }
 
 Span
-path_parameter(Span path, Span start)
+path_parameter(Span path, Span prefix)
 {
-    for (const char *at; (at = memmem(path.at, path.size, start.at, start.size)) != NULL;) {
-        path = without_first(path, at - path.at + start.size);
+    for (const char *at; (at = memmem(path.at, path.size, prefix.at, prefix.size)) != NULL;) {
+        path = without_first(path, at - path.at + prefix.size);
         Span value = before(before(path, ';'), '/');
         if (value.size)
             return value;
@@ -135,15 +142,16 @@ path_parameter(Span path, Span start)
 }
 
 Span
-host_of(Span authority, Writer *room)
+host_of(Span authority, Writer *writer)
 {
     Span host = before(authority, ':');
     while (host.size && host.at[host.size - 1] == '.')
         host.size--;
-    append_in_lower_case(room, host);
-    return written(room);
+    append_in_lower_case(writer, host);
+    return written(writer);
 }
 
+/* Returns the value of a valid hex digit. The low four bits of `A` and `a` are 1, and so on. */
 static inline int
 hex_value(char digit)
 {
@@ -161,30 +169,31 @@ const char LOWER_DIGITS[] = "0123456789abcdef";
 static const char UPPER_DIGITS[] = "0123456789ABCDEF";
 
 Span
-in_hex(Span bytes, Writer *room)
+in_hex(Span bytes, Writer *writer)
 {
-    char *at = room->end;
-    if (advance(room, 2 * bytes.size))
+    char *at = writer->end;
+    if (advance(writer, 2 * bytes.size))
         for (size_t i = 0; i < bytes.size; i++) {
             uint8_t byte = bytes.at[i];
             at[2 * i] = LOWER_DIGITS[byte >> 4];
             at[2 * i + 1] = LOWER_DIGITS[byte & 15];
         }
-    return written(room);
+    return written(writer);
 }
 
 Span
-in_decimal(unsigned long long number, int digits_min, Writer *room)
+in_decimal(unsigned long long number, int digits_min, Writer *writer)
 {
-    append_decimal(room, number, digits_min);
-    return written(room);
+    append_decimal(writer, number, digits_min);
+    return written(writer);
 }
 
 Span
-plain_path(Span path, Buffer room)
+plain_path(Span path, Buffer buffer)
 {
+    /* Decode the escapes of unreserved characters (RFC 3986), and put all others in upper case. */
     if (memchr(path.at, '%', path.size) != NULL) {
-        Writer to = writer_of(room);
+        Writer to = writer_of(buffer);
         for (size_t i = 0; i < path.size; i++) {
             const char *p = path.at + i;
             if (*p != '%') {
@@ -204,6 +213,8 @@ plain_path(Span path, Buffer room)
             return NO_SPAN;
         path = written(&to);
     }
+
+    /* Python resolves dot segments and double slashes. An empty last segment is a final slash. */
     Span segment;
     for (Span rest = without_first(path, 1); next_part(&rest, '/', &segment);)
         if (segment.size ? IS(segment, ".") || IS(segment, "..") : rest.at != NULL)
@@ -225,8 +236,9 @@ needs_escape(uint8_t byte)
     return byte < ' ' || byte > '~' || byte == '"' || byte == '\\';
 }
 
-/* Moves bytes from `*text` to `to` up to one that needs an escape, and takes that off as `*byte`; 0
- * at the end. One write for all of them saves a check for each. */
+/* Copies bytes from `*text` to `to` until one needs an escape, and moves that one into `*byte`.
+ * Returns 1, or 0 at the end of the text. Copying a run at once saves a bounds check for each byte.
+ */
 static inline int
 copy_to_escape(Writer *to, Span *text, uint8_t *byte)
 {
@@ -298,17 +310,19 @@ write_weak_tag(Writer *to, Span lines)
 }
 
 Span
-without_expectation(Span message, Buffer room)
+without_expectation(Span message, Buffer buffer)
 {
     Span line = TEXT("\r\nExpect: 100-continue\r\n");
-    const char *at = memmem(message.at, message.size, line.at, line.size);
+    const char *expect_at = memmem(message.at, message.size, line.at, line.size);
     const char *head_end = memmem(message.at, message.size, "\r\n\r\n", 4);
-    if (at == NULL || head_end == NULL || at > head_end ||
+    /* The line has to be in the head rather than in the body, and HTTP/1.0 has no 100 Continue. */
+    if (expect_at == NULL || head_end == NULL || expect_at > head_end ||
         !contains(request_line(message), TEXT(" HTTP/1.1")))
         return NO_SPAN;
-    Span rest = without_first(message, at - message.at + line.size - 2);
-    Writer to = writer_of(room);
-    append(&to, (Span){message.at, at - message.at});
+    /* Keep the line's last CRLF, which then ends the previous line. */
+    Span rest = without_first(message, expect_at - message.at + line.size - 2);
+    Writer to = writer_of(buffer);
+    append(&to, (Span){message.at, expect_at - message.at});
     append(&to, rest);
     return written(&to);
 }

@@ -1,6 +1,10 @@
-/* Reads the parts of a valid head that plans ask for, and escapes texts for logs.
+/* Reads parts of an HTTP/1.1 head that has already been validated, such as a field, a cookie or the
+ * path, and escapes texts for the access log. This file handles only bytes, and calls no Python
+ * code.
  *
- * This file knows bytes alone, and nothing of Python.
+ * Several functions take an empty `Writer`, in which they may compose their result. The caller has
+ * to check it for an overflow; after one, an absent result does not mean that the head lacks the
+ * value.
  */
 
 #pragma once
@@ -12,10 +16,12 @@
 #define ESCAPED_BYTES_MAX 6
 static_assert(ESCAPED_BYTES_MAX >= sizeof("\\u00ff") - 1, "the longest escape must fit");
 
-/* Returns whether `text` contains `lower`, in whatever case. */
+/* Returns whether `text`, converted to lower case, contains `lower`. */
 int contains_in_lower_case(Span text, Span lower);
 
-/* Returns whether `fields.hyphenated` makes `lower` of `name`. */
+/* Returns whether `name` equals `lower` once it is in lower case and all of its punctuation has
+ * become hyphens, as in Python's `fields.hyphenated`. So `X_User` equals `x-user`.
+ */
 int equals_hyphenated(Span name, Span lower);
 
 static inline Span
@@ -36,85 +42,103 @@ target_of(Span head)
     return before(without_first(head, method_of(head).size + 1), ' ');
 }
 
-/* Takes `*lines` up to the next field called `lower`, and returns its value; absent at the end. */
-Span next_value(Span *lines, Span lower);
+/* Advances `*lines` past the next field called `lower_name`, and returns its value. The result is
+ * absent if there is no further such field.
+ */
+Span next_value(Span *lines, Span lower_name);
 
-/* Does as `fields.field_value`. Here and below, `room` is empty. The caller has to check
- * it for an overflow, because an absent result does not mean then that the head lacks the value. */
-Span field_value(Span head, Span lower, Writer *room);
+/* Returns the value of the field `lower_name`, or an absent span. The values of repeated fields are
+ * joined by commas, as in Python's `fields.field_value`.
+ */
+Span field_value(Span head, Span lower_name, Writer *writer);
 
-/* Returns the lines whose names begin with `lower`, with a zero byte between them. */
-Span lines_from(Span head, Span lower, Writer *room);
+/* Returns the field lines whose names begin with `lower_prefix`, separated by zero bytes. */
+Span lines_from(Span head, Span lower_prefix, Writer *writer);
 
-/* Finds the value of the Cookie field, which may be absent; 0 if there are several. */
+/* Sets `*cookies` to the value of the Cookie field, or to an absent span. Returns 1, or 0 if the
+ * request has several Cookie fields.
+ */
 int find_cookies(Span head, Span *cookies);
 
-/* Returns the values of the `cookies` called `name`, with a semicolon between them. */
-Span cookie_values(Span cookies, Span name, Writer *room);
+/* Returns the values of the `cookies` called `name`, separated by semicolons. */
+Span cookie_values(Span cookies, Span name, Writer *writer);
 
 /* Returns whether two cookies of a request may have the same name. */
 int may_repeat_cookie(Span head);
 
-/* Returns the pairs of the query that are called `name`; if that is absent, those whose names have
- * an escape. */
-Span parameters(Span target, Span name, Writer *room);
+/* Returns the `name=value` pairs of the query that are called `name`, separated by `&`. If `name`
+ * is absent, it returns those whose names have an escape, and so may stand for any name.
+ */
+Span parameters(Span target, Span name, Writer *writer);
 
-/* Returns the first value behind `start` in `path` that is not empty. */
-Span path_parameter(Span path, Span start);
+/* Returns the first non-empty value that follows `prefix`, such as `;jsessionid=`, in `path`. */
+Span path_parameter(Span path, Span prefix);
 
-/* Does as `place.host_of`, for a name. */
-Span host_of(Span authority, Writer *room);
+/* Returns the host name in `authority` in lower case, without a port or final dots. Unlike Python's
+ * `place.host_of`, it does not handle IPv6 addresses.
+ */
+Span host_of(Span authority, Writer *writer);
 
 extern const char LOWER_DIGITS[];
 
-/* Appends `bytes` to `room` as hex digits, and returns all that `room` has. */
-Span in_hex(Span bytes, Writer *room);
+/* Appends `bytes` to `writer` as hex digits, and returns everything that `writer` then has. */
+Span in_hex(Span bytes, Writer *writer);
 
-/* Returns `number` with at least `digits_min` digits. */
-Span in_decimal(unsigned long long number, int digits_min, Writer *room);
+/* Works like `in_hex`, for `number` in decimal, padded with zeros to `digits_min` digits. */
+Span in_decimal(unsigned long long number, int digits_min, Writer *writer);
 
-/* Does as `paths.compared_path`; absent if `path` has `//`, dot segments or a stray `%`, or
- * does not fit. */
-Span plain_path(Span path, Buffer room);
+/* Returns `path` as routes compare it, with its percent escapes normalised; see Python's
+ * `paths.compared_path`. The result is absent if `path` has `//`, dot segments or a stray `%`, or
+ * if it does not fit into `buffer`.
+ */
+Span plain_path(Span path, Buffer buffer);
 
-/* Does as `paths.is_ambiguous`, for the result of `plain_path`. */
+/* Returns whether servers may read a result of `plain_path` in different ways, because it has a
+ * `;`, a backslash or an escaped separator. Python's version is `paths.is_ambiguous`.
+ */
 int is_ambiguous(Span path);
 
-/* Does as `json.dumps` for the Latin-1 `text`, which has no byte with a short escape such as LF. */
+/* Writes the Latin-1 `text` as a JSON string. The output is that of `json.dumps`, provided that
+ * `text` has no control character with a short escape, such as LF.
+ */
 void write_json(Writer *to, Span text);
 
-/* Does as `access_line.escaped`. */
+/* Writes `text` escaped for the Combined Log Format, as Python's `access_line.escaped` does. */
 void write_combined(Writer *to, Span text);
 
-/* Does as `Forwarding.facts` for the `lines` of a client that is not a proxy. */
+/* Writes the X-Forwarded-For, -Proto and -Host lines for a client that is not a trusted proxy.
+ * Python makes them in `Forwarding.facts`.
+ */
 void write_client(Writer *to, Span address, int is_secure, Span authority);
 
-/* Returns a `message` of HTTP/1.1, which may be invalid, without its request for `100 Continue`;
- * absent if it has none in the usual spelling, or does not fit. */
-Span without_expectation(Span message, Buffer room);
+/* Copies an HTTP/1.1 request, which has not been validated, to `buffer` without its line
+ * `Expect: 100-continue`. Returns the copy; it is absent if there is no line with exactly that
+ * spelling, or if the request does not fit.
+ */
+Span without_expectation(Span message, Buffer buffer);
 
 /* Returns the value of the Host field. */
 Span authority_of(Span head);
 
 static inline Span
-accepted_codings(Span head, Writer *room)
+accepted_codings(Span head, Writer *writer)
 {
-    return field_value(head, TEXT("accept-encoding"), room);
+    return field_value(head, TEXT("accept-encoding"), writer);
 }
 
-/* Writes the first ETag of `lines`, if there is one, as a line with a weak one. */
+/* Writes the first ETag of `lines`, if there is one, as a field line with a weak ETag. */
 void write_weak_tag(Writer *to, Span lines);
 
 static inline Span
-stated_request_id(Span head, Writer *room)
+stated_request_id(Span head, Writer *writer)
 {
-    return field_value(head, TEXT("x-request-id"), room);
+    return field_value(head, TEXT("x-request-id"), writer);
 }
 
 static inline Span
-content_type_of(Span head, Writer *room)
+content_type_of(Span head, Writer *writer)
 {
-    return field_value(head, TEXT("content-type"), room);
+    return field_value(head, TEXT("content-type"), writer);
 }
 
 static inline int
@@ -124,7 +148,7 @@ has_content_encoding(Span head)
     return next_value(&lines, TEXT("content-encoding")).at != NULL;
 }
 
-/* Takes `*lines` up to the next Set-Cookie, and returns its value; absent at the end. */
+/* Advances `*lines` past the next Set-Cookie field, and returns its value; absent at the end. */
 static inline Span
 next_set_cookie(Span *lines)
 {

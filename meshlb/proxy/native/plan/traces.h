@@ -1,4 +1,6 @@
-/* Continues or begins the trace of a request; see `core/protocols/http/trace_context.py`. */
+/* Continues or begins the W3C trace of a request, with its `traceparent` field; see
+ * `core/protocols/http/trace_context.py`.
+ */
 
 #pragma once
 
@@ -8,8 +10,15 @@
 #define PARENT_LINE_START "traceparent: "
 #define PARENT_LINE_BYTES (sizeof(PARENT_LINE_START "\r\n") - 1 + TRACEPARENT_BYTES)
 
-/* Does as `Tracer.begin`; 0 if there are no random bytes, or no room. */
+/* Fills in `facts->trace`: makes the `traceparent` for the backend, and decides by the settings in
+ * `sampling` whether the request is sampled. Python's version is `Tracer.begin`.
+ *
+ * Returns 1, or 0 to leave the request to Python, if there are no random bytes or a buffer is too
+ * small.
+ */
 int begin_trace(Scratch *scratch, Facts *facts, PyObject *sampling);
 
-/* Does as `with_parent`. `head` has reserved room for the line. */
+/* Replaces the client's `traceparent` in `head`, which has reserved space for that line. If the
+ * trace is new, this also removes `tracestate`. Python's version is `with_parent`.
+ */
 void write_parent(Head *head, const Trace *trace);
